@@ -4,14 +4,14 @@
 //! Run with `cargo bench --bench router [-- MEGABYTES ROUNDS]` (defaults 500 and 9). Requires
 //! `nginx` and `fcgiwrap`. A push through the router writes three replicas, so its baseline is
 //! three concurrent pushes to separate repositories on the same disk. Prints medians and their
-//! ratios. Reference results are in `docs/performance.md`.
+//! ratios. Reference results are in `docs/explanation/performance.md`.
 
 use anyhow::{Context as _, ensure};
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
-use trued_model::grant::{Action, Endpoint, Credentials, GRANT_HEADER, Grant};
+use trued_model::grant::{Action, Credentials, Endpoint, GRANT_HEADER, Grant};
 use trued_model::id::RepositoryId;
 
 fn main() -> anyhow::Result<()> {
@@ -63,15 +63,20 @@ struct ProcessGroup(Child);
 impl ProcessGroup {
     fn start(command: &mut Command) -> anyhow::Result<Self> {
         use std::os::unix::process::CommandExt as _;
-        let command =
-            command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0);
+        let command = command
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .process_group(0);
         Ok(Self(command.spawn().with_context(|| format!("failed to start {command:?}"))?))
     }
 }
 
 impl Drop for ProcessGroup {
     fn drop(&mut self) {
-        if let Some(group) = i32::try_from(self.0.id()).ok().and_then(rustix::process::Pid::from_raw) {
+        if let Some(group) =
+            i32::try_from(self.0.id()).ok().and_then(rustix::process::Pid::from_raw)
+        {
             let _ = rustix::process::kill_process_group(group, rustix::process::Signal::TERM);
         }
         let _ = self.0.wait();
@@ -99,15 +104,26 @@ impl Fleet {
         })?;
         let source = source.to_str().context("the path is not UTF-8")?;
         cli(&["repo", "import", source, "--name", "noise"])?;
-        let shown: serde_json::Value = serde_json::from_str(&cli(&["repo", "show", "noise", "-o", "json"])?)?;
-        let text = |value: &serde_json::Value| value.as_str().map(ToOwned::to_owned).context("expected a string");
-        let (router, name) = (text(&shown["clone_url"])?, text(&shown["replicas"][0]["fileserver"])?);
+        let shown: serde_json::Value =
+            serde_json::from_str(&cli(&["repo", "show", "noise", "-o", "json"])?)?;
+        let text = |value: &serde_json::Value| {
+            value.as_str().map(ToOwned::to_owned).context("expected a string")
+        };
+        let (router, name) =
+            (text(&shown["clone_url"])?, text(&shown["replicas"][0]["fileserver"])?);
         let id = shown["id"].as_i64().context("expected a number")?;
         let fileserver: serde_json::Value =
             serde_json::from_str(&cli(&["fileserver", "show", &name, "-o", "json"])?)?;
         let endpoint = Endpoint { name, url: text(&fileserver["url"])? };
         let database = format!("sqlite:{}", data.join("trued.db").display());
-        let component = stdout_of(trued().args(["part", "add", "router", "bench", "--database-url", &database]))?;
+        let component = stdout_of(trued().args([
+            "component",
+            "add",
+            "router",
+            "bench",
+            "--database-url",
+            &database,
+        ]))?;
         let header = grant(&serde_json::from_str(&component)?, RepositoryId(id), &endpoint)?;
         let agent = format!("{}/v1/repositories/{id}/git", endpoint.url);
         eventually("the agent trusts the new component", || {
@@ -168,7 +184,8 @@ impl Nginx {
 }
 
 fn configuration(dir: &Path, listen: &str, socket: &Path) -> anyhow::Result<String> {
-    let backend = format!("{}/git-http-backend", stdout_of(Command::new("git").arg("--exec-path"))?);
+    let backend =
+        format!("{}/git-http-backend", stdout_of(Command::new("git").arg("--exec-path"))?);
     let user = stdout_of(Command::new("id").args(["-u", "-n"]))?;
     let group = stdout_of(Command::new("id").args(["-g", "-n"]))?;
     let user = if user == "root" { format!("user {user} {group};") } else { String::new() };
@@ -203,7 +220,8 @@ impl Clients<'_> {
             let mut command = client(self.dir, &self.fleet.header);
             timed(|| stdout_of(command.args(["ls-remote", "-q", url])).map(drop))
         };
-        let urls = [&self.fleet.router, &self.fleet.agent, &self.nginx.repository("read")].map(String::clone);
+        let urls = [&self.fleet.router, &self.fleet.agent, &self.nginx.repository("read")]
+            .map(String::clone);
         let durations = alternate(rounds, 3, |variant, _| list(&urls[variant]))?;
         print_table("ls-remote", &["router", "agent directly", "http-backend"], &durations);
         Ok(())
@@ -213,11 +231,14 @@ impl Clients<'_> {
         let to = self.dir.join("clone");
         let clone = |url: &str| {
             let mut command = client(self.dir, &self.fleet.header);
-            let durations = timed(|| stdout_of(command.args(["clone", "-q", "--bare", url]).arg(&to)).map(drop));
+            let durations = timed(|| {
+                stdout_of(command.args(["clone", "-q", "--bare", url]).arg(&to)).map(drop)
+            });
             std::fs::remove_dir_all(&to)?;
             durations
         };
-        let urls = [&self.fleet.router, &self.fleet.agent, &self.nginx.repository("read")].map(String::clone);
+        let urls = [&self.fleet.router, &self.fleet.agent, &self.nginx.repository("read")]
+            .map(String::clone);
         let durations = alternate(rounds, 3, |variant, _| clone(&urls[variant]))?;
         print_table("clone", &["router", "agent directly", "http-backend"], &durations);
         Ok(())
@@ -228,7 +249,8 @@ impl Clients<'_> {
         let three = ["one", "two", "three"].map(|name| self.nginx.repository(name));
         let durations = alternate(rounds, 3, |variant, round| {
             let message = format!("{variant} {round}");
-            let commit = git(&source, &["commit-tree", "HEAD^{tree}", "-p", "HEAD", "-m", &message])?;
+            let commit =
+                git(&source, &["commit-tree", "HEAD^{tree}", "-p", "HEAD", "-m", &message])?;
             let refspec = format!("{commit}:refs/heads/b{variant}-{round}");
             let to = match variant {
                 0 => std::slice::from_ref(&self.fleet.router),
@@ -237,7 +259,11 @@ impl Clients<'_> {
             };
             timed(|| push_concurrently(&source, to, &refspec))
         })?;
-        print_table("push", &["router, three replicas", "http-backend, three at once", "http-backend, one"], &durations);
+        print_table(
+            "push",
+            &["router, three replicas", "http-backend, three at once", "http-backend, one"],
+            &durations,
+        );
         Ok(())
     }
 }
@@ -279,8 +305,11 @@ fn alternate(
 fn print_table(operation: &str, names: &[&str], durations: &[Vec<Duration>]) {
     let medians: Vec<f64> = durations.iter().map(|times| median(times)).collect();
     for (name, time) in names.iter().zip(&medians) {
-        let ratios =
-            medians.iter().map(|other| format!("{:6.3}", time / other)).collect::<Vec<_>>().join(" ");
+        let ratios = medians
+            .iter()
+            .map(|other| format!("{:6.3}", time / other))
+            .collect::<Vec<_>>()
+            .join(" ");
         println!("{operation:10} {name:28} {:9.1} ms   ratios: {ratios}", time * 1e3);
     }
 }
@@ -333,8 +362,10 @@ fn git(dir: &Path, arguments: &[&str]) -> anyhow::Result<String> {
 
 /// Runs a command and returns its stdout. The error includes its stderr.
 fn stdout_of(command: &mut Command) -> anyhow::Result<String> {
-    let output =
-        command.stdin(Stdio::null()).output().with_context(|| format!("failed to run {command:?}"))?;
+    let output = command
+        .stdin(Stdio::null())
+        .output()
+        .with_context(|| format!("failed to run {command:?}"))?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{command:?}: {}: {stderr}", output.status);
     Ok(String::from_utf8(output.stdout)?.trim_end().to_owned())

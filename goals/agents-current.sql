@@ -1,20 +1,19 @@
 -- goal:       agents-current
--- summary:    Every fileserver that is there runs an agent and a git no older than the fleet's minimum.
+-- summary:    Every reachable fileserver runs at least the minimum agent and git versions.
 -- subject:    fileserver
 -- population: fileservers
 -- severity:   low
 -- param:      agent = "0.1.0"
 -- param:      git = "2.39"
 --
--- A fleet is upgraded one fileserver at a time, and one is always forgotten. Raise the
--- minimum when an upgrade begins: what is still to be done is then a list.
+-- Raise the minimum at the start of a rolling upgrade. The findings then list the fileservers that
+-- still need upgrading.
 --
--- Versions are compared as numbers, so 2.9 is older than 2.39. What follows the third
--- number (-rc.1, .windows.1) is left aside. A fileserver that has not said a version yet,
--- or is offline, or is to be retired is not returned: what it runs is not known, or does
--- not matter.
+-- Versions are compared numerically, so 2.9 is older than 2.39. Anything after the third number
+-- (-rc.1, .windows.1) is ignored. Fileservers that are offline, retiring or have not reported a
+-- version are skipped.
 --
--- Both engines know ltrim: what it removes is the leading number.
+-- The query splits versions with ltrim because both database engines support it.
 WITH said(text) AS (
   SELECT agent_version FROM fileservers WHERE agent_version IS NOT NULL
    UNION SELECT git_version FROM fileservers WHERE git_version IS NOT NULL

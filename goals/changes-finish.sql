@@ -1,5 +1,5 @@
 -- goal:       changes-finish
--- summary:    No copy and no removal was left half done.
+-- summary:    No replica creation or removal is left unfinished.
 -- subject:    replica
 -- repair:     resume
 -- timeout:    30s
@@ -7,16 +7,16 @@
 -- param:      after = 1h
 -- param:      per_gib = 30m
 --
--- A worker that dies leaves a row that says what was begun. Mostly the next attempt goes
--- on with it. Where nobody wants that copy any more, or its finding was closed, the row
--- would stand for ever, and count as a place that is taken.
+-- A worker that crashes leaves its replica row in state `creating` or `removing`. Usually the next
+-- attempt continues the work. If the replica is no longer needed or the finding has closed, the row
+-- would stay forever and block placement on that fileserver.
 --
--- Far longer than its like takes: an hour and half an hour for each GiB. What a live
--- attempt works on is left alone, but for the attempt of this goal's own repair. The
--- copies of removed repositories are another goal's.
+-- The threshold, :after plus :per_gib for each GiB, is far above the normal duration. Repositories
+-- with a live attempt are skipped unless the attempt is this goal's own repair. Removed
+-- repositories are handled by removals-finish.
 SELECT r.repository_id, r.fileserver_id, 250 AS priority,
-       CASE WHEN r.state = 'creating' THEN 'a copy was begun and not finished'
-            ELSE 'a removal was begun and not finished' END AS reason,
+       CASE WHEN r.state = 'creating' THEN 'replica creation was interrupted'
+            ELSE 'replica removal was interrupted' END AS reason,
        r.state, r.state_since
   FROM replicas r
   JOIN repositories p ON p.id = r.repository_id

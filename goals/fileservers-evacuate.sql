@@ -1,30 +1,30 @@
 -- goal:       fileservers-evacuate
--- summary:    What is to leave a fileserver, and is not needed there any more, has left it.
+-- summary:    Replicas that are being evacuated or moved are removed once they are no longer needed.
 -- subject:    replica
 -- repair:     evacuate
 -- timeout:    60s
 -- population: replicas
--- scope:      suspects
+-- scope:      candidates
 --
--- On an evacuating or retiring fileserver, or marked leaving because a better place has a
--- copy by now: such a replica goes once as many others as are wanted count and are good.
--- Until then replicas-suffice makes those others; nothing here waits for it.
+-- This goal covers replicas on evacuating or retiring fileservers, and replicas marked `leaving`
+-- after a move. A replica is removed once enough other healthy, countable replicas exist to meet
+-- the replication factor. The replicas-suffice goal creates those independently.
 --
--- A removal that was begun and that nobody is at any more comes first: its copy is at its
--- place or set aside, and nobody knows which until it is finished.
+-- An abandoned removal has the highest priority. Until it finishes, the replica may be either in
+-- place or in quarantine.
 --
--- The number of others is asked per replica, not by a GROUP BY: on a fleet that is well
--- there are none of these, and one that is emptied pays for its own replicas alone.
+-- The other replicas are counted in a subquery instead of with GROUP BY, so the cost depends only
+-- on the number of replicas being evacuated.
 --
--- A slight suspect needs all of its copies, and none is leaving.
--- The CROSS JOIN makes SQLite begin with the suspects.
+-- Single-fault candidates are skipped because they have no surplus or leaving replica. CROSS JOIN
+-- forces SQLite to start from the candidates.
 SELECT r.repository_id, r.fileserver_id,
        CASE r.state WHEN 'removing' THEN 300 ELSE 150 END AS priority,
-       CASE r.state WHEN 'removing' THEN 'its removal was begun' WHEN 'leaving' THEN 'leaving, and not needed here'
-            ELSE 'on a fileserver that is to ' || f.intent || ', and not needed there' END AS reason,
-       r.bytes, p.wanted
-  FROM suspect s CROSS JOIN replicas r CROSS JOIN fileservers f CROSS JOIN repositories p
- WHERE NOT s.slight AND r.repository_id = s.repository_id AND f.id = r.fileserver_id AND p.id = r.repository_id
+       CASE r.state WHEN 'removing' THEN 'unfinished removal' WHEN 'leaving' THEN 'leaving and no longer needed'
+            ELSE 'no longer needed on a fileserver set to ' || f.intent END AS reason,
+       r.bytes, p.replication_factor
+  FROM candidates s CROSS JOIN replicas r CROSS JOIN fileservers f CROSS JOIN repositories p
+ WHERE NOT s.single_fault AND r.repository_id = s.repository_id AND f.id = r.fileserver_id AND p.id = r.repository_id
    AND p.removed_at IS NULL AND f.health = 'online'
    AND ((r.state = 'removing'
          AND NOT EXISTS (SELECT 1 FROM attempts a WHERE a.repository_id = r.repository_id AND a.step = 'remove'
@@ -32,4 +32,4 @@ SELECT r.repository_id, r.fileserver_id,
         OR ((r.state = 'leaving' OR (r.state = 'live' AND f.intent IN ('evacuate', 'retire')))
             AND (SELECT count(*) FROM replicas o JOIN fileservers g ON g.id = o.fileserver_id
                   WHERE o.repository_id = r.repository_id AND o.fileserver_id <> r.fileserver_id
-                    AND o.state = 'live' AND o.in_sync AND g.counts AND g.health = 'online') >= p.wanted));
+                    AND o.state = 'live' AND o.in_sync AND g.counts_for_replication AND g.health = 'online') >= p.replication_factor));

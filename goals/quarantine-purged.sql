@@ -1,20 +1,20 @@
 -- goal:       quarantine-purged
--- summary:    No copy that was set aside stays in quarantine for over :age.
+-- summary:    Quarantined replicas are deleted after :age.
 -- subject:    replica
 -- repair:     purge
 -- timeout:    30s
 -- population: replicas
--- brake:      none
+-- breaker:    none
 -- param:      age = 7d
 --
--- A week is for people: whatever took a copy away by mistake, the copy is still there. One
--- whose repository has no good copy left is kept for as long as that is so; if such a one is
--- removed, by mistake or to make room for its name, that takes another :age.
+-- The delay gives operators time to recover a replica that was removed by mistake. A quarantined
+-- replica is kept for as long as its repository has no healthy replica. If such a repository is
+-- removed, by mistake or to free its name, the replica is kept for another :age.
 --
--- One at a time for each replica, the oldest: its path is its number and the moment, so the
--- first by name. No brake: nothing here is a replica, and where many were set aside at
--- once, an evacuation was wished for a week ago.
-SELECT q.repository_id, q.fileserver_id, 10 AS priority, 'set aside: ' || q.reason AS reason, q.path, q.bytes, q.since
+-- Only the oldest entry for each replica is returned. Paths consist of the repository ID and a
+-- timestamp, so the oldest sorts first. This goal has no circuit breaker because it never deletes a
+-- live replica, and a large batch is the expected result of an earlier evacuation.
+SELECT q.repository_id, q.fileserver_id, 10 AS priority, 'quarantined: ' || q.reason AS reason, q.path, q.bytes, q.since
   FROM quarantine q
   JOIN fileservers f ON f.id = q.fileserver_id
  WHERE q.since < :now - :age AND f.health = 'online'

@@ -1,19 +1,19 @@
 -- goal:       removals-finish
--- summary:    Of a repository removed longer ago than its retention no copy is left.
+-- summary:    The replicas of a removed repository are deleted after the retention period.
 -- subject:    replica
 -- repair:     purge
 -- timeout:    60s
 -- population: replicas
--- brake:      none
+-- breaker:    none
 -- param:      retention = 7d
 --
--- `trued repo remove` marks the replicas and deletes no data; until the retention is over
--- `trued repo undelete` brings them back. The last copy to go leaves a tombstone.
+-- `trued repo remove` marks the replicas but deletes no data, and `trued repo undelete` restores
+-- them until the retention period ends. Deleting the last replica leaves a tombstone.
 --
--- The CROSS JOIN makes SQLite begin with the few repositories that were removed.
+-- CROSS JOIN forces SQLite to start from the few removed repositories.
 --
--- No brake: each of these was asked for by name, and what is not removed is refused by the
--- repair itself.
+-- This goal has no circuit breaker because each repository was removed explicitly, and the repair
+-- refuses to purge a repository that is not marked as removed.
 SELECT r.repository_id, r.fileserver_id, 20 AS priority,
        COALESCE(p.removed_name, p.name) || ' was removed' AS reason, r.bytes, p.removed_at
   FROM repositories p CROSS JOIN replicas r

@@ -1,35 +1,35 @@
 -- goal:       replicas-not-excess
--- summary:    No repository has more countable replicas than it ought to have for over :patience.
+-- summary:    No repository exceeds its replication factor for longer than :patience.
 -- subject:    replica
 -- repair:     trim
 -- timeout:    60s
 -- population: replicas
--- scope:      suspects
+-- scope:      candidates
 -- param:      patience = 1h
 --
--- One too many is what a fileserver leaves behind that was thought lost and came back, or
--- what a copy in another rack was made for. It is no harm, so nothing is done in a hurry:
--- all replicas must be live, in sync and on fileservers that were online for the hour, and
--- nothing else may be under way for the repository.
+-- A surplus replica appears when a fileserver returns after its replicas were replaced, or when
+-- racks-differ adds a replica. It is harmless, so the goal is conservative. All replicas must be
+-- live, in sync and on fileservers that have been online for :patience, and no other change to the
+-- repository may be in progress.
 --
--- The worst placed goes: one that shares its rack with another, else the one on the fullest
--- fileserver (in tenths, so that a disk that fills a little does not change the choice from
--- one evaluation to the next), else the one with the highest number.
+-- The goal selects a replica that shares a rack, then the one on the fullest fileserver, then the
+-- one with the highest fileserver ID. Utilization is compared in steps of 10% so that the choice is
+-- stable between evaluations.
 --
--- A slight suspect has no copy too many. `miscounted` follows from the comparison beside it, but
--- PostgreSQL knows how rare it is: it takes the comparison alone for true of every third
--- repository, and reads all replicas for so many.
--- The CROSS JOIN makes SQLite begin with the suspects.
+-- Single-fault candidates are skipped because they have no surplus replica. `miscounted` is
+-- logically redundant, but PostgreSQL has statistics for it. Without it, PostgreSQL estimates that
+-- a third of all repositories match and scans all replicas. CROSS JOIN forces SQLite to start from
+-- the candidates.
 SELECT r.repository_id, r.fileserver_id, 40 AS priority,
-       CAST(p.replica_count AS TEXT) || ' copies, ' || CAST(p.wanted AS TEXT) || ' wanted' AS reason,
-       r.bytes, p.wanted, p.replica_count AS replicas
-  FROM suspect s CROSS JOIN repositories p CROSS JOIN replicas r
- WHERE NOT s.slight AND p.id = s.repository_id AND r.repository_id = p.id
-   AND p.removed_at IS NULL AND p.miscounted AND p.replica_count > p.wanted
+       CAST(p.replica_count AS TEXT) || ' replicas (replication factor ' || CAST(p.replication_factor AS TEXT) || ')' AS reason,
+       r.bytes, p.replication_factor, p.replica_count AS replicas
+  FROM candidates s CROSS JOIN repositories p CROSS JOIN replicas r
+ WHERE NOT s.single_fault AND p.id = s.repository_id AND r.repository_id = p.id
+   AND p.removed_at IS NULL AND p.miscounted AND p.replica_count > p.replication_factor
    AND NOT EXISTS (SELECT 1 FROM replicas o JOIN fileservers g ON g.id = o.fileserver_id
                     WHERE o.repository_id = p.id
                       AND (o.state <> 'live' OR NOT o.in_sync OR o.state_since > :now - :patience
-                           OR NOT g.counts OR g.health <> 'online' OR g.health_since > :now - :patience))
+                           OR NOT g.counts_for_replication OR g.health <> 'online' OR g.health_since > :now - :patience))
    AND r.fileserver_id =
        (SELECT w.fileserver_id
           FROM replicas w JOIN fileservers h ON h.id = w.fileserver_id

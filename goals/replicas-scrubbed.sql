@@ -1,22 +1,21 @@
 -- goal:       replicas-scrubbed
--- summary:    Every object of every replica was checked in the last :age.
+-- summary:    Every object in every replica was checked within the last :age.
 -- subject:    replica
 -- repair:     scrub
 -- timeout:    30s
 -- population: replicas
--- brake:      none
+-- breaker:    none
 -- param:      age = 30d
 -- param:      most = 20000
 -- recheck:    SELECT 1 FROM replicas r JOIN fileservers f ON f.id = r.fileserver_id WHERE r.repository_id = :repository_id AND r.fileserver_id = :fileserver_id AND r.in_sync AND r.state IN ('live', 'leaving') AND f.health = 'online' AND COALESCE(r.scrubbed_at, r.state_since) < :now - :age
 --
--- A flipped bit is invisible to references and to a walk along them: only reading every
--- object finds it. A copy that was never scrubbed counts from when it was made, for it
--- was hashed and walked whole then; so a new fleet is not read through on its first day.
+-- Comparing refs and checking connectivity do not detect a flipped bit; only reading every object
+-- does. A replica that has never been scrubbed ages from its creation, when it was fully checked,
+-- so a new fleet is not scrubbed on its first day.
 --
--- At most 20,000 at once: with a hundred million replicas a month's due ones must not become
--- one evaluation's findings. Fileservers take turns as in replicas-verified: a slow one, whose
--- copies wait longest, keeps no other from being scrubbed. Copies that were made at one moment
--- are spread over the hour after it.
+-- At most :most rows are returned, so that a fleet of 100 million replicas does not open a month of
+-- work in one evaluation. Fileservers take turns as in replicas-verified, so a slow fileserver
+-- cannot starve the others. Replicas created at the same time are spread over the following hour.
 --
 -- `trued repo scrub` sets scrubbed_at to 0, which sorts those replicas first.
 WITH RECURSIVE turns (fileserver_id, turn, since, until) AS (
@@ -36,7 +35,7 @@ WITH RECURSIVE turns (fileserver_id, turn, since, until) AS (
    LIMIT (SELECT 2 * count(*) FROM fileservers WHERE health = 'online')
 )
 SELECT r.repository_id, r.fileserver_id, CASE r.scrubbed_at WHEN 0 THEN 100 ELSE 20 END AS priority,
-       CASE r.scrubbed_at WHEN 0 THEN 'scrub requested' ELSE 'not scrubbed lately' END AS reason, r.bytes, r.scrubbed_at
+       CASE r.scrubbed_at WHEN 0 THEN 'scrub requested' ELSE 'scrub overdue' END AS reason, r.bytes, r.scrubbed_at
   FROM taken t CROSS JOIN replicas r
  WHERE r.fileserver_id = t.fileserver_id AND r.in_sync AND r.state IN ('live', 'leaving')
    AND COALESCE(r.scrubbed_at, r.state_since + r.repository_id % 3600000) > t.since

@@ -1,21 +1,21 @@
 -- goal:       writes-settle
--- summary:    No push is left without an outcome.
+-- summary:    Every in-doubt push is recovered.
 -- subject:    repository
 -- repair:     settle
 -- timeout:    30s
 -- population: repositories
 -- param:      after = 5s
 --
--- A router renews the lease of its push while it works on it. One whose lease is over has
--- lost its router, or its router has lost SQL; until it is settled nobody else pushes there.
--- A router that meets it settles it by itself, so this is for repositories that nobody
--- pushes to. Reads the index of open pushes alone, which are few.
+-- A router renews the lease of a push while processing it. An expired lease means that the router
+-- crashed or lost its database connection. The repository accepts no other push until this one is
+-- recovered. A router recovers an in-doubt push when the next push arrives, so this goal matters
+-- for idle repositories. The query reads only the small index of open pushes.
 --
--- No lease is longer than ten minutes: one that is was given before the clock went back.
+-- Leases last at most ten minutes. A longer one was granted before the clock was set back.
 SELECT u.repository_id,
        CASE WHEN u.undecided IS NULL THEN 400 ELSE 350 END AS priority,
-       CASE WHEN u.undecided IS NULL THEN 'a push lost its router before its outcome was written'
-            ELSE 'no rule can decide a push: ' || u.undecided END AS reason,
+       CASE WHEN u.undecided IS NULL THEN 'in-doubt push: the router did not record an outcome'
+            ELSE 'cannot recover an in-doubt push: ' || u.undecided END AS reason,
        u.router, u.base_version, u.opened_at, u.lease_until
   FROM pushes u
   JOIN repositories p ON p.id = u.repository_id
@@ -23,7 +23,7 @@ SELECT u.repository_id,
    AND p.removed_at IS NULL
    AND NOT EXISTS (SELECT 1 FROM adoptions a WHERE a.repository_id = u.repository_id)
 UNION ALL
-SELECT a.repository_id, 450, 'a person wishes that one copy be adopted', NULL, p.version, a.wished_at, NULL
+SELECT a.repository_id, 450, 'an operator requested adoption of a replica', NULL, p.version, a.requested_at, NULL
   FROM adoptions a
   JOIN repositories p ON p.id = a.repository_id
  WHERE p.removed_at IS NULL;

@@ -2,7 +2,7 @@
 //! result.
 //!
 //! These tests run serially in their own binary so that nothing else affects memory use.
-//! `TRUED_TEST_ROWS` sets the row count; `docs/performance.md` has results for ten million.
+//! `TRUED_TEST_ROWS` sets the row count. Results are in `docs/explanation/performance.md`.
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
@@ -12,7 +12,7 @@ use trued_db::findings::{FindingMerge, MergeParams, MergeSummary};
 use trued_db::goals;
 use trued_db::scratch::ScratchDatabase;
 use trued_goals::session::GoalEvaluator;
-use trued_goals::{SqlEngine, Goal};
+use trued_goals::{Goal, SqlEngine};
 use trued_model::finding::Violation;
 
 static SERIAL: Mutex<()> = Mutex::const_new(());
@@ -29,9 +29,10 @@ fn rows() -> u64 {
 
 fn goal(engine: SqlEngine, rows: u64, max_rows: u64) -> Goal {
     let text = format!(
-        "-- goal: too-many\n-- summary: X.\n-- subject: repository\n-- timeout: 2h\n-- max-rows: {max_rows}\n--\n\
-         WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {rows})\n\
-         SELECT i AS repository_id, 'far too many' AS reason, 3 AS wanted, 2 AS countable FROM n\n"
+        "-- goal: too-many\n-- summary: X.\n-- subject: repository\n-- timeout: 2h\n\
+         -- max-rows: {max_rows}\n--\nWITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 \
+         FROM n WHERE i < {rows})\nSELECT i AS repository_id, 'far too many' AS reason, 3 AS \
+         replication_factor, 2 AS countable FROM n\n"
     );
     Goal::parse(Path::new("goals/too-many.sql"), &text, engine).unwrap()
 }
@@ -45,7 +46,7 @@ async fn evaluate(scratch: &ScratchDatabase, source: &GoalEvaluator, goal: &Goal
         subject: goal.subject,
         repair: None,
         last_replicas: false,
-        began_at: db.now().await.unwrap(),
+        started_at: db.now().await.unwrap(),
         lag_ms: 0,
         backoff_ms: vec![0],
         stuck_after: 3,
@@ -88,7 +89,11 @@ async fn assert_memory_bounded(scratch: ScratchDatabase, engine: SqlEngine) {
     let grown = proc_status_kib("VmHWM").saturating_sub(before);
     println!("{engine:?}: {rows} rows, {stored} stored: grew by {grown} KiB");
     let state = goals::states(scratch.database()).await.unwrap().remove(0);
-    assert_eq!((merged.returned.unsigned_abs(), merged.truncated), (rows, false), "the count must be exact");
+    assert_eq!(
+        (merged.returned.unsigned_abs(), merged.truncated),
+        (rows, false),
+        "the count must be exact"
+    );
     assert_eq!((state.findings.unsigned_abs(), state.is_lower_bound), (rows, false));
     assert_eq!(merged.opened.unsigned_abs(), stored - 1_000);
     assert!(grown < limit_kib(rows), "{engine:?}: grew by {grown} KiB");
@@ -100,7 +105,8 @@ async fn memory_is_bounded_for_huge_results() {
     let _alone = SERIAL.lock().await;
     assert_memory_bounded(ScratchDatabase::sqlite().await.unwrap(), SqlEngine::Sqlite).await;
     if let Ok(url) = std::env::var("TRUED_TEST_POSTGRES_URL") {
-        assert_memory_bounded(ScratchDatabase::postgres(&url).await.unwrap(), SqlEngine::Postgres).await;
+        assert_memory_bounded(ScratchDatabase::postgres(&url).await.unwrap(), SqlEngine::Postgres)
+            .await;
     }
 }
 
@@ -113,7 +119,11 @@ async fn assert_count_is_lower_bound(scratch: ScratchDatabase, engine: SqlEngine
     let state = goals::states(scratch.database()).await.unwrap().remove(0);
     assert_eq!((state.findings, state.is_lower_bound), (merged.returned, true), "{engine:?}");
     let again = evaluate(&scratch, &source, &goal).await;
-    assert_eq!((again.truncated, again.opened, again.closed), (true, 0, 0), "{engine:?}: the findings must not change");
+    assert_eq!(
+        (again.truncated, again.opened, again.closed),
+        (true, 0, 0),
+        "{engine:?}: the findings must not change"
+    );
     scratch.close().await;
 }
 
@@ -124,6 +134,10 @@ async fn slow_count_is_reported_as_lower_bound() {
     let _alone = SERIAL.lock().await;
     assert_count_is_lower_bound(ScratchDatabase::sqlite().await.unwrap(), SqlEngine::Sqlite).await;
     if let Ok(url) = std::env::var("TRUED_TEST_POSTGRES_URL") {
-        assert_count_is_lower_bound(ScratchDatabase::postgres(&url).await.unwrap(), SqlEngine::Postgres).await;
+        assert_count_is_lower_bound(
+            ScratchDatabase::postgres(&url).await.unwrap(),
+            SqlEngine::Postgres,
+        )
+        .await;
     }
 }

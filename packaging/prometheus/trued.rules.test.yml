@@ -1,4 +1,4 @@
-# Each alert fires where it should, and clears when its cause is gone: `promtool test rules trued.rules.test.yml`.
+# Checks that each alert fires and resolves. Run `promtool test rules trued.rules.test.yml`.
 rule_files: [trued.rules.yml]
 evaluation_interval: 1m
 tests:
@@ -13,82 +13,82 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, job: trued-worker, instance: w-1 }
             exp_annotations:
-              summary: "trued-worker at w-1 does not answer"
+              summary: "trued-worker at w-1 is down"
               runbook: docs/runbook/TRUED_DOWN.md
       - eval_time: 15m
         alertname: TruedDown
         exp_alerts: []
-  - name: TruedSqlAway
+  - name: TruedDatabaseDown
     interval: 1m
     input_series:
-      - series: 'trued_sql_up{instance="ctl-1"}'
+      - series: 'trued_database_up{instance="ctl-1"}'
         values: '1 0x9 1x10'
-      - series: 'trued_sql_up{instance="ctl-2"}'
+      - series: 'trued_database_up{instance="ctl-2"}'
         values: '0x10 1x10'
     alert_rule_test:
       - eval_time: 5m
-        alertname: TruedSqlAway
+        alertname: TruedDatabaseDown
         exp_alerts:
           - exp_labels: { severity: page }
             exp_annotations:
-              summary: "No part of trued can write to its database: nothing is repaired, and nobody can push"
-              runbook: docs/runbook/SQL_AWAY.md
+              summary: "No trued component can write to the database; pushes and repairs are blocked"
+              runbook: docs/runbook/DATABASE_DOWN.md
       - eval_time: 15m
-        alertname: TruedSqlAway
+        alertname: TruedDatabaseDown
         exp_alerts: []
-  - name: TruedNoCopy
+  - name: TruedNoReplica
     interval: 1m
     input_series:
-      - series: 'trued_health_code{code="NO_COPY",instance="ctl-1"}'
+      - series: 'trued_health_code{code="NO_REPLICA",instance="ctl-1"}'
         values: '0 1x9 0x10'
-      - series: 'trued_health_code{code="NO_COPY",instance="ctl-2"}'
+      - series: 'trued_health_code{code="NO_REPLICA",instance="ctl-2"}'
         values: '0 1x9 0x10'
     alert_rule_test:
       - eval_time: 2m
-        alertname: TruedNoCopy
+        alertname: TruedNoReplica
         exp_alerts:
           - exp_labels: { severity: page }
             exp_annotations:
-              summary: "A repository has no good copy anywhere"
-              runbook: docs/runbook/NO_COPY.md
+              summary: "A repository has no healthy replica"
+              runbook: docs/runbook/NO_REPLICA.md
       - eval_time: 15m
-        alertname: TruedNoCopy
+        alertname: TruedNoReplica
         exp_alerts: []
-  - name: TruedLastCopy
+  - name: TruedLastReplica
     interval: 1m
     input_series:
-      - series: 'trued_health_code{code="LAST_COPY",instance="ctl-1"}'
+      - series: 'trued_health_code{code="LAST_REPLICA",instance="ctl-1"}'
         values: '0 1x9 0x10'
-      - series: 'trued_health_code{code="LAST_COPY",instance="ctl-2"}'
+      - series: 'trued_health_code{code="LAST_REPLICA",instance="ctl-2"}'
         values: '0 1x9 0x10'
     alert_rule_test:
       - eval_time: 8m
-        alertname: TruedLastCopy
+        alertname: TruedLastReplica
         exp_alerts:
           - exp_labels: { severity: page }
             exp_annotations:
-              summary: "A repository is down to one good copy, and was not mended in five minutes"
-              runbook: docs/runbook/LAST_COPY.md
+              summary: "A repository has had only one healthy replica for 5 minutes"
+              runbook: docs/runbook/LAST_REPLICA.md
       - eval_time: 15m
-        alertname: TruedLastCopy
+        alertname: TruedLastReplica
         exp_alerts: []
-  - name: TruedHistoryLost
+  - name: TruedDatabaseBehind
     interval: 1m
     input_series:
-      - series: 'trued_health_code{code="HISTORY_LOST",instance="ctl-1"}'
+      - series: 'trued_health_code{code="DATABASE_BEHIND",instance="ctl-1"}'
         values: '0 1x9 0x10'
-      - series: 'trued_health_code{code="HISTORY_LOST",instance="ctl-2"}'
+      - series: 'trued_health_code{code="DATABASE_BEHIND",instance="ctl-2"}'
         values: '0 1x9 0x10'
     alert_rule_test:
       - eval_time: 2m
-        alertname: TruedHistoryLost
+        alertname: TruedDatabaseBehind
         exp_alerts:
           - exp_labels: { severity: page }
             exp_annotations:
-              summary: "Copies know more pushes than the database: it went back in time"
-              runbook: docs/runbook/HISTORY_LOST.md
+              summary: "Replicas are ahead of the database, which may have been rolled back"
+              runbook: docs/runbook/DATABASE_BEHIND.md
       - eval_time: 15m
-        alertname: TruedHistoryLost
+        alertname: TruedDatabaseBehind
         exp_alerts: []
   - name: TruedFileserverEmpty
     interval: 1m
@@ -103,12 +103,12 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page }
             exp_annotations:
-              summary: "A fileserver answers with another disk than the one that held its copies"
+              summary: "A fileserver reports an empty or replaced storage root"
               runbook: docs/runbook/FILESERVER_EMPTY.md
       - eval_time: 15m
         alertname: TruedFileserverEmpty
         exp_alerts: []
-  - name: TruedRoutersFail
+  - name: TruedRoutersFailing
     interval: 1m
     input_series:
       - series: 'trued_router_reads_total{outcome="served"}'
@@ -119,16 +119,16 @@ tests:
         values: '0+10x60'
     alert_rule_test:
       - eval_time: 25m
-        alertname: TruedRoutersFail
+        alertname: TruedRoutersFailing
         exp_alerts:
           - exp_labels: { severity: page }
             exp_annotations:
-              summary: "5% of clones and fetches, or of pushes, fail"
-              runbook: docs/runbook/ROUTERS_FAIL.md
+              summary: "5% of reads or pushes are failing"
+              runbook: docs/runbook/ROUTERS_FAILING.md
       - eval_time: 55m
-        alertname: TruedRoutersFail
+        alertname: TruedRoutersFailing
         exp_alerts: []
-  - name: TruedRoutersFail, where no push is taken
+  - name: TruedRoutersFailing, when only pushes fail
     interval: 1m
     input_series:
       - series: 'trued_router_reads_total{outcome="served"}'
@@ -139,14 +139,14 @@ tests:
         values: '0+5x30 150x30'
     alert_rule_test:
       - eval_time: 25m
-        alertname: TruedRoutersFail
+        alertname: TruedRoutersFailing
         exp_alerts:
           - exp_labels: { severity: page }
             exp_annotations:
-              summary: "50% of clones and fetches, or of pushes, fail"
-              runbook: docs/runbook/ROUTERS_FAIL.md
+              summary: "50% of reads or pushes are failing"
+              runbook: docs/runbook/ROUTERS_FAILING.md
       - eval_time: 55m
-        alertname: TruedRoutersFail
+        alertname: TruedRoutersFailing
         exp_alerts: []
   - name: TruedBacklogStalled
     interval: 1m
@@ -161,7 +161,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket }
             exp_annotations:
-              summary: "Repairs could start, and nothing of them was done for a quarter of an hour"
+              summary: "Repairs are ready but have made no progress for 15 minutes"
               runbook: docs/runbook/BACKLOG_STALLED.md
       - eval_time: 15m
         alertname: TruedBacklogStalled
@@ -179,28 +179,28 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, goal: racks-differ }
             exp_annotations:
-              summary: "Nobody knows whether goal racks-differ is met"
+              summary: "The state of goal racks-differ is unknown"
               runbook: docs/runbook/GOAL_STALE.md
       - eval_time: 35m
         alertname: TruedGoalUnknown
         exp_alerts: []
-  - name: TruedBraked
+  - name: TruedBreakerOpen
     interval: 1m
     input_series:
-      - series: 'trued_health_code{code="GOAL_BRAKED",instance="ctl-1"}'
+      - series: 'trued_health_code{code="BREAKER_OPEN",instance="ctl-1"}'
         values: '0 1x29 0x10'
-      - series: 'trued_health_code{code="GOAL_BRAKED",instance="ctl-2"}'
+      - series: 'trued_health_code{code="BREAKER_OPEN",instance="ctl-2"}'
         values: '0 1x29 0x10'
     alert_rule_test:
       - eval_time: 20m
-        alertname: TruedBraked
+        alertname: TruedBreakerOpen
         exp_alerts:
           - exp_labels: { severity: ticket }
             exp_annotations:
-              summary: "A brake holds repairs, and nobody has said that it is right or wrong"
-              runbook: docs/runbook/GOAL_BRAKED.md
+              summary: "A circuit breaker is blocking repairs and awaits review"
+              runbook: docs/runbook/BREAKER_OPEN.md
       - eval_time: 35m
-        alertname: TruedBraked
+        alertname: TruedBreakerOpen
         exp_alerts: []
   - name: TruedStuck
     interval: 1m
@@ -215,30 +215,30 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket }
             exp_annotations:
-              summary: "3 findings need a person: their repairs do not help"
+              summary: "3 findings are stuck and need operator attention"
               runbook: docs/runbook/REPOSITORY_STUCK.md
       - eval_time: 35m
         alertname: TruedStuck
         exp_alerts: []
-  - name: TruedFileserverSilent
+  - name: TruedFileserverDown
     interval: 1m
     input_series:
       - series: 'trued_fileservers{health="offline"}'
         values: '0 2x44 0x10'
-      - series: 'trued_health_code{code="FILESERVER_SILENT",instance="ctl-1"}'
+      - series: 'trued_health_code{code="FILESERVER_DOWN",instance="ctl-1"}'
         values: '0 1x44 0x10'
     alert_rule_test:
       - eval_time: 40m
-        alertname: TruedFileserverSilent
+        alertname: TruedFileserverDown
         exp_alerts:
           - exp_labels: { severity: ticket }
             exp_annotations:
               summary: "2 fileservers are offline"
-              runbook: docs/runbook/FILESERVER_SILENT.md
+              runbook: docs/runbook/FILESERVER_DOWN.md
       - eval_time: 50m
-        alertname: TruedFileserverSilent
+        alertname: TruedFileserverDown
         exp_alerts: []
-  - name: TruedStuck, muted after a while
+  - name: TruedStuck, resolved by a mute
     interval: 1m
     input_series:
       - series: 'trued_backlog_findings{state="stuck"}'
@@ -251,26 +251,26 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket }
             exp_annotations:
-              summary: "3 findings need a person: their repairs do not help"
+              summary: "3 findings are stuck and need operator attention"
               runbook: docs/runbook/REPOSITORY_STUCK.md
       - eval_time: 35m
         alertname: TruedStuck
         exp_alerts: []
-  - name: TruedFileserverSilent, muted after a while
+  - name: TruedFileserverDown, resolved by a mute
     interval: 1m
     input_series:
       - series: 'trued_fileservers{health="offline"}'
         values: '0 2x90'
-      - series: 'trued_health_code{code="FILESERVER_SILENT",instance="ctl-1"}'
+      - series: 'trued_health_code{code="FILESERVER_DOWN",instance="ctl-1"}'
         values: '0 1x44 0x45'
     alert_rule_test:
       - eval_time: 40m
-        alertname: TruedFileserverSilent
+        alertname: TruedFileserverDown
         exp_alerts:
           - exp_labels: { severity: ticket }
             exp_annotations:
               summary: "2 fileservers are offline"
-              runbook: docs/runbook/FILESERVER_SILENT.md
+              runbook: docs/runbook/FILESERVER_DOWN.md
       - eval_time: 80m
-        alertname: TruedFileserverSilent
+        alertname: TruedFileserverDown
         exp_alerts: []

@@ -1,7 +1,9 @@
-# Alerts for trued: twelve at most, each something that a person does something about.
-# `runbook` names the page that says what. Several controllers tell the same, so each is asked for the highest value.
-# `trued health mute CODE` silences what reads that code; what is counted is told beside it.
-# Tried by `promtool test rules trued.rules.test.yml`, where each fires and clears.
+# Alerting rules for trued. Keep to at most twelve alerts, each requiring operator action.
+# The `runbook` annotation names the page with instructions. All controllers export the same
+# values, so expressions aggregate with max().
+# `trued health mute CODE` silences the alerts that use that code. Alerts on counts also test the
+# health code so that they can be muted.
+# Test with `promtool test rules trued.rules.test.yml`.
 groups:
   - name: trued
     rules:
@@ -10,47 +12,47 @@ groups:
         for: 3m
         labels: { severity: page }
         annotations:
-          summary: "{{ $labels.job }} at {{ $labels.instance }} does not answer"
+          summary: "{{ $labels.job }} at {{ $labels.instance }} is down"
           runbook: docs/runbook/TRUED_DOWN.md
 
-      - alert: TruedSqlAway
-        expr: max(trued_sql_up) == 0
+      - alert: TruedDatabaseDown
+        expr: max(trued_database_up) == 0
         for: 1m
         labels: { severity: page }
         annotations:
-          summary: "No part of trued can write to its database: nothing is repaired, and nobody can push"
-          runbook: docs/runbook/SQL_AWAY.md
+          summary: "No trued component can write to the database; pushes and repairs are blocked"
+          runbook: docs/runbook/DATABASE_DOWN.md
 
-      - alert: TruedNoCopy
-        expr: max(trued_health_code{code="NO_COPY"}) == 1
+      - alert: TruedNoReplica
+        expr: max(trued_health_code{code="NO_REPLICA"}) == 1
         labels: { severity: page }
         annotations:
-          summary: "A repository has no good copy anywhere"
-          runbook: docs/runbook/NO_COPY.md
+          summary: "A repository has no healthy replica"
+          runbook: docs/runbook/NO_REPLICA.md
 
-      - alert: TruedLastCopy
-        expr: max(trued_health_code{code="LAST_COPY"}) == 1
+      - alert: TruedLastReplica
+        expr: max(trued_health_code{code="LAST_REPLICA"}) == 1
         for: 5m
         labels: { severity: page }
         annotations:
-          summary: "A repository is down to one good copy, and was not mended in five minutes"
-          runbook: docs/runbook/LAST_COPY.md
+          summary: "A repository has had only one healthy replica for 5 minutes"
+          runbook: docs/runbook/LAST_REPLICA.md
 
-      - alert: TruedHistoryLost
-        expr: max(trued_health_code{code="HISTORY_LOST"}) == 1
+      - alert: TruedDatabaseBehind
+        expr: max(trued_health_code{code="DATABASE_BEHIND"}) == 1
         labels: { severity: page }
         annotations:
-          summary: "Copies know more pushes than the database: it went back in time"
-          runbook: docs/runbook/HISTORY_LOST.md
+          summary: "Replicas are ahead of the database, which may have been rolled back"
+          runbook: docs/runbook/DATABASE_BEHIND.md
 
       - alert: TruedFileserverEmpty
         expr: max(trued_health_code{code="FILESERVER_EMPTY"}) == 1
         labels: { severity: page }
         annotations:
-          summary: "A fileserver answers with another disk than the one that held its copies"
+          summary: "A fileserver reports an empty or replaced storage root"
           runbook: docs/runbook/FILESERVER_EMPTY.md
 
-      - alert: TruedRoutersFail
+      - alert: TruedRoutersFailing
         expr: |
           (
             sum(rate(trued_router_reads_total{outcome=~"unavailable|broken"}[10m]))
@@ -62,15 +64,15 @@ groups:
         for: 5m
         labels: { severity: page }
         annotations:
-          summary: "{{ $value | humanizePercentage }} of clones and fetches, or of pushes, fail"
-          runbook: docs/runbook/ROUTERS_FAIL.md
+          summary: "{{ $value | humanizePercentage }} of reads or pushes are failing"
+          runbook: docs/runbook/ROUTERS_FAILING.md
 
       - alert: TruedBacklogStalled
         expr: max(trued_health_code{code="BACKLOG_STALLED"}) == 1
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: "Repairs could start, and nothing of them was done for a quarter of an hour"
+          summary: "Repairs are ready but have made no progress for 15 minutes"
           runbook: docs/runbook/BACKLOG_STALLED.md
 
       - alert: TruedGoalUnknown
@@ -78,29 +80,29 @@ groups:
         for: 15m
         labels: { severity: ticket }
         annotations:
-          summary: "Nobody knows whether goal {{ $labels.goal }} is met"
+          summary: "The state of goal {{ $labels.goal }} is unknown"
           runbook: docs/runbook/GOAL_STALE.md
 
-      - alert: TruedBraked
-        expr: max(trued_health_code{code=~"GOAL_BRAKED|CONTROLLER_BLIND"}) == 1
+      - alert: TruedBreakerOpen
+        expr: max(trued_health_code{code=~"BREAKER_OPEN|CONTROLLER_PARTITIONED"}) == 1
         for: 15m
         labels: { severity: ticket }
         annotations:
-          summary: "A brake holds repairs, and nobody has said that it is right or wrong"
-          runbook: docs/runbook/GOAL_BRAKED.md
+          summary: "A circuit breaker is blocking repairs and awaits review"
+          runbook: docs/runbook/BREAKER_OPEN.md
 
       - alert: TruedStuck
         expr: max(trued_backlog_findings{state="stuck"}) > 0 and max(trued_health_code{code="REPOSITORY_STUCK"}) == 1
         for: 15m
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $value }} findings need a person: their repairs do not help"
+          summary: "{{ $value }} findings are stuck and need operator attention"
           runbook: docs/runbook/REPOSITORY_STUCK.md
 
-      - alert: TruedFileserverSilent
-        expr: max(trued_fileservers{health="offline"}) > 0 and max(trued_health_code{code="FILESERVER_SILENT"}) == 1
+      - alert: TruedFileserverDown
+        expr: max(trued_fileservers{health="offline"}) > 0 and max(trued_health_code{code="FILESERVER_DOWN"}) == 1
         for: 30m
         labels: { severity: ticket }
         annotations:
           summary: "{{ $value }} fileservers are offline"
-          runbook: docs/runbook/FILESERVER_SILENT.md
+          runbook: docs/runbook/FILESERVER_DOWN.md

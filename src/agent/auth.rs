@@ -5,12 +5,12 @@
 //! [`super::fencing`]. Errors name the mismatch but never include the grant.
 
 use super::trusted_keys::TrustedKeys;
-use trued_model::Millis;
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use trued_model::Timestamp;
 use trued_model::grant::{Action, Grant};
 use trued_model::id::RepositoryId;
 use trued_model::wire::{RpcError, RpcErrorCode};
-use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 
 /// Exceeds the length of any legitimate grant. Limits the cost of verification.
 const MAX_GRANT_LEN: usize = 8 * 1024;
@@ -25,7 +25,7 @@ pub(super) struct Authorizer {
     trusted_keys: TrustedKeys,
     /// Expiry time of each pin, keyed by the digest of the grant that created it. A long transfer
     /// that started in time may keep reading its pinned files after the grant expires.
-    pins: Mutex<HashMap<[u8; 32], Millis>>,
+    pins: Mutex<HashMap<[u8; 32], Timestamp>>,
 }
 
 /// A verified grant and its encoded form, which is forwarded to the source of a transfer.
@@ -55,15 +55,15 @@ impl Authorizer {
         text: Option<&str>,
         action: Action,
         repository: Option<RepositoryId>,
-        now: Millis,
+        now: Timestamp,
     ) -> Result<VerifiedGrant, RpcError> {
         let text = text.ok_or_else(|| forbidden("the request has no grant"))?;
         if text.len() > MAX_GRANT_LEN {
             return Err(forbidden("the grant is too long"));
         }
         let mut role = None;
-        let grant = Grant::verify(text, |part| {
-            let (signer_role, key) = self.trusted_keys.find(part)?;
+        let grant = Grant::verify(text, |component| {
+            let (signer_role, key) = self.trusted_keys.find(component)?;
             role = Some(signer_role);
             Some(key)
         })
@@ -89,7 +89,7 @@ impl Authorizer {
     /// source with the grant that authorized the transfer.
     fn check_target(&self, grant: &Grant, action: Action) -> Result<(), RpcError> {
         if action == Action::Read && matches!(grant.action, Action::Repair | Action::RecoverPush) {
-            let source = grant.source.as_ref().map(|end| end.name.as_str());
+            let source = grant.source.as_ref().map(|endpoint| endpoint.name.as_str());
             return if source == Some(self.fileserver.as_str()) {
                 Ok(())
             } else {
@@ -97,22 +97,31 @@ impl Authorizer {
             };
         }
         // A verify grant also permits observing that replica. Older workers rely on this.
-        let is_implied = action == Action::Observe && grant.action == Action::Verify && grant.repository.is_some();
+        let is_implied = action == Action::Observe
+            && grant.action == Action::Verify
+            && grant.repository.is_some();
         if grant.action != action && !is_implied {
-            return Err(forbidden(format!("the grant is for {}, but the request is for {action}", grant.action)));
+            return Err(forbidden(format!(
+                "the grant is for {}, but the request is for {action}",
+                grant.action
+            )));
         }
         if grant.destination.name != self.fileserver {
-            return Err(forbidden(format!("the grant is for fileserver {}", grant.destination.name)));
+            return Err(forbidden(format!(
+                "the grant is for fileserver {}",
+                grant.destination.name
+            )));
         }
         Ok(())
     }
 
     /// Records that a pin was created with this grant.
-    pub(super) fn record_pin(&self, text: &str, until: Millis, now: Millis) {
-        let mut pins = self.pins.lock().unwrap_or_else(PoisonError::into_inner);
+    pub(super) fn record_pin(&self, text: &str, until: Timestamp, now: Timestamp) {
+        let mut pins = self.pins.lock();
         pins.retain(|_, until| *until >= now);
         if pins.len() >= MAX_PINS
-            && let Some(first) = pins.iter().min_by_key(|(_, until)| **until).map(|(grant, _)| *grant)
+            && let Some(first) =
+                pins.iter().min_by_key(|(_, until)| **until).map(|(grant, _)| *grant)
         {
             pins.remove(&first);
         }
@@ -121,20 +130,19 @@ impl Authorizer {
 
     /// Extends the pin created with this grant. Does nothing if there is no such pin or it has
     /// expired.
-    pub(super) fn renew_pin(&self, text: &str, until: Millis, now: Millis) {
-        let mut pins = self.pins.lock().unwrap_or_else(PoisonError::into_inner);
+    pub(super) fn renew_pin(&self, text: &str, until: Timestamp, now: Timestamp) {
+        let mut pins = self.pins.lock();
         let end = pins.get_mut(blake3::hash(text.as_bytes()).as_bytes());
         if let Some(end) = end.filter(|end| **end >= now) {
             *end = until;
         }
     }
 
-    fn is_pinned(&self, text: &str, action: Action, now: Millis) -> bool {
+    fn is_pinned(&self, text: &str, action: Action, now: Timestamp) -> bool {
         action == Action::Read
             && self
                 .pins
                 .lock()
-                .unwrap_or_else(PoisonError::into_inner)
                 .get(blake3::hash(text.as_bytes()).as_bytes())
                 .is_some_and(|until| *until >= now)
     }
@@ -151,11 +159,13 @@ mod tests {
     use super::*;
     use trued_model::grant::{Endpoint, Role};
 
-    const NOW: Millis = 1_000_000;
+    const NOW: Timestamp = 1_000_000;
 
     fn authorizer() -> (tempfile::TempDir, Authorizer) {
         let directory = tempfile::tempdir().unwrap();
-        let trusted_keys = TrustedKeys::load(&RootLayout::new(directory.path()), &credentials("fleet", "alpha")).unwrap();
+        let trusted_keys =
+            TrustedKeys::load(&RootLayout::new(directory.path()), &credentials("fleet", "alpha"))
+                .unwrap();
         (directory, Authorizer::new("fleet".into(), "alpha".into(), trusted_keys))
     }
 
@@ -163,7 +173,11 @@ mod tests {
         Grant { expires_at: NOW + 1, ..grant(role, action, Some(RepositoryId(7)), "alpha") }
     }
 
-    fn authorize(authorizer: &Authorizer, grant: &Grant, action: Action) -> Result<VerifiedGrant, RpcError> {
+    fn authorize(
+        authorizer: &Authorizer,
+        grant: &Grant,
+        action: Action,
+    ) -> Result<VerifiedGrant, RpcError> {
         let text = grant.sign(&key(&grant.component));
         authorizer.check(Some(&text), action, Some(RepositoryId(7)), NOW)
     }
@@ -177,7 +191,11 @@ mod tests {
                     let result = authorize(&authorizer, &valid_grant(*role, *granted), *requested);
                     let is_implied = (*granted, *requested) == (Action::Verify, Action::Observe);
                     let expected = role.allows(*granted) && (granted == requested || is_implied);
-                    assert_eq!(result.is_ok(), expected, "{role} with a {granted} grant requests {requested}");
+                    assert_eq!(
+                        result.is_ok(),
+                        expected,
+                        "{role} with a {granted} grant requests {requested}"
+                    );
                     if let Err(error) = result {
                         assert_eq!(error.code, RpcErrorCode::Forbidden);
                     }
@@ -202,7 +220,11 @@ mod tests {
             (Role::Agent, Action::Repair, false),
             (Role::Agent, Action::Push, false),
         ] {
-            assert_eq!(authorize(&authorizer, &valid_grant(role, action), action).is_ok(), allowed, "{role}: {action}");
+            assert_eq!(
+                authorize(&authorizer, &valid_grant(role, action), action).is_ok(),
+                allowed,
+                "{role}: {action}"
+            );
         }
     }
 
@@ -238,9 +260,12 @@ mod tests {
             (Grant { repository: Some(RepositoryId(8)), ..good.clone() }, "another repository"),
             (Grant { repository: None, ..good.clone() }, "another repository"),
             (Grant { expires_at: NOW - 1, ..good.clone() }, "has expired"),
-            (Grant { component: "stranger".into(), ..good.clone() }, "not known"),
+            (Grant { component: "stranger".into(), ..good.clone() }, "unknown component"),
             (
-                Grant { destination: Endpoint { name: "beta".into(), url: String::new() }, ..good.clone() },
+                Grant {
+                    destination: Endpoint { name: "beta".into(), url: String::new() },
+                    ..good.clone()
+                },
                 "fileserver beta",
             ),
         ];
@@ -248,9 +273,12 @@ mod tests {
             let error = authorize(&authorizer, &grant, Action::Read).unwrap_err();
             assert!(error.message.contains(reason), "{error}");
         }
-        let forged = good.sign(&key("somebody else"));
-        let error = authorizer.check(Some(&forged), Action::Read, Some(RepositoryId(7)), NOW).unwrap_err();
-        assert!(error.message.contains("not signed") && !error.message.contains(&forged));
+        let forged = good.sign(&key("impostor"));
+        let error =
+            authorizer.check(Some(&forged), Action::Read, Some(RepositoryId(7)), NOW).unwrap_err();
+        assert!(
+            error.message.contains("signature does not match") && !error.message.contains(&forged)
+        );
         assert!(authorizer.check(None, Action::Read, Some(RepositoryId(7)), NOW).is_err());
         assert!(authorizer.check(Some("x"), Action::Read, Some(RepositoryId(7)), NOW).is_err());
     }

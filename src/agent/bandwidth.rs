@@ -4,7 +4,7 @@
 //! and pushes. Chunks are admitted in arrival order, so no transfer starves. Clones are not
 //! throttled.
 
-use std::sync::{Mutex, PoisonError};
+use parking_lot::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -41,9 +41,10 @@ impl BandwidthLimiter {
         }
         let cost = u128::from(bytes as u64) * 1_000_000_000 / u128::from(self.rate);
         let cost = Duration::from_nanos(u64::try_from(cost).unwrap_or(u64::MAX));
-        let mut reserved_until = self.reserved_until.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reserved_until = self.reserved_until.lock();
         let earliest = now.checked_sub(BURST_WINDOW).unwrap_or(now);
-        let due = reserved_until.map_or(earliest, |reserved_until| reserved_until.max(earliest)) + cost;
+        let due =
+            reserved_until.map_or(earliest, |reserved_until| reserved_until.max(earliest)) + cost;
         *reserved_until = Some(due);
         Some(due)
     }
@@ -63,7 +64,10 @@ mod tests {
             *transfer = limiter.due(10_000, *transfer).unwrap().max(*transfer);
         }
         let elapsed = transfers.into_iter().max().unwrap() - start;
-        assert!(elapsed >= Duration::from_millis(3_900) && elapsed <= Duration::from_secs(4), "{elapsed:?}");
+        assert!(
+            elapsed >= Duration::from_millis(3_900) && elapsed <= Duration::from_secs(4),
+            "{elapsed:?}"
+        );
     }
 
     #[test]

@@ -20,7 +20,9 @@ pub(super) fn write(path: &Path, bytes: &[u8], durability: Durability) -> io::Re
     create_directories(directory)?;
     let mut temp_path = path.as_os_str().to_owned();
     temp_path.push(".new");
-    if let Err(error) = write_contents(Path::new(&temp_path), bytes, durability).and_then(|()| rename(&temp_path, path)) {
+    if let Err(error) = write_contents(Path::new(&temp_path), bytes, durability)
+        .and_then(|()| rename(&temp_path, path))
+    {
         // Remove the partial file, particularly because the disk may be full.
         let _ = remove_file(&temp_path);
         return Err(error);
@@ -53,7 +55,8 @@ fn create_directory(directory: &Path) -> io::Result<()> {
         Ok(()) => directory.parent().map_or(Ok(()), sync_directory),
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists && directory.is_dir() => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-            let message = format!("{} exists but does not resolve to a directory", directory.display());
+            let message =
+                format!("{} exists but does not resolve to a directory", directory.display());
             Err(io::Error::new(io::ErrorKind::NotADirectory, message))
         }
         Err(error) => Err(error),
@@ -83,13 +86,17 @@ mod tests {
     #[test]
     fn rejects_path_that_is_not_a_directory() {
         let root = tempfile::tempdir().unwrap();
-        std::os::unix::fs::symlink(root.path().join("not-mounted"), root.path().join("link")).unwrap();
+        std::os::unix::fs::symlink(root.path().join("not-mounted"), root.path().join("link"))
+            .unwrap();
         std::fs::write(root.path().join("file"), "").unwrap();
         for (path, bad_path) in [("link", "link"), ("link/a/b", "link"), ("file", "file")] {
             let error = create_directories(&root.path().join(path)).unwrap_err();
             let bad_path = root.path().join(bad_path);
             assert_eq!(error.kind(), io::ErrorKind::NotADirectory, "{path}: {error}");
-            assert!(error.to_string().starts_with(&format!("{} exists", bad_path.display())), "{error}");
+            assert!(
+                error.to_string().starts_with(&format!("{} exists", bad_path.display())),
+                "{error}"
+            );
         }
         let nested_error = create_directories(&root.path().join("file/a")).unwrap_err();
         assert_eq!(nested_error.kind(), io::ErrorKind::NotADirectory, "{nested_error}");

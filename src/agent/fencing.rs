@@ -6,27 +6,42 @@
 //! not comparable, so repairs and pushes wait for each other. Verification and repacking run
 //! concurrently with pushes, but not with push recovery, which may replace the whole replica.
 //!
-//! The writer and every git process that it starts hold the repository's lock file (`flock`). A git
-//! process that outlived a previous agent therefore blocks the next writer.
+//! The writer and every git process that it starts each hold a shared `flock` on the repository's
+//! lock file. A git process that outlived a previous agent therefore blocks the next writer.
+//!
+//! The first writer briefly takes the lock exclusively, which proves that no git process of a
+//! previous agent remains. Later writers skip this check while a shared lock is held, because each
+//! writer awaits its own git processes.
+//!
+//! A rejected import must leave nothing behind. The lock file is therefore deleted with the last
+//! shared lock if neither a repository nor an epoch journal exists. No new lock can be taken
+//! meanwhile, and a remaining git process prevents the deletion.
 
 mod push_fence;
-mod shared_lock;
-mod spare;
 
-pub(super) use push_fence::PushPurpose;
+use std::collections::HashMap;
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
-use super::durable::Durability;
-use super::inventory::fingerprint::is_transient;
-use super::layout::RootLayout;
+use parking_lot::Mutex;
+use rustix::fs::{CWD, FlockOperation, RenameFlags, flock, renameat_with};
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+use tokio_util::sync::CancellationToken;
+use trued_git::io_error::is_transient;
 use trued_model::id::RepositoryId;
 use trued_model::wire::{RpcError, RpcErrorCode};
-use serde::{Deserialize, Serialize};
-use std::collections::HashMap;
-use std::io;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
-use tokio_util::sync::CancellationToken;
+
+use super::durable::Durability;
+use super::layout::RootLayout;
+use crate::durable;
+use crate::root::open_lock;
+
+pub(super) use push_fence::PushPurpose;
 
 /// Time allowed for lower-epoch work to stop, including its git processes (SIGTERM, 2 s, SIGKILL).
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -65,7 +80,7 @@ pub(super) struct EpochRegistry {
     /// Held while `highest` is written to disk.
     highest_file_lock: Arc<Mutex<()>>,
     /// Reserved space for writing epochs when the disk is full.
-    spare: Arc<spare::SpareFile>,
+    spare: Arc<SpareFile>,
 }
 
 /// Lock state of one repository. Exists only while work is running or waiting.
@@ -73,14 +88,14 @@ pub(super) struct EpochRegistry {
 struct RepositorySlot {
     /// Held while the epoch journal is read and updated.
     journal: tokio::sync::Mutex<()>,
-    /// Held during a repair, verification or push recovery. Acquired before `references`.
+    /// Held during a repair, verification or push recovery. Acquired before `ref_lock`.
     gate: Arc<tokio::sync::Mutex<()>>,
     holder: Mutex<Option<RepairHolder>>,
     /// Held by work that may change refs or replace the replica: one push, or one repair or
     /// recovery that also holds `gate`.
-    references: Arc<tokio::sync::Mutex<()>>,
+    ref_lock: Arc<tokio::sync::Mutex<()>>,
     pushes: push_fence::ActivePushes,
-    shares: shared_lock::SharedLockCount,
+    shares: SharedLockCount,
 }
 
 /// The current or next writer.
@@ -99,8 +114,8 @@ pub(super) struct WriteGuard {
     /// Cancelled by a higher epoch or by the parent token.
     pub(super) cancel: CancellationToken,
     // Drop order matters: the lock file is released first and the entry in `slots` last.
-    _lock: shared_lock::SharedLock,
-    _references: Option<OwnedGuard>,
+    _lock: SharedLock,
+    _ref_lock: Option<OwnedGuard>,
     _gate: Option<OwnedGuard>,
     _handle: SlotHandle,
 }
@@ -121,27 +136,42 @@ struct SlotHandle {
 impl EpochRegistry {
     pub(super) fn new(layout: RootLayout) -> Arc<Self> {
         let highest = std::fs::read(layout.highest_epochs()).ok();
-        let highest = highest.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
-        let (next_holder_id, slots, highest_file_lock) = (AtomicU64::new(1), Mutex::default(), Arc::default());
-        let spare = Arc::new(spare::SpareFile::new(layout.spare_epochs()));
-        Arc::new(Self { layout, next_holder_id, slots, highest: Arc::new(Mutex::new(highest)), highest_file_lock, spare })
+        let highest =
+            highest.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
+        let (next_holder_id, slots, highest_file_lock) =
+            (AtomicU64::new(1), Mutex::default(), Arc::default());
+        let spare = Arc::new(SpareFile::new(layout.spare_epochs()));
+        Arc::new(Self {
+            layout,
+            next_holder_id,
+            slots,
+            highest: Arc::new(Mutex::new(highest)),
+            highest_file_lock,
+            spare,
+        })
     }
 
     /// Returns the highest epochs across all repositories.
     pub(super) fn highest(&self) -> RecordedEpochs {
-        *lock(&self.highest)
+        *self.highest.lock()
     }
 
     /// Returns the epochs recorded for one repository.
     ///
     /// # Errors
     /// Returns `Failed` if the journal cannot be read.
-    pub(super) async fn recorded(self: &Arc<Self>, id: RepositoryId) -> Result<RecordedEpochs, RpcError> {
+    pub(super) async fn recorded(
+        self: &Arc<Self>,
+        id: RepositoryId,
+    ) -> Result<RecordedEpochs, RpcError> {
         let handle = self.handle(id);
         let _journal = handle.slot.journal.lock().await;
         let recorded = self.load(id).await?;
         recorded.ok_or_else(|| {
-            RpcError::new(RpcErrorCode::Failed, format!("the epoch journal of repository {id} is corrupt"))
+            RpcError::new(
+                RpcErrorCode::Failed,
+                format!("the epoch journal of repository {id} is corrupt"),
+            )
         })
     }
 
@@ -187,24 +217,45 @@ impl EpochRegistry {
         self.take_over(&mut handle, epoch, !exclusive, &cancel).await?;
         let reason = "an earlier operation has not stopped";
         let gate = wait_for(&handle.slot.gate, CANCEL_TIMEOUT, &cancel, reason).await?;
-        let references =
-            if exclusive { Some(wait_for(&handle.slot.references, CANCEL_TIMEOUT, &cancel, reason).await?) } else { None };
+        let ref_lock = if exclusive {
+            Some(wait_for(&handle.slot.ref_lock, CANCEL_TIMEOUT, &cancel, reason).await?)
+        } else {
+            None
+        };
         let lock = self.lock_file(&handle.slot, id, epoch.is_none(), &cancel).await?;
-        Ok(WriteGuard { cancel, _lock: lock, _references: references, _gate: Some(gate), _handle: handle })
+        Ok(WriteGuard {
+            cancel,
+            _lock: lock,
+            _ref_lock: ref_lock,
+            _gate: Some(gate),
+            _handle: handle,
+        })
     }
 
     /// Acquires write access only if the repository has no writer and no leftover git process.
     pub(super) fn try_write(self: &Arc<Self>, id: RepositoryId) -> Option<WriteGuard> {
         let handle = self.handle(id);
         let gate = Arc::clone(&handle.slot.gate).try_lock_owned().ok()?;
-        let references = Arc::clone(&handle.slot.references).try_lock_owned().ok()?;
-        let lock = shared_lock::acquire_if_idle(&handle.slot, &self.layout.lock(id), Some(self.transient_lock(id))).ok()??;
+        let ref_lock = Arc::clone(&handle.slot.ref_lock).try_lock_owned().ok()?;
+        let lock =
+            lock_shared_if_idle(&handle.slot, &self.layout.lock(id), Some(self.transient_lock(id)))
+                .ok()??;
         let cancel = CancellationToken::new();
-        Some(WriteGuard { cancel, _lock: lock, _references: Some(references), _gate: Some(gate), _handle: handle })
+        Some(WriteGuard {
+            cancel,
+            _lock: lock,
+            _ref_lock: Some(ref_lock),
+            _gate: Some(gate),
+            _handle: handle,
+        })
     }
 
     /// Validates a repair epoch without acquiring write access.
-    pub(super) async fn check(self: &Arc<Self>, id: RepositoryId, epoch: i64) -> Result<(), RpcError> {
+    pub(super) async fn check(
+        self: &Arc<Self>,
+        id: RepositoryId,
+        epoch: i64,
+    ) -> Result<(), RpcError> {
         let handle = self.handle(id);
         let _journal = handle.slot.journal.lock().await;
         reject_stale("repair epoch", epoch, self.read(id).await?.repair)
@@ -227,7 +278,7 @@ impl EpochRegistry {
                 self.persist(handle.id, RecordedEpochs { repair: epoch, ..recorded }).await?;
             }
         }
-        let mut holder = lock(&slot.holder);
+        let mut holder = slot.holder.lock();
         if let Some(previous) = &*holder {
             if epoch <= previous.epoch {
                 return Err(busy("the same operation is already running"));
@@ -240,18 +291,21 @@ impl EpochRegistry {
         Ok(())
     }
 
+    /// Takes a shared lock on the repository's lock file, waiting for git processes of a previous
+    /// agent.
     async fn lock_file(
         &self,
         slot: &Arc<RepositorySlot>,
         id: RepositoryId,
         is_transient: bool,
         cancel: &CancellationToken,
-    ) -> Result<shared_lock::SharedLock, RpcError> {
+    ) -> Result<SharedLock, RpcError> {
         let path = self.layout.lock(id);
         let deadline = tokio::time::Instant::now() + ORPHAN_TIMEOUT;
         loop {
-            let (path, slot, transient_lock) = (path.clone(), Arc::clone(slot), is_transient.then(|| self.transient_lock(id)));
-            match blocking(move || shared_lock::acquire(&slot, &path, transient_lock)).await? {
+            let (path, slot, transient_lock) =
+                (path.clone(), Arc::clone(slot), is_transient.then(|| self.transient_lock(id)));
+            match blocking(move || lock_shared(&slot, &path, transient_lock)).await? {
                 Some(share) => return Ok(share),
                 None if tokio::time::Instant::now() > deadline => {
                     return Err(busy("a git process started by a previous agent is still running"));
@@ -264,9 +318,9 @@ impl EpochRegistry {
         }
     }
 
-    fn transient_lock(&self, id: RepositoryId) -> shared_lock::TransientLock {
+    fn transient_lock(&self, id: RepositoryId) -> TransientLock {
         let keep_if_present = [self.layout.repository(id), self.layout.epoch_journal(id)];
-        shared_lock::TransientLock { lock: self.layout.lock(id), keep_if_present }
+        TransientLock { lock: self.layout.lock(id), keep_if_present }
     }
 
     /// Reads a repository's epochs. A corrupt journal is reset to the highest epochs of any
@@ -286,36 +340,41 @@ impl EpochRegistry {
         Ok(recorded)
     }
 
-    /// Returns `None` if the journal is corrupt.
+    /// Reads a repository's epoch journal. Returns zeros if it is missing and `None` if it is
+    /// corrupt.
     async fn load(&self, id: RepositoryId) -> Result<Option<RecordedEpochs>, RpcError> {
         let path = self.layout.epoch_journal(id);
         blocking(move || match std::fs::read(&path) {
             Ok(bytes) => Ok(serde_json::from_slice(&bytes).ok()),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Some(RecordedEpochs::default())),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                Ok(Some(RecordedEpochs::default()))
+            }
             Err(error) => Err(error),
         })
         .await
     }
 
+    /// Durably writes a repository's epochs and raises the fileserver's highest epochs to match.
     async fn persist(&self, id: RepositoryId, recorded: RecordedEpochs) -> Result<(), RpcError> {
         let path = self.layout.epoch_journal(id);
         let is_raised = {
-            let mut highest = lock(&self.highest);
+            let mut highest = self.highest.lock();
             let previous = *highest;
             highest.repair = highest.repair.max(recorded.repair);
             highest.push = highest.push.max(recorded.highest_push());
             *highest != previous
         };
         let highest_path = self.layout.highest_epochs();
-        let (highest, highest_file_lock) = (Arc::clone(&self.highest), Arc::clone(&self.highest_file_lock));
+        let (highest, highest_file_lock) =
+            (Arc::clone(&self.highest), Arc::clone(&self.highest_file_lock));
         let spare = Arc::clone(&self.spare);
         blocking(move || {
             if is_raised {
                 // This file is for operators and for comparison with the database. Fencing uses the
                 // per-repository journals. The lock serializes concurrent updates from different
                 // repositories.
-                let _alone = lock(&highest_file_lock);
-                let highest = *lock(&highest);
+                let _guard = highest_file_lock.lock();
+                let highest = *highest.lock();
                 spare.write(&highest_path, &serde_json::to_vec(&highest)?, Durability::Atomic)?;
             }
             spare.write(&path, &serde_json::to_vec(&recorded)?, Durability::Durable)
@@ -324,22 +383,24 @@ impl EpochRegistry {
     }
 
     fn handle(self: &Arc<Self>, id: RepositoryId) -> SlotHandle {
-        let slot = Arc::clone(lock(&self.slots).entry(id).or_default());
+        let slot = Arc::clone(self.slots.lock().entry(id).or_default());
         SlotHandle { epochs: Arc::clone(self), id, slot, holder_id: None, push_holder_id: None }
     }
 }
 
 impl Drop for SlotHandle {
     fn drop(&mut self) {
-        let mut holder = lock(&self.slot.holder);
-        if self.holder_id.is_some() && holder.as_ref().map(|holder| holder.holder_id) == self.holder_id {
+        let mut holder = self.slot.holder.lock();
+        if self.holder_id.is_some()
+            && holder.as_ref().map(|holder| holder.holder_id) == self.holder_id
+        {
             *holder = None;
         }
         drop(holder);
         if let Some(holder_id) = self.push_holder_id {
             self.slot.pushes.remove(holder_id);
         }
-        let mut slots = lock(&self.epochs.slots);
+        let mut slots = self.epochs.slots.lock();
         // The two references are the map's and this one. No new reference can appear while the map
         // is locked.
         if Arc::strong_count(&self.slot) == 2 {
@@ -380,7 +441,10 @@ async fn blocking<T: Send + 'static>(
         // A transient error, such as running out of file descriptors, says nothing about the
         // journal.
         let code = if is_transient(&error) { RpcErrorCode::Busy } else { RpcErrorCode::Failed };
-        RpcError::new(code, format!("cannot access the repository's epoch journal or lock: {error}"))
+        RpcError::new(
+            code,
+            format!("cannot access the repository's epoch journal or lock: {error}"),
+        )
     })
 }
 
@@ -392,8 +456,143 @@ fn cancelled() -> RpcError {
     RpcError::new(RpcErrorCode::Cancelled, "cancelled before it started")
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+/// Number of shared locks held by this agent's writers.
+#[derive(Debug, Default)]
+struct SharedLockCount(Mutex<usize>);
+
+/// One writer's shared lock, released on drop.
+#[derive(Debug)]
+struct SharedLock {
+    slot: Arc<RepositorySlot>,
+    file: File,
+    transient: Option<TransientLock>,
+}
+
+/// A lock file that is deleted on release unless a related path exists.
+#[derive(Debug)]
+struct TransientLock {
+    lock: PathBuf,
+    /// The repository and its epoch journal.
+    keep_if_present: [PathBuf; 2],
+}
+
+impl Drop for SharedLock {
+    fn drop(&mut self) {
+        let mut count = self.slot.shares.0.lock();
+        *count -= 1;
+        if let Some(transient) = self.transient.as_ref().filter(|_| *count == 0)
+            && transient.keep_if_present.iter().all(|path| is_absent(path))
+            && try_lock_exclusive(&self.file).unwrap_or(false)
+        {
+            // Ignore errors: a leftover empty lock file is harmless.
+            let _ = std::fs::remove_file(&transient.lock);
+        }
+    }
+}
+
+fn is_absent(path: &Path) -> bool {
+    std::fs::symlink_metadata(path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+}
+
+/// Takes a shared lock. Returns `None` if a git process of a previous agent holds one.
+fn lock_shared(
+    slot: &Arc<RepositorySlot>,
+    path: &Path,
+    transient: Option<TransientLock>,
+) -> io::Result<Option<SharedLock>> {
+    let mut count = slot.shares.0.lock();
+    let file = open_lock(path)?;
+    if *count == 0 && !try_lock_exclusive(&file)? {
+        return Ok(None);
+    }
+    flock(&file, FlockOperation::NonBlockingLockShared)?;
+    *count += 1;
+    Ok(Some(SharedLock { slot: Arc::clone(slot), file, transient }))
+}
+
+/// Takes a shared lock only if there is no other holder.
+fn lock_shared_if_idle(
+    slot: &Arc<RepositorySlot>,
+    path: &Path,
+    transient: Option<TransientLock>,
+) -> io::Result<Option<SharedLock>> {
+    if *slot.shares.0.lock() > 0 { Ok(None) } else { lock_shared(slot, path, transient) }
+}
+
+fn try_lock_exclusive(file: &File) -> io::Result<bool> {
+    match flock(file, FlockOperation::NonBlockingLockExclusive) {
+        Ok(()) => Ok(true),
+        Err(rustix::io::Errno::WOULDBLOCK) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// One disk block, which is larger than any epoch file.
+const SPARE_SIZE: usize = 4096;
+
+/// A preallocated file used when the disk is full.
+///
+/// If a normal write fails, the data overwrites a spare file in place, which is then exchanged with
+/// the target. This uses no new blocks and never releases space that another process could take.
+#[derive(Debug)]
+struct SpareFile {
+    path: PathBuf,
+    /// Held while the file is created or used.
+    in_use: Mutex<()>,
+}
+
+impl SpareFile {
+    fn new(path: PathBuf) -> Self {
+        Self { path, in_use: Mutex::default() }
+    }
+
+    /// Like [`durable::write`], but also works on a full disk.
+    fn write(&self, path: &Path, bytes: &[u8], durability: Durability) -> io::Result<()> {
+        match durable::write(path, bytes, durability) {
+            Ok(()) => {
+                self.ensure_exists();
+                Ok(())
+            }
+            Err(error) if is_disk_full(&error) => {
+                self.write_via_spare(path, bytes).map_err(|_| error)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Creates the spare file if it is missing. Errors are ignored because it is only needed on a
+    /// full disk.
+    fn ensure_exists(&self) {
+        let _guard = self.in_use.lock();
+        if std::fs::symlink_metadata(&self.path).is_err() {
+            // Write real data, because a sparse file would not allocate the block.
+            let _ = durable::write(&self.path, &[b' '; SPARE_SIZE], Durability::Durable);
+        }
+    }
+
+    fn write_via_spare(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
+        let _guard = self.in_use.lock();
+        let mut spare = File::options().write(true).open(&self.path)?;
+        spare.write_all(bytes)?;
+        // Truncate after writing so that the block stays allocated.
+        spare.set_len(bytes.len() as u64)?;
+        spare.sync_all()?;
+        match renameat_with(CWD, self.path.as_path(), CWD, path, RenameFlags::EXCHANGE) {
+            Ok(()) => {}
+            // The target does not exist or the file system cannot exchange files. The next
+            // successful write recreates the spare.
+            Err(Errno::NOENT | Errno::INVAL | Errno::NOSYS) => std::fs::rename(&self.path, path)?,
+            Err(errno) => return Err(errno.into()),
+        }
+        for directory in [path.parent(), self.path.parent()].into_iter().flatten() {
+            durable::sync_directory(directory)?;
+        }
+        Ok(())
+    }
+}
+
+fn is_disk_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 #[cfg(test)]

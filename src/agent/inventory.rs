@@ -10,19 +10,20 @@ pub(super) mod fingerprint;
 mod push_tracking;
 pub(super) mod scan;
 
-use super::storage::identity;
 use super::durable::{self, Durability};
 use super::layout::RootLayout;
-use trued_model::Millis;
-use trued_model::id::RepositoryId;
-use trued_model::wire::{InventoryEntry, InventoryPage};
+use super::storage::identity;
 use failures::FailureTracker;
 use fingerprint::{DiskSnapshot, MetadataDigest};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::ops::Bound;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+use trued_model::Timestamp;
+use trued_model::id::RepositoryId;
+use trued_model::wire::{InventoryEntry, InventoryPage};
 
 /// Maximum number of entries in a page.
 pub(super) const MAX_PAGE_SIZE: usize = 5_000;
@@ -42,6 +43,7 @@ pub(super) struct Inventory {
     inner: Mutex<InventoryState>,
 }
 
+/// The mutable state of the [`Inventory`]. Every update of an entry increments `generation`.
 #[derive(Debug, Default)]
 struct InventoryState {
     entries: BTreeMap<RepositoryId, Entry>,
@@ -55,6 +57,7 @@ struct InventoryState {
     failed: FailureTracker,
 }
 
+/// One replica's observed and expected fingerprints and its size.
 #[derive(Debug, Clone, Copy, Default)]
 struct Entry {
     observed: Option<MetadataDigest>,
@@ -89,6 +92,7 @@ pub(super) struct ActivityGuard {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct PersistedEntry {
     expected: MetadataDigest,
+    /// Bytes outside packs.
     rest: i64,
     #[serde(default)]
     version: i64,
@@ -101,35 +105,39 @@ impl Inventory {
 
     /// Marks the start of a write. The scan skips the repository until the guard is dropped.
     pub(super) fn mark_writing(self: &Arc<Self>, id: RepositoryId) -> ActivityGuard {
-        self.lock().activity.entry(id).or_default().writing += 1;
+        self.inner.lock().activity.entry(id).or_default().writing += 1;
         ActivityGuard { inventory: Arc::clone(self), id, writes: true }
     }
 
     /// Marks the start of a verification. The returned fingerprint is accepted only once the
     /// verification completes, so neither a concurrent change nor an aborted verification counts as
     /// verified.
-    pub(super) fn mark_verifying(self: &Arc<Self>, id: RepositoryId) -> io::Result<(ActivityGuard, Fingerprint)> {
+    pub(super) fn mark_verifying(
+        self: &Arc<Self>,
+        id: RepositoryId,
+    ) -> io::Result<(ActivityGuard, Fingerprint)> {
         let fingerprint = self.fingerprint(id)?;
-        self.lock().activity.entry(id).or_default().verifying = Some(fingerprint.generation);
+        self.inner.lock().activity.entry(id).or_default().verifying = Some(fingerprint.generation);
         Ok((ActivityGuard { inventory: Arc::clone(self), id, writes: false }, fingerprint))
     }
 
     /// Computes the current fingerprint.
     pub(super) fn fingerprint(&self, id: RepositoryId) -> io::Result<Fingerprint> {
-        let generation = self.lock().generation;
-        let digest = fingerprint::inspect(&self.layout.repository(id))?.map(|snapshot| snapshot.digest);
+        let generation = self.inner.lock().generation;
+        let digest =
+            fingerprint::inspect(&self.layout.repository(id))?.map(|snapshot| snapshot.digest);
         Ok(Fingerprint { digest, generation })
     }
 
     /// Records that the agent modified or verified this repository. See
-    /// [`super::store::ReplicaStore::touched`].
-    pub(super) fn touched(&self, id: RepositoryId) -> io::Result<i64> {
-        let activity = self.lock().activity.get(&id).copied().unwrap_or_default();
+    /// [`super::store::ReplicaStore::record_write`].
+    pub(super) fn record_write(&self, id: RepositoryId) -> io::Result<i64> {
+        let activity = self.inner.lock().activity.get(&id).copied().unwrap_or_default();
         if let Some(generation) = activity.verifying {
             // The server accepts the fingerprint when the verification completes.
             return Ok(generation);
         }
-        let generation = self.lock().generation;
+        let generation = self.inner.lock().generation;
         let snapshot = fingerprint::inspect(&self.layout.repository(id))?;
         self.record_expected(id, snapshot.as_ref(), generation)
     }
@@ -140,12 +148,17 @@ impl Inventory {
         let snapshot = fingerprint::inspect(&self.layout.repository(id))?;
         let current = snapshot.as_ref().map(|snapshot| snapshot.digest);
         // Changes made by a push during the verification are expected.
-        let is_own_change = self.lock().entries.get(&id).is_some_and(|entry| !entry.changed && entry.expected == current);
+        let is_own_change = self
+            .inner
+            .lock()
+            .entries
+            .get(&id)
+            .is_some_and(|entry| !entry.changed && entry.expected == current);
         if current == fingerprint.digest || is_own_change {
             return self.record_expected(id, snapshot.as_ref(), fingerprint.generation);
         }
-        let mut inner = self.lock();
-        inner.entry(id, |entry| {
+        let mut inner = self.inner.lock();
+        inner.update_entry(id, |entry| {
             entry.expected = fingerprint.digest;
             entry.observed = current;
             entry.changed = true;
@@ -159,39 +172,39 @@ impl Inventory {
     /// Flags the repository for verification because git failed while serving it or a peer received
     /// corrupt data from it.
     pub(super) fn flag(&self, id: RepositoryId) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         inner.failed.record_failure(id);
         if inner.entries.get(&id).is_some_and(|entry| entry.observed.is_some() && !entry.changed) {
-            inner.entry(id, |entry| entry.changed = true);
+            inner.update_entry(id, |entry| entry.changed = true);
         }
     }
 
     /// Like [`Self::flag`], for corruption that the agent verified itself: the hourly limit on deep
     /// checks is lifted.
     pub(super) fn flag_corrupt(&self, id: RepositoryId) {
-        self.lock().failed.forget(id);
+        self.inner.lock().failed.forget(id);
         self.flag(id);
     }
 
     /// Whether the repository was flagged since its last clean full check and needs another.
     /// Limited to once an hour, regardless of client requests.
-    pub(super) fn needs_full_check(&self, id: RepositoryId, now: Millis) -> bool {
-        self.lock().failed.is_due(id, now)
+    pub(super) fn needs_full_check(&self, id: RepositoryId, now: Timestamp) -> bool {
+        self.inner.lock().failed.is_due(id, now)
     }
 
     /// Returns the number of failures since the last clean full check.
     pub(super) fn failures(&self, id: RepositoryId) -> u64 {
-        self.lock().failed.count(id)
+        self.inner.lock().failed.count(id)
     }
 
     /// Records a clean full check that started when the failure count was `failures`.
-    pub(super) fn record_clean_check(&self, id: RepositoryId, failures: u64, now: Millis) {
-        self.lock().failed.record_clean_check(id, failures, now);
+    pub(super) fn record_clean_check(&self, id: RepositoryId, failures: u64, now: Timestamp) {
+        self.inner.lock().failed.record_clean_check(id, failures, now);
     }
 
     /// Clears the failure history after the replica has been rebuilt.
     pub(super) fn record_rebuild(&self, id: RepositoryId) {
-        self.lock().failed.forget(id);
+        self.inner.lock().failed.forget(id);
     }
 
     /// Returns entries with a generation above `since`, ordered by repository ID and starting after
@@ -204,7 +217,7 @@ impl Inventory {
         limit: usize,
     ) -> InventoryPage {
         let limit = limit.clamp(1, MAX_PAGE_SIZE);
-        let inner = self.lock();
+        let inner = self.inner.lock();
         let mut page = InventoryPage {
             start_id: start_id.to_owned(),
             generation: inner.generation,
@@ -234,58 +247,67 @@ impl Inventory {
 
     /// Returns the generation and whether the first scan is complete.
     pub(super) fn progress(&self) -> (i64, bool) {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         (inner.generation, inner.complete)
     }
 
     /// Returns the number of stale git lock files removed since startup.
     pub(super) fn locks_removed(&self) -> i64 {
-        i64::try_from(self.lock().locks_removed).unwrap_or(i64::MAX)
+        i64::try_from(self.inner.lock().locks_removed).unwrap_or(i64::MAX)
     }
 
     /// Counts stale git lock files that another operation removed.
     pub(super) fn record_removed_locks(&self, removed: usize) {
-        self.lock().locks_removed += removed as u64;
+        self.inner.lock().locks_removed += removed as u64;
     }
 
     /// Returns the highest repository ID in the inventory.
     pub(super) fn highest(&self) -> RepositoryId {
-        self.lock().entries.keys().next_back().copied().unwrap_or(RepositoryId(0))
+        self.inner.lock().entries.keys().next_back().copied().unwrap_or(RepositoryId(0))
     }
 
     /// Returns the last measured size of a repository in bytes.
     pub(super) fn bytes(&self, id: RepositoryId) -> i64 {
-        self.lock().entries.get(&id).map_or(0, |entry| entry.bytes)
+        self.inner.lock().entries.get(&id).map_or(0, |entry| entry.bytes)
     }
 
     /// Returns the total size of all repositories in bytes.
     pub(super) fn used(&self) -> i64 {
-        self.lock().used
+        self.inner.lock().used
     }
 
     /// Returns the error that made the last scan incomplete, if any.
     pub(super) fn scan_error(&self) -> Option<String> {
-        self.lock().scan_error.clone()
+        self.inner.lock().scan_error.clone()
     }
 
     /// Records the current state as expected. The `changed` flag stays set if it was raised after
     /// the given generation.
-    fn record_expected(&self, id: RepositoryId, snapshot: Option<&DiskSnapshot>, snapshot_generation: i64) -> io::Result<i64> {
+    fn record_expected(
+        &self,
+        id: RepositoryId,
+        snapshot: Option<&DiskSnapshot>,
+        snapshot_generation: i64,
+    ) -> io::Result<i64> {
         let bytes = match snapshot {
             Some(_) => fingerprint::disk_usage(&self.layout.repository(id))?,
             None => 0,
         };
         let version = self.committed_version(id);
-        let mut inner = self.lock();
-        let changed_since = inner.entries.get(&id).is_some_and(|entry| entry.changed && entry.generation > snapshot_generation);
+        let mut inner = self.inner.lock();
+        let changed_since = inner
+            .entries
+            .get(&id)
+            .is_some_and(|entry| entry.changed && entry.generation > snapshot_generation);
         let digest = snapshot.map(|snapshot| snapshot.digest);
-        let generation = inner.entry(id, |entry| {
+        let generation = inner.update_entry(id, |entry| {
             entry.expected = digest;
             entry.observed = digest;
             entry.changed = changed_since;
             entry.bytes = bytes;
             entry.version = version;
-            entry.non_pack_bytes = snapshot.map_or(0, |snapshot| bytes.saturating_sub(snapshot.pack_bytes));
+            entry.non_pack_bytes =
+                snapshot.map_or(0, |snapshot| bytes.saturating_sub(snapshot.pack_bytes));
         });
         let entry = inner.entries.get(&id).copied().unwrap_or_default();
         drop(inner);
@@ -303,17 +325,17 @@ impl Inventory {
                 _ => Ok(()),
             };
         };
-        let text = serde_json::to_vec(&PersistedEntry { expected, rest: entry.non_pack_bytes, version: entry.version })?;
+        let text = serde_json::to_vec(&PersistedEntry {
+            expected,
+            rest: entry.non_pack_bytes,
+            version: entry.version,
+        })?;
         durable::write(&path, &text, Durability::Atomic)
     }
 
     /// Returns the last committed version from the identity file, or 0 if the file is unreadable.
     fn committed_version(&self, id: RepositoryId) -> i64 {
         identity::read(&self.layout.identity(id)).map_or(0, |identity| identity.version)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, InventoryState> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -324,7 +346,7 @@ impl InventoryState {
     }
 
     /// Updates an entry under a new generation and maintains the byte total.
-    fn entry(&mut self, id: RepositoryId, change: impl FnOnce(&mut Entry)) -> i64 {
+    fn update_entry(&mut self, id: RepositoryId, change: impl FnOnce(&mut Entry)) -> i64 {
         self.generation += 1;
         let entry = self.entries.entry(id).or_default();
         self.used -= entry.bytes;
@@ -337,7 +359,7 @@ impl InventoryState {
 
 impl Drop for ActivityGuard {
     fn drop(&mut self) {
-        let mut inner = self.inventory.lock();
+        let mut inner = self.inventory.inner.lock();
         let Some(activity) = inner.activity.get_mut(&self.id) else { return };
         if self.writes {
             activity.writing = activity.writing.saturating_sub(1);

@@ -17,8 +17,8 @@
 //! ROOT/journal/pushes/<id>.json      prepared push, until it is finished
 //! ROOT/self-test/                    scratch files of the self-test
 //! ```
-use trued_model::id::RepositoryId;
 use std::path::{Path, PathBuf};
+use trued_model::id::RepositoryId;
 
 /// Builds the paths under an agent's root directory.
 #[derive(Debug, Clone)]
@@ -161,7 +161,10 @@ pub(super) const INGEST_SUFFIX: &str = "-push";
 /// Shards by two directory levels, which keeps directories small with millions of repositories.
 fn sharded_path(directory: &Path, id: RepositoryId, extension: &str) -> PathBuf {
     let [.., high, low] = id.0.to_be_bytes();
-    directory.join(format!("{high:02x}")).join(format!("{low:02x}")).join(format!("{id}.{extension}"))
+    directory
+        .join(format!("{high:02x}"))
+        .join(format!("{low:02x}"))
+        .join(format!("{id}.{extension}"))
 }
 
 #[cfg(test)]

@@ -3,43 +3,37 @@
 //! The agent knows nothing about SQL, goals or repairs. It performs one safe, grant-authorized
 //! action at a time and reports the result.
 
-pub mod storage;
-pub mod git;
 pub mod layout;
+pub mod storage;
 pub mod store;
 
 mod auth;
 mod bandwidth;
 mod durable;
 mod fencing;
-mod pins;
 mod inventory;
-mod staging_gc;
 mod operation;
-mod trusted_keys;
+mod pins;
 mod push;
 mod root;
 mod server;
 mod space;
+mod staging_gc;
 mod status;
 #[cfg(test)]
 pub(crate) mod testing;
+mod trusted_keys;
 mod upload_pack;
 
 pub use inventory::scan::InventoryScanSettings;
 pub use push::PushSettings;
 pub use root::lock_exclusive;
 
-use trued_model::Millis;
-use trued_model::grant::{Credentials, Role};
-use trued_runtime::shutdown::Shutdown;
 use auth::Authorizer;
 use bandwidth::BandwidthLimiter;
 use fencing::EpochRegistry;
-use git::Git;
 use inventory::scan::InventoryScanner;
 use layout::RootLayout;
-use trusted_keys::TrustedKeys;
 use push::PushSessions;
 use server::AgentState;
 use status::StatusMonitor;
@@ -52,6 +46,11 @@ use store::ReplicaStore;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
+use trued_git::Git;
+use trued_model::Timestamp;
+use trued_model::grant::{Credentials, Role};
+use trued_runtime::shutdown::Shutdown;
+use trusted_keys::TrustedKeys;
 use upload_pack::ActiveReads;
 
 /// Time allowed for running work to stop at shutdown. Git gets SIGTERM, then SIGKILL two seconds
@@ -85,7 +84,7 @@ pub struct AgentOptions {
     /// Default: 8 MiB.
     pub pack_verify_rate: i64,
     /// Schedule of the inventory scan. Default: [`InventoryScanSettings::default`].
-    pub sweep: InventoryScanSettings,
+    pub inventory_scan: InventoryScanSettings,
     /// Maximum concurrent transfers, imports and verifications. Further requests wait ten seconds
     /// and are then rejected as busy. Default: 32.
     pub max_transfers: usize,
@@ -111,7 +110,7 @@ impl AgentOptions {
             capacity: None,
             bytes_per_second: 0,
             pack_verify_rate: 8 << 20,
-            sweep: InventoryScanSettings::default(),
+            inventory_scan: InventoryScanSettings::default(),
             max_transfers: 32,
             max_checks: 16,
             max_reads: 256,
@@ -166,7 +165,7 @@ pub enum AgentError {
     /// The credentials are for another role or lack a key.
     #[error("invalid credentials: {0}")]
     InvalidCredentials(String),
-    /// Git is missing or too old.
+    /// Git is missing, too old or cannot be run.
     #[error("git is not usable: {0}")]
     GitTooOld(String),
     /// Git does not recognize an fsck message ID or severity.
@@ -203,27 +202,31 @@ pub async fn run(
 ) -> Result<(), AgentError> {
     validate_credentials(&options.credentials)?;
     let (listener, address) = listen(options.listen).await?;
-    let root = std::path::absolute(&options.root).map_err(AgentError::io("resolving the root directory"))?;
+    let root = std::path::absolute(&options.root)
+        .map_err(AgentError::io("resolving the root directory"))?;
     let layout = RootLayout::new(root);
     let (root_layout, credentials) = (layout.clone(), options.credentials.clone());
     let root = tokio::task::spawn_blocking(move || root::acquire(&root_layout, &credentials))
         .await
         .map_err(std::io::Error::other)
         .map_err(AgentError::io("locking the root directory"))??;
-    let git = Git::find(layout.root()).map_err(|error| AgentError::GitTooOld(format!("{error:#}")))?;
-    let fsck = storage::severities(&git, &layout, &options.fsck).await.map_err(|reason| match reason {
-        storage::SeverityError::Invalid(reason) => AgentError::Fsck(reason),
-        storage::SeverityError::Git(reason) => AgentError::GitTooOld(reason),
-    })?;
+    let git =
+        Git::find(layout.root()).map_err(|error| AgentError::GitTooOld(format!("{error:#}")))?;
+    let fsck =
+        storage::severities(&git, &layout, &options.fsck).await.map_err(|reason| match reason {
+            storage::SeverityError::Invalid(reason) => AgentError::Fsck(reason),
+            storage::SeverityError::Git(reason) => AgentError::GitTooOld(reason),
+        })?;
     clean_staging(&layout)?;
-    let parts = TrustedKeys::load(&layout, &options.credentials).map_err(AgentError::io("reading parts.json"))?;
+    let trusted_keys = TrustedKeys::load(&layout, &options.credentials)
+        .map_err(AgentError::io("reading parts.json"))?;
     let mut store = ReplicaStore::new(layout.clone(), git, &options.credentials, options.capacity)
         .map_err(AgentError::InvalidCredentials)?;
     store.bandwidth = Arc::new(BandwidthLimiter::new(options.bytes_per_second));
     store.fsck = fsck;
     let tasks = Shutdown::new();
     let agent = Arc::new(AgentState {
-        authorizer: Authorizer::new(store.fleet.clone(), store.fileserver.clone(), parts),
+        authorizer: Authorizer::new(store.fleet.clone(), store.fileserver.clone(), trusted_keys),
         store: Arc::new(store),
         epochs: EpochRegistry::new(layout),
         monitor: StatusMonitor::new(root.owner.clone()),
@@ -236,10 +239,12 @@ pub async fn run(
         pushes: PushSessions::new(options.pushes),
     });
     push::recover_interrupted(&agent).await;
-    spawn_background_tasks(&agent, root.owner.clone(), options.sweep).await;
+    spawn_background_tasks(&agent, root.owner.clone(), options.inventory_scan).await;
     if options.pack_verify_rate > 0 {
         let (store, rate) = (Arc::clone(&agent.store), options.pack_verify_rate);
-        tasks.spawn("pack-verifier", move |stop| storage::pack_verifier::run(Arc::clone(&store), rate, stop));
+        tasks.spawn("pack-verifier", move |stop| {
+            storage::pack_verifier::run(Arc::clone(&store), rate, stop)
+        });
     }
     tracing::info!(fileserver.name = agent.store.fileserver, %address, "agent listening");
     ready(address);
@@ -253,32 +258,44 @@ pub async fn run(
 }
 
 /// Starts the background tasks, after sampling the disk once for the first status response.
-async fn spawn_background_tasks(agent: &Arc<AgentState>, owner: root::RootOwner, settings: InventoryScanSettings) {
+async fn spawn_background_tasks(
+    agent: &Arc<AgentState>,
+    owner: root::RootOwner,
+    settings: InventoryScanSettings,
+) {
     let (store, monitor, tasks) = (&agent.store, &agent.monitor, &agent.tasks);
-    let sweeper = Arc::new(InventoryScanner {
+    let scanner = Arc::new(InventoryScanner {
         inventory: Arc::clone(&store.inventory),
         epochs: Arc::clone(&agent.epochs),
         owner,
         settings,
     });
     monitor.sample(store).await;
-    tasks.spawn("sweep", move |stop| Arc::clone(&sweeper).run(stop));
-    let (layout, space, epochs) = (store.layout.clone(), Arc::clone(&store.space), Arc::clone(&agent.epochs));
-    tasks.spawn("leftovers", move |stop| {
+    tasks.spawn("inventory-scan", move |stop| Arc::clone(&scanner).run(stop));
+    let (layout, space, epochs) =
+        (store.layout.clone(), Arc::clone(&store.space), Arc::clone(&agent.epochs));
+    tasks.spawn("staging-gc", move |stop| {
         staging_gc::run(layout.clone(), Arc::clone(&space), Arc::clone(&epochs), stop)
     });
     let pushes = Arc::clone(&agent.pushes);
     tasks.spawn("pushes", move |stop| Arc::clone(&pushes).run_expiry(stop));
     let (status_monitor, status_store) = (Arc::clone(monitor), Arc::clone(store));
-    tasks.spawn("status", move |stop| Arc::clone(&status_monitor).run_sampling(Arc::clone(&status_store), stop));
+    tasks.spawn("status", move |stop| {
+        Arc::clone(&status_monitor).run_sampling(Arc::clone(&status_store), stop)
+    });
     let (test_monitor, test_store) = (Arc::clone(monitor), Arc::clone(store));
-    tasks.spawn("self-test", move |stop| Arc::clone(&test_monitor).run_self_tests(Arc::clone(&test_store), stop));
+    tasks.spawn("self-test", move |stop| {
+        Arc::clone(&test_monitor).run_self_tests(Arc::clone(&test_store), stop)
+    });
 }
 
 fn validate_credentials(credentials: &Credentials) -> Result<(), AgentError> {
     let invalid = |reason: &str| Err(AgentError::InvalidCredentials(reason.to_owned()));
     if credentials.component.role != Role::Agent {
-        return Err(AgentError::InvalidCredentials(format!("they belong to a {}", credentials.component.role)));
+        return Err(AgentError::InvalidCredentials(format!(
+            "they belong to a {}",
+            credentials.component.role
+        )));
     }
     if credentials.checksum_key.is_none() {
         return invalid("the checksum key is missing");
@@ -291,10 +308,12 @@ fn validate_credentials(credentials: &Credentials) -> Result<(), AgentError> {
 
 async fn listen(listen: Listen) -> Result<(TcpListener, SocketAddr), AgentError> {
     let listener = match listen {
-        Listen::At(address) => TcpListener::bind(address).await.map_err(|error| match error.kind() {
-            io::ErrorKind::AddrInUse => AgentError::PortInUse { address },
-            _ => AgentError::Listen { address, source: error },
-        }),
+        Listen::At(address) => {
+            TcpListener::bind(address).await.map_err(|error| match error.kind() {
+                io::ErrorKind::AddrInUse => AgentError::PortInUse { address },
+                _ => AgentError::Listen { address, source: error },
+            })
+        }
         Listen::Bound(listener) => listener
             .set_nonblocking(true)
             .and_then(|()| TcpListener::from_std(listener))
@@ -314,6 +333,6 @@ fn clean_staging(layout: &RootLayout) -> Result<(), AgentError> {
 }
 
 /// Converts a timestamp for comparison with file times.
-fn system_time(millis: Millis) -> SystemTime {
+fn system_time(millis: Timestamp) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_millis(u64::try_from(millis).unwrap_or_default())
 }

@@ -4,8 +4,6 @@
 //! such as a repository's write lock, are released only after it has fully stopped.
 
 use super::store::OperationContext;
-use trued_model::wire::{StreamMessage, OperationProgress, RpcError, RpcErrorCode};
-use trued_runtime::shutdown::Shutdown;
 use axum::body::{Body, Bytes};
 use axum::http::header;
 use axum::response::{IntoResponse as _, Response};
@@ -17,6 +15,8 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
+use trued_model::wire::{OperationProgress, RpcError, RpcErrorCode, StreamMessage};
+use trued_runtime::shutdown::Shutdown;
 
 /// Interval between progress lines.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(800);
@@ -24,7 +24,11 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(800);
 const RESULT_SEND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs an operation and streams its progress and result as NDJSON. A disconnect cancels `cancel`.
-pub(super) fn ndjson_stream<T, F, Fut>(tasks: &Shutdown, cancel: CancellationToken, work: F) -> Response
+pub(super) fn ndjson_stream<T, F, Fut>(
+    tasks: &Shutdown,
+    cancel: CancellationToken,
+    work: F,
+) -> Response
 where
     T: Serialize + Send + 'static,
     F: FnOnce(OperationContext) -> Fut + Send + 'static,
@@ -32,9 +36,12 @@ where
 {
     let (sender, receiver) = mpsc::channel::<Bytes>(4);
     let cancel_on_drop = cancel.clone().drop_guard();
-    let (progress, latest) = watch::channel(OperationProgress { phase: "beginning".to_owned(), bytes: 0, total: 0 });
-    let context =
-        OperationContext { cancel: cancel.clone(), progress: Arc::new(move |update| drop(progress.send_replace(update))) };
+    let (progress, latest) =
+        watch::channel(OperationProgress { phase: "starting".to_owned(), bytes: 0, total: 0 });
+    let context = OperationContext {
+        cancel: cancel.clone(),
+        progress: Arc::new(move |update| drop(progress.send_replace(update))),
+    };
     let work = async move {
         let mut running = std::pin::pin!(catch_panic(work(context)));
         let mut ticker = tokio::time::interval(PROGRESS_INTERVAL);
@@ -42,7 +49,7 @@ where
             tokio::select! {
                 result = &mut running => break result,
                 _ = ticker.tick() => {
-                    let line = encoded(&StreamMessage::<T>::Progress(latest.borrow().clone()));
+                    let line = encode_line(&StreamMessage::<T>::Progress(latest.borrow().clone()));
                     // A full channel means a slow reader. Drop the line, because the next one
                     // supersedes it.
                     if let Err(mpsc::error::TrySendError::Closed(_)) = sender.try_send(line) {
@@ -56,12 +63,15 @@ where
             Err(error) => StreamMessage::Error(error),
         };
         // If the caller is gone, it will retry and find the work done.
-        let _ = sender.send_timeout(encoded(&last), RESULT_SEND_TIMEOUT).await;
+        let _ = sender.send_timeout(encode_line(&last), RESULT_SEND_TIMEOUT).await;
     };
     tasks.spawn_once(work.in_current_span());
-    let ndjson_stream = futures::stream::unfold((receiver, cancel_on_drop), |(mut receiver, cancel_on_drop)| async move {
-        receiver.recv().await.map(|line| (line, (receiver, cancel_on_drop)))
-    });
+    let ndjson_stream = futures::stream::unfold(
+        (receiver, cancel_on_drop),
+        |(mut receiver, cancel_on_drop)| async move {
+            receiver.recv().await.map(|line| (line, (receiver, cancel_on_drop)))
+        },
+    );
     let body = Body::from_stream(ndjson_stream.map(Ok::<_, std::convert::Infallible>));
     ([(header::CONTENT_TYPE, "application/x-ndjson"), (header::CACHE_CONTROL, "no-store")], body)
         .into_response()
@@ -84,12 +94,14 @@ where
 {
     let (sender, receiver) = oneshot::channel();
     let context = OperationContext { cancel: cancel.clone(), progress: Arc::new(|_| {}) };
-    let _hung_up = cancel.drop_guard();
+    let _cancel_on_drop = cancel.drop_guard();
     let work = async move {
         let _ = sender.send(catch_panic(work(context)).await);
     };
     tasks.spawn_once(work.in_current_span());
-    receiver.await.unwrap_or_else(|_| Err(RpcError::new(RpcErrorCode::Failed, "the operation ended without a result")))
+    receiver.await.unwrap_or_else(|_| {
+        Err(RpcError::new(RpcErrorCode::Failed, "the operation ended without a result"))
+    })
 }
 
 /// Converts a panic into an error for this operation only.
@@ -100,7 +112,7 @@ async fn catch_panic<T>(work: impl Future<Output = Result<T, RpcError>>) -> Resu
     })
 }
 
-fn encoded<T: Serialize>(line: &StreamMessage<T>) -> Bytes {
+fn encode_line<T: Serialize>(line: &StreamMessage<T>) -> Bytes {
     let mut encoded = serde_json::to_vec(line).unwrap_or_default();
     encoded.push(b'\n');
     encoded.into()
@@ -130,8 +142,12 @@ mod tests {
         let mut body = response.into_body().into_data_stream();
         let started = std::time::Instant::now();
         for _ in 0..3 {
-            let line: StreamMessage<u32> = serde_json::from_slice(&body.next().await.unwrap().unwrap()).unwrap();
-            assert!(matches!(&line, StreamMessage::Progress(progress) if progress.bytes == 5), "{line:?}");
+            let line: StreamMessage<u32> =
+                serde_json::from_slice(&body.next().await.unwrap().unwrap()).unwrap();
+            assert!(
+                matches!(&line, StreamMessage::Progress(progress) if progress.bytes == 5),
+                "{line:?}"
+            );
         }
         assert!(started.elapsed() >= PROGRESS_INTERVAL, "progress lines should be rate-limited");
         end.send(()).unwrap();
@@ -160,9 +176,12 @@ mod tests {
     #[tokio::test]
     async fn panic_fails_only_that_operation() {
         let tasks = Shutdown::new();
-        let response =
-            ndjson_stream::<u32, _, _>(&tasks, CancellationToken::new(), |_| async { panic!("in a test") });
+        let response = ndjson_stream::<u32, _, _>(&tasks, CancellationToken::new(), |_| async {
+            panic!("in a test")
+        });
         let lines = read(response).await;
-        assert!(matches!(lines.last(), Some(StreamMessage::Error(error)) if error.code == RpcErrorCode::Failed));
+        assert!(
+            matches!(lines.last(), Some(StreamMessage::Error(error)) if error.code == RpcErrorCode::Failed)
+        );
     }
 }

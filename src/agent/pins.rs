@@ -1,15 +1,16 @@
 //! Coordinates the deletion of replaced packs with readers and pushes.
 //!
 //! A busy replica is never idle, so deletion waits only for readers that started before the new
-//! packs were installed. Later readers find every object in the new packs, as they do after
-//! `git repack -d`. Ref updates and deletion exclude each other. Transfers of whole files are
-//! protected by the leases in `content::manifest`.
+//! packs were installed. Later readers find every object in the new packs, as they do after `git
+//! repack -d`. Ref updates and deletion exclude each other. Transfers of whole files are protected
+//! by the leases in `storage::manifest`.
 
-use trued_model::id::RepositoryId;
+use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
+use trued_model::id::RepositoryId;
 
 /// How long a deletion waits for a prepared push. New readers queue behind it meanwhile.
 const GATE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -20,6 +21,7 @@ pub(super) struct PackPins {
     slots: Mutex<HashMap<RepositoryId, Weak<PinSlot>>>,
 }
 
+/// Pin state of one replica. Exists only while a pin or deletion refers to it.
 #[derive(Debug)]
 struct PinSlot {
     pins: Arc<PackPins>,
@@ -29,6 +31,7 @@ struct PinSlot {
     counts: Mutex<ReaderCounts>,
 }
 
+/// Readers of one replica, split by whether they started before its packs were last replaced.
 #[derive(Debug, Default)]
 struct ReaderCounts {
     /// Incremented whenever packs are replaced.
@@ -59,7 +62,7 @@ impl PackPins {
     pub(super) async fn read(self: &Arc<Self>, id: RepositoryId) -> PackPin {
         let slot = self.slot(id);
         let _gate = slot.gate.read().await;
-        let mut counts = lock(&slot.counts);
+        let mut counts = slot.counts.lock();
         counts.current_readers += 1;
         PackPin {
             gate: None,
@@ -72,7 +75,7 @@ impl PackPins {
     /// Records that new packs are installed. The readers running now block the next deletion.
     pub(super) fn packs_replaced(self: &Arc<Self>, id: RepositoryId) {
         let slot = self.slot(id);
-        let mut counts = lock(&slot.counts);
+        let mut counts = slot.counts.lock();
         counts.generation += 1;
         counts.earlier_readers += std::mem::take(&mut counts.current_readers);
     }
@@ -80,16 +83,17 @@ impl PackPins {
     /// Starts a deletion. Returns `None` if an earlier reader or a prepared push prevents it.
     pub(super) async fn delete(self: &Arc<Self>, id: RepositoryId) -> Option<DeletionGuard> {
         let slot = self.slot(id);
-        if lock(&slot.counts).earlier_readers > 0 {
+        if slot.counts.lock().earlier_readers > 0 {
             return None;
         }
-        let gate = tokio::time::timeout(GATE_TIMEOUT, Arc::clone(&slot.gate).write_owned()).await.ok()?;
-        lock(&slot.counts).deletions += 1;
+        let gate =
+            tokio::time::timeout(GATE_TIMEOUT, Arc::clone(&slot.gate).write_owned()).await.ok()?;
+        slot.counts.lock().deletions += 1;
         Some(DeletionGuard { _gate: gate, _slot: slot })
     }
 
     fn slot(self: &Arc<Self>, id: RepositoryId) -> Arc<PinSlot> {
-        let mut slots = lock(&self.slots);
+        let mut slots = self.slots.lock();
         slots.get(&id).and_then(Weak::upgrade).unwrap_or_else(|| {
             let slot = Arc::new(PinSlot {
                 pins: Arc::clone(self),
@@ -110,13 +114,13 @@ impl PackPin {
         if self.gate.is_none() {
             self.gate = Some(Arc::clone(&self.slot.gate).read_owned().await);
         }
-        lock(&self.slot.counts).deletions != self.deletions
+        self.slot.counts.lock().deletions != self.deletions
     }
 }
 
 impl Drop for PackPin {
     fn drop(&mut self) {
-        let mut counts = lock(&self.slot.counts);
+        let mut counts = self.slot.counts.lock();
         if counts.generation == self.generation {
             counts.current_readers -= 1;
         } else {
@@ -127,16 +131,12 @@ impl Drop for PackPin {
 
 impl Drop for PinSlot {
     fn drop(&mut self) {
-        let mut slots = lock(&self.pins.slots);
+        let mut slots = self.pins.slots.lock();
         // A new slot may have taken this one's place already.
         if slots.get(&self.id).is_some_and(|slot| slot.strong_count() == 0) {
             slots.remove(&self.id);
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -158,7 +158,7 @@ mod tests {
         drop(two);
         assert!(pins.delete(ID).await.is_some());
         drop(later);
-        assert!(lock(&pins.slots).is_empty());
+        assert!(pins.slots.lock().is_empty());
     }
 
     #[tokio::test]

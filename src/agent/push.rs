@@ -4,23 +4,32 @@
 //! the push lock and always ends the transaction, whatever happens to the caller. A commit or abort
 //! request, a fence, a newer push, a local timeout or shutdown ends it. Sessions are not persisted;
 //! interrupted pushes are recovered at the next startup.
+//!
+//! The outcomes of finished pushes are kept for callers that missed the response. Outcomes pin no
+//! objects and do not count towards the session limit. They are limited in age and number; the
+//! oldest are evicted first.
 
-mod finished;
 mod sessions;
 
-use super::storage::{self, PreparedPush};
-use super::fencing::PushPurpose;
-use super::server::AgentState;
-use trued_model::id::RepositoryId;
-use trued_model::wire::push::{FinishResponse, FinishRequest, PrepareRequest, Vote};
-use trued_model::wire::{RpcError, RpcErrorCode};
-use sessions::PreparingPush;
-pub(super) use sessions::{FinishTarget, PushDecision, PushSessions};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
+use trued_model::id::RepositoryId;
+use trued_model::wire::push::{FinishRequest, FinishResponse, PrepareRequest, Vote};
+use trued_model::wire::{RpcError, RpcErrorCode};
+
+use super::fencing::PushPurpose;
+use super::server::AgentState;
+use super::storage::{self, PreparedPush};
+use sessions::PreparingPush;
+
+pub(super) use sessions::{FinishTarget, PushDecision, PushSessions};
 
 /// How long to wait for a previous agent's git process before leaving the repository to push
 /// recovery.
@@ -82,17 +91,19 @@ pub(super) async fn prepare(
     let cancel = agent.tasks.token().child_token();
     let (vote_sender, vote_receiver) = oneshot::channel();
     let cancel_on_drop = cancel.clone().drop_guard();
-    agent.tasks.spawn_once(run_push(Arc::clone(agent), preparing, epoch, request, cancel, vote_sender).in_current_span());
-    let vote = vote_receiver.await.unwrap_or_else(|_| Err(lost_error()));
+    agent.tasks.spawn_once(
+        run_push(Arc::clone(agent), preparing, epoch, request, cancel, vote_sender)
+            .in_current_span(),
+    );
+    let vote = vote_receiver.await.unwrap_or_else(|_| Err(no_result_error()));
     cancel_on_drop.disarm();
     vote
 }
 
 /// Commits or aborts a prepared push. For a limited time, a retry returns the same response.
 ///
-/// # Errors
-/// Returns `NotFound` for an unknown push, or `Cancelled` if it has already ended another way. See
-/// also [`Prepared::commit`].
+/// # Errors Returns `NotFound` for an unknown push, or `Cancelled` if it has already ended another
+/// way. See also [`PreparedPush::commit`].
 pub(super) async fn finish(
     agent: &AgentState,
     id: RepositoryId,
@@ -105,7 +116,10 @@ pub(super) async fn finish(
         FinishTarget::Finished(response) => return Ok(*response),
     };
     let (reply, replied) = oneshot::channel();
-    decision_sender.send(PushDecision { commit: request.commit, reply }).await.map_err(|_| aborted_error())?;
+    decision_sender
+        .send(PushDecision { commit: request.commit, reply })
+        .await
+        .map_err(|_| aborted_error())?;
     replied.await.unwrap_or_else(|_| Err(aborted_error()))
 }
 
@@ -124,8 +138,9 @@ async fn run_push(
         Err(error) => return drop(vote_sender.send(Err(error))),
     };
     let write_mark = store.inventory.mark_writing(id);
-    let prepared =
-        async { storage::prepare(&store, id, preparing.ingested()?, epoch, &request, &writer.cancel).await };
+    let prepared = async {
+        storage::prepare(&store, id, preparing.ingested()?, epoch, &request, &writer.cancel).await
+    };
     let (prepared, vote) = match prepared.await {
         Ok((Some(prepared), vote)) => (prepared, vote),
         Ok((None, vote)) => return drop(vote_sender.send(Ok(vote))),
@@ -134,8 +149,13 @@ async fn run_push(
     let (decision_sender, decision_receiver) = mpsc::channel(1);
     let session = preparing.prepared(epoch, decision_sender);
     let vote_delivered = vote_sender.send(Ok(vote)).is_ok();
-    let decision = if vote_delivered { wait_for_decision(&agent, &prepared, decision_receiver, &writer.cancel).await } else { None };
-    let (commit, reply) = decision.map_or((false, None), |decision| (decision.commit, Some(decision.reply)));
+    let decision = if vote_delivered {
+        wait_for_decision(&agent, &prepared, decision_receiver, &writer.cancel).await
+    } else {
+        None
+    };
+    let (commit, reply) =
+        decision.map_or((false, None), |decision| (decision.commit, Some(decision.reply)));
     let result = if commit { prepared.commit(&store).await } else { prepared.abort(&store).await };
     let committed = matches!(&result, Ok(response) if response.committed);
     match &result {
@@ -155,14 +175,22 @@ async fn run_push(
 
 /// Packs loose refs once the repository has been idle. Only the next push waits for this, and
 /// cancels it.
-async fn pack_refs_when_idle(agent: &AgentState, id: RepositoryId, epoch: i64, cancel: &CancellationToken) {
+async fn pack_refs_when_idle(
+    agent: &AgentState,
+    id: RepositoryId,
+    epoch: i64,
+    cancel: &CancellationToken,
+) {
     let (max_loose, idle_time) = agent.pushes.settings().pack_refs_after;
-    let is_due = storage::has_too_many_loose_refs(&agent.store, id, max_loose).await.unwrap_or(false);
+    let is_due =
+        storage::has_too_many_loose_refs(&agent.store, id, max_loose).await.unwrap_or(false);
     if !is_due || tokio::time::timeout(idle_time, cancel.cancelled()).await.is_ok() {
         return;
     }
     // This is rejected if another push has arrived meanwhile.
-    let Ok(writer) = agent.epochs.push(id, epoch, PushPurpose::Prepare, cancel).await else { return };
+    let Ok(writer) = agent.epochs.push(id, epoch, PushPurpose::Prepare, cancel).await else {
+        return;
+    };
     let _marked = agent.store.inventory.mark_writing(id);
     if let Err(error) = storage::pack_loose_refs(&agent.store, id, &writer.cancel).await
         && error.code != RpcErrorCode::Cancelled
@@ -207,7 +235,10 @@ pub(super) async fn recover_interrupted(agent: &AgentState) {
         };
         let result = match writer {
             Some(_writer) => storage::recover_push(&agent.store, id).await,
-            None => Err(RpcError::new(RpcErrorCode::Busy, "a git process started by a previous agent is still running")),
+            None => Err(RpcError::new(
+                RpcErrorCode::Busy,
+                "a git process started by a previous agent is still running",
+            )),
         };
         if let Err(error) = result {
             tracing::warn!(repository.id = id.0, %error, "cannot recover interrupted push");
@@ -216,9 +247,93 @@ pub(super) async fn recover_interrupted(agent: &AgentState) {
 }
 
 fn aborted_error() -> RpcError {
-    RpcError::new(RpcErrorCode::Cancelled, "the prepared push was aborted by a fence, a timeout or shutdown")
+    RpcError::new(
+        RpcErrorCode::Cancelled,
+        "the prepared push was aborted by a fence, a timeout or shutdown",
+    )
 }
 
-fn lost_error() -> RpcError {
+fn no_result_error() -> RpcError {
     RpcError::new(RpcErrorCode::Failed, "the push task ended without a result")
+}
+
+/// How long an outcome is kept.
+const OUTCOME_RETENTION: Duration = Duration::from_mins(2);
+/// Maximum number of outcomes: a few megabytes, enough for 130 pushes per second over the retention
+/// time.
+const MAX_OUTCOMES: usize = 16_384;
+
+/// The outcome of one push.
+#[derive(Debug)]
+struct FinishedPush {
+    id: RepositoryId,
+    ingest: String,
+    epoch: i64,
+    /// `None` if the push ended without a commit or abort request.
+    response: Option<Box<FinishResponse>>,
+}
+
+/// Recent outcomes in order of completion.
+#[derive(Debug, Default)]
+struct FinishedPushes {
+    entries: Mutex<VecDeque<(Instant, FinishedPush)>>,
+}
+
+impl FinishedPushes {
+    fn insert(&self, push: FinishedPush, now: Instant) {
+        let mut entries = self.entries.lock();
+        if entries.len() >= MAX_OUTCOMES {
+            entries.pop_front();
+        }
+        entries.push_back((now, push));
+    }
+
+    fn evict_expired(&self, now: Instant) {
+        let mut entries = self.entries.lock();
+        while entries
+            .front()
+            .is_some_and(|(since, _)| now.duration_since(*since) > OUTCOME_RETENTION)
+        {
+            entries.pop_front();
+        }
+    }
+
+    /// Returns the outcome for a repeated or late finish request, or `None` if the push is unknown.
+    fn lookup(
+        &self,
+        id: RepositoryId,
+        ingest: &str,
+        epoch: i64,
+    ) -> Option<Result<FinishTarget, RpcError>> {
+        let entries = self.entries.lock();
+        let is_match =
+            |push: &FinishedPush| push.id == id && push.ingest == ingest && push.epoch == epoch;
+        let (_, push) = entries.iter().rev().find(|(_, push)| is_match(push))?;
+        Some(push.response.clone().map(FinishTarget::Finished).ok_or_else(aborted_error))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn evicts_oldest_by_count_and_age() {
+        let (finished, start) = (FinishedPushes::default(), Instant::now());
+        let id = RepositoryId(7);
+        let insert = |number: usize, now| {
+            finished.insert(
+                FinishedPush { id, ingest: number.to_string(), epoch: 1, response: None },
+                now,
+            );
+        };
+        let contains = |number: usize| finished.lookup(id, &number.to_string(), 1).is_some();
+        for number in 0..=MAX_OUTCOMES {
+            insert(number, start);
+        }
+        assert_eq!([0, 1, MAX_OUTCOMES].map(contains), [false, true, true]);
+        insert(MAX_OUTCOMES + 1, start + OUTCOME_RETENTION);
+        finished.evict_expired(start + OUTCOME_RETENTION + Duration::from_secs(1));
+        assert_eq!([MAX_OUTCOMES, MAX_OUTCOMES + 1].map(contains), [false, true]);
+    }
 }

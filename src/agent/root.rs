@@ -6,12 +6,12 @@
 use super::AgentError;
 use super::durable::{self, Durability};
 use super::layout::RootLayout;
-use trued_model::grant::Credentials;
 use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
+use trued_model::grant::Credentials;
 
 /// Newest supported root format.
 const FORMAT: u32 = 1;
@@ -41,7 +41,10 @@ pub(super) struct LockedRoot {
 
 /// Checks the root's owner, initializes the root if it is new, and locks it. Blocks for up to
 /// [`LOCK_TIMEOUT`], so call it from a blocking thread.
-pub(super) fn acquire(layout: &RootLayout, credentials: &Credentials) -> Result<LockedRoot, AgentError> {
+pub(super) fn acquire(
+    layout: &RootLayout,
+    credentials: &Credentials,
+) -> Result<LockedRoot, AgentError> {
     create_root(layout.root())?;
     // Check before creating the lock file, so that a rejected root stays unmodified.
     let owner = checked_owner(layout, credentials)?;
@@ -53,7 +56,9 @@ pub(super) fn acquire(layout: &RootLayout, credentials: &Credentials) -> Result<
             None => initialize(layout, credentials)?,
         },
     };
-    for directory in [layout.repositories(), layout.staging(), layout.quarantine(), layout.journal()] {
+    for directory in
+        [layout.repositories(), layout.staging(), layout.quarantine(), layout.journal()]
+    {
         durable::create_directories(&directory)
             .map_err(AgentError::io(format!("creating {}", directory.display())))?;
     }
@@ -64,9 +69,10 @@ pub(super) fn acquire(layout: &RootLayout, credentials: &Credentials) -> Result<
 fn create_root(root: &Path) -> Result<(), AgentError> {
     use io::ErrorKind::{NotADirectory, NotFound, PermissionDenied, ReadOnlyFilesystem};
     durable::create_directories(root).map_err(|error| match error.kind() {
-        NotADirectory | NotFound | PermissionDenied | ReadOnlyFilesystem => {
-            AgentError::WrongRoot { root: root.to_owned(), reason: format!("it cannot be created: {error}") }
-        }
+        NotADirectory | NotFound | PermissionDenied | ReadOnlyFilesystem => AgentError::WrongRoot {
+            root: root.to_owned(),
+            reason: format!("it cannot be created: {error}"),
+        },
         _ => AgentError::io(format!("creating the root directory {}", root.display()))(error),
     })
 }
@@ -82,13 +88,20 @@ pub(super) fn owner(layout: &RootLayout) -> io::Result<Option<RootOwner>> {
     }
 }
 
-fn checked_owner(layout: &RootLayout, credentials: &Credentials) -> Result<Option<RootOwner>, AgentError> {
-    let wrong_root = |reason: String| AgentError::WrongRoot { root: layout.root().to_owned(), reason };
-    let found =
-        owner(layout).map_err(AgentError::io(format!("reading {}", layout.fleet_file().display())))?;
+/// Reads the root's owner and checks it against the credentials. Returns `None` for an unused root.
+fn checked_owner(
+    layout: &RootLayout,
+    credentials: &Credentials,
+) -> Result<Option<RootOwner>, AgentError> {
+    let wrong_root =
+        |reason: String| AgentError::WrongRoot { root: layout.root().to_owned(), reason };
+    let found = owner(layout)
+        .map_err(AgentError::io(format!("reading {}", layout.fleet_file().display())))?;
     let Some(found) = found else {
         return if has_data(layout)? {
-            Err(wrong_root("it contains repositories but no fleet.json that identifies their owner".to_owned()))
+            Err(wrong_root(
+                "it contains repositories but no fleet.json that identifies their owner".to_owned(),
+            ))
         } else {
             Ok(None)
         };
@@ -101,7 +114,10 @@ fn checked_owner(layout: &RootLayout, credentials: &Credentials) -> Result<Optio
         });
     }
     if found.fleet != credentials.fleet {
-        return Err(wrong_root(format!("it belongs to fleet {}, not to {}", found.fleet, credentials.fleet)));
+        return Err(wrong_root(format!(
+            "it belongs to fleet {}, not to {}",
+            found.fleet, credentials.fleet
+        )));
     }
     if found.fileserver != credentials.component.name {
         let (theirs, ours) = (&found.fileserver, &credentials.component.name);
@@ -120,7 +136,9 @@ fn has_data(layout: &RootLayout) -> Result<bool, AgentError> {
                 }
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return Err(AgentError::io(format!("reading {}", directory.display()))(error)),
+            Err(error) => {
+                return Err(AgentError::io(format!("reading {}", directory.display()))(error));
+            }
         }
     }
     Ok(false)
@@ -145,7 +163,9 @@ pub fn lock_exclusive(file: &File) -> io::Result<bool> {
     loop {
         match rustix::fs::flock(file, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => return Ok(true),
-            Err(rustix::io::Errno::WOULDBLOCK) if Instant::now() < deadline => std::thread::sleep(LOCK_RETRY_INTERVAL),
+            Err(rustix::io::Errno::WOULDBLOCK) if Instant::now() < deadline => {
+                std::thread::sleep(LOCK_RETRY_INTERVAL);
+            }
             Err(rustix::io::Errno::WOULDBLOCK) => return Ok(false),
             Err(error) => return Err(error.into()),
         }
@@ -207,7 +227,8 @@ mod tests {
         let link = directory.path().join("disk");
         std::os::unix::fs::symlink(directory.path().join("not-mounted"), &link).unwrap();
         for root in [link.clone(), link.join("fs-1")] {
-            let error = acquire(&RootLayout::new(&root), &credentials("fleet", "alpha")).unwrap_err();
+            let error =
+                acquire(&RootLayout::new(&root), &credentials("fleet", "alpha")).unwrap_err();
             assert!(matches!(error, AgentError::WrongRoot { .. }), "{error}");
             assert!(error.to_string().contains("it cannot be created: "), "{error}");
         }

@@ -4,26 +4,16 @@
 //! Serves HTTP/1.1 and HTTP/2 without TLS. Header and body sizes are limited, and headers must
 //! arrive within ten seconds. Every connection runs in a tracked task that ends at shutdown.
 
-mod quarantine;
-mod contents;
 mod deadline;
+mod metadata;
 mod objects;
 mod pushes;
-mod metadata;
-mod maintenance;
-mod trace_context;
 mod repairs;
 
-use super::auth::{Authorizer, VerifiedGrant};
-use super::fencing::EpochRegistry;
-use super::push::PushSessions;
-use super::status::StatusMonitor;
-use super::store::ReplicaStore;
-use super::upload_pack::ActiveReads;
-use trued_model::grant::{Action, GRANT_HEADER};
-use trued_model::id::RepositoryId;
-use trued_model::wire::{RpcError, RpcErrorCode};
-use trued_runtime::shutdown::{Shutdown, supervise, failpoint};
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Query, Request};
@@ -36,12 +26,22 @@ use hyper_util::server::conn::auto::Builder;
 use hyper_util::service::TowerToHyperService;
 use rustix::net::sockopt;
 use serde::de::DeserializeOwned;
-use std::io;
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
+use trued_model::grant::{Action, GRANT_HEADER};
+use trued_model::id::RepositoryId;
+use trued_model::wire::{RpcError, RpcErrorCode};
+use trued_runtime::shutdown::{Shutdown, failpoint, supervise};
+use trued_runtime::telemetry::traces::{self, TraceParent};
+
+use super::auth::{Authorizer, VerifiedGrant};
+use super::fencing::EpochRegistry;
+use super::push::PushSessions;
+use super::status::StatusMonitor;
+use super::store::ReplicaStore;
+use super::upload_pack::ActiveReads;
 
 /// Maximum concurrent connections. Others wait in the kernel's accept queue.
 const MAX_CONNECTIONS: usize = 2_048;
@@ -100,13 +100,16 @@ impl AgentState {
         };
         self.authorizer.check(text, action, repository, trued_runtime::clock::now()).inspect_err(|error| {
             let repository = repository.map(|id| id.0);
-            tracing::warn!(%action, repository.id = repository, why = error.message, "grant rejected");
+            tracing::warn!(%action, repository.id = repository, reason = error.message, "grant rejected");
         })
     }
 }
 
 /// Waits for a concurrency permit with the default timeout.
-async fn acquire_permit(permits: &Arc<Semaphore>, kind: &str) -> Result<OwnedSemaphorePermit, RpcError> {
+async fn acquire_permit(
+    permits: &Arc<Semaphore>,
+    kind: &str,
+) -> Result<OwnedSemaphorePermit, RpcError> {
     acquire_permit_within(permits, kind, PERMIT_TIMEOUT).await
 }
 
@@ -118,9 +121,10 @@ async fn acquire_permit_within(
 ) -> Result<OwnedSemaphorePermit, RpcError> {
     match tokio::time::timeout(timeout, Arc::clone(permits).acquire_owned()).await {
         Ok(Ok(permit)) => Ok(permit),
-        Ok(Err(_)) | Err(_) => {
-            Err(RpcError::new(RpcErrorCode::Busy, format!("too many concurrent {kind} on this fileserver")))
-        }
+        Ok(Err(_)) | Err(_) => Err(RpcError::new(
+            RpcErrorCode::Busy,
+            format!("too many concurrent {kind} on this fileserver"),
+        )),
     }
 }
 
@@ -136,7 +140,13 @@ pub(super) async fn serve(listener: TcpListener, agent: Arc<AgentState>, stop: C
                 failpoint("caller.accepted");
                 match accepted {
                     Ok((stream, permit)) => {
-                        let served = connection(stream, routes.clone(), permit, HEADER_TIMEOUT, stop.clone());
+                        let served = connection(
+                            stream,
+                            routes.clone(),
+                            permit,
+                            HEADER_TIMEOUT,
+                            stop.clone(),
+                        );
                         tasks.spawn_once(served);
                     }
                     Err(error) => {
@@ -169,6 +179,7 @@ async fn accept_next(
     }
 }
 
+/// Serves one connection until it closes, holding `permit` meanwhile.
 async fn connection(
     stream: TcpStream,
     routes: Router,
@@ -209,7 +220,11 @@ async fn connection(
 
 /// Waits for the first byte. Protocol detection has no timeout of its own, so a silent client would
 /// otherwise hold its permit forever.
-async fn wait_for_first_byte(stream: &TcpStream, timeout: Duration, stop: &CancellationToken) -> bool {
+async fn wait_for_first_byte(
+    stream: &TcpStream,
+    timeout: Duration,
+    stop: &CancellationToken,
+) -> bool {
     // `readable` can report readiness spuriously.
     let mut first = [0];
     tokio::select! {
@@ -222,32 +237,35 @@ fn routes(agent: &Arc<AgentState>) -> Router {
     let calls = Router::new()
         .route("/livez", get(async || "ok\n"))
         .route("/v1/status", get(metadata::status))
-        .route("/v1/parts", put(metadata::set_trusted_keys).get(contents::trusted_keys))
-        .route("/v1/contents", get(contents::contents))
-        .route("/v1/repositories/{id}/epochs", get(contents::epochs))
-        .route("/v1/repositories/{id}/identity", put(contents::identity))
-        .route("/v1/repositories/{id}/removal", put(contents::removal))
+        .route("/v1/parts", put(metadata::set_trusted_keys).get(metadata::trusted_keys))
+        .route("/v1/contents", get(metadata::contents))
+        .route("/v1/repositories/{id}/epochs", get(metadata::epochs))
+        .route("/v1/repositories/{id}/identity", put(metadata::put_identity))
+        .route("/v1/repositories/{id}/removal", put(metadata::put_removal_marker))
         .route("/v1/inventory", get(metadata::inventory))
-        .route("/v1/quarantine", get(quarantine::list))
-        .route("/v1/repositories/{id}/references", get(objects::references))
+        .route("/v1/quarantine", get(repairs::list_quarantine))
+        .route("/v1/repositories/{id}/references", get(objects::list_refs))
         .route("/v1/repositories/{id}/hold", post(objects::pin))
         .route("/v1/repositories/{id}/hold/{hold}", delete(objects::release))
         .layer(middleware::from_fn(call_timeout));
     let long_running = Router::new()
         .route("/v1/repositories/{id}/checksum", post(metadata::checksum))
         .route("/v1/repositories/{id}/verify", post(repairs::verify))
-        .route("/v1/repositories/{id}/scrub", post(maintenance::scrub))
-        .route("/v1/repositories/{id}/repack", post(maintenance::repack))
+        .route("/v1/repositories/{id}/scrub", post(repairs::scrub))
+        .route("/v1/repositories/{id}/repack", post(repairs::repack))
         .route("/v1/repositories/{id}/salvage", post(repairs::salvage))
         .route("/v1/repositories/{id}/resync", post(repairs::resync))
         .route("/v1/repositories/{id}/replicate", post(repairs::replicate))
-        .route("/v1/repositories/{id}/quarantine", post(quarantine::quarantine))
-        .route("/v1/repositories/{id}/purge", post(quarantine::purge))
+        .route("/v1/repositories/{id}/quarantine", post(repairs::quarantine))
+        .route("/v1/repositories/{id}/purge", post(repairs::purge))
         .route("/v1/repositories/{id}/import", post(repairs::import_finish))
         .route("/v1/repositories/{id}/import/pack", put(repairs::import_pack))
         .route("/v1/repositories/{id}/pushes", post(pushes::begin))
         .route("/v1/repositories/{id}/pushes/{ingest}", delete(pushes::discard))
-        .route("/v1/repositories/{id}/pushes/{ingest}/pack", put(pushes::pack).get(pushes::staged_pack))
+        .route(
+            "/v1/repositories/{id}/pushes/{ingest}/pack",
+            put(pushes::pack).get(pushes::staged_pack),
+        )
         .route("/v1/repositories/{id}/pushes/{ingest}/prepare", post(pushes::prepare))
         .route("/v1/repositories/{id}/pushes/{ingest}/finish", post(pushes::finish))
         .route("/v1/repositories/{id}/fence", post(pushes::fence))
@@ -257,7 +275,10 @@ fn routes(agent: &Arc<AgentState>) -> Router {
         .route("/v1/repositories/{id}/git/git-upload-pack", post(objects::upload_pack))
         .route("/v1/repositories/{id}/git/git-upload-archive", post(objects::upload_archive))
         .route("/v1/repositories/{id}/read-failures", post(objects::read_failure))
-        .route("/v1/repositories/{id}/pushes/{ingest}/git/info/refs", get(objects::staged_advertisement))
+        .route(
+            "/v1/repositories/{id}/pushes/{ingest}/git/info/refs",
+            get(objects::staged_advertisement),
+        )
         .route(
             "/v1/repositories/{id}/pushes/{ingest}/git/git-upload-pack",
             post(objects::staged_upload_pack),
@@ -270,16 +291,19 @@ fn routes(agent: &Arc<AgentState>) -> Router {
             (StatusCode::METHOD_NOT_ALLOWED, axum::Json(error))
         })
         .layer(middleware::from_fn(deadline::enforce))
-        .layer(middleware::from_fn(trace_context::propagate))
+        .layer(middleware::from_fn(propagate_trace))
         .with_state(Arc::clone(agent))
 }
 
+/// Middleware that fails a request after [`CALL_TIMEOUT`].
 async fn call_timeout(request: Request, next: Next) -> Response {
     match tokio::time::timeout(CALL_TIMEOUT, next.run(request)).await {
         Ok(response) => response,
-        Err(_) => {
-            RpcErrorResponse(RpcError::new(RpcErrorCode::Failed, "the request timed out after one minute")).into_response()
-        }
+        Err(_) => RpcErrorResponse(RpcError::new(
+            RpcErrorCode::Failed,
+            "the request timed out after one minute",
+        ))
+        .into_response(),
     }
 }
 
@@ -298,7 +322,9 @@ impl IntoResponse for RpcErrorResponse {
         let status = match self.0.code {
             RpcErrorCode::Forbidden => StatusCode::FORBIDDEN,
             RpcErrorCode::NotFound => StatusCode::NOT_FOUND,
-            RpcErrorCode::StaleEpoch | RpcErrorCode::Exists | RpcErrorCode::DatabaseBehind => StatusCode::CONFLICT,
+            RpcErrorCode::StaleEpoch | RpcErrorCode::Exists | RpcErrorCode::DatabaseBehind => {
+                StatusCode::CONFLICT
+            }
             RpcErrorCode::DiskFull => StatusCode::INSUFFICIENT_STORAGE,
             RpcErrorCode::Busy | RpcErrorCode::Cancelled | RpcErrorCode::Expired => {
                 StatusCode::SERVICE_UNAVAILABLE
@@ -310,7 +336,9 @@ impl IntoResponse for RpcErrorResponse {
         };
         let mut response = (status, axum::Json(self.0)).into_response();
         if status == StatusCode::SERVICE_UNAVAILABLE {
-            response.headers_mut().insert(header::RETRY_AFTER, header::HeaderValue::from_static("5"));
+            response
+                .headers_mut()
+                .insert(header::RETRY_AFTER, header::HeaderValue::from_static("5"));
         }
         response
     }
@@ -327,7 +355,9 @@ fn parse_repository_id(text: &str) -> Result<RepositoryId, RpcError> {
 /// Reads a JSON body. Call this after checking the grant, so that unauthorized clients cannot
 /// consume memory.
 async fn body<T: DeserializeOwned>(body: Body, max_size: usize) -> Result<T, RpcError> {
-    let bad_request = |reason: String| RpcError::new(RpcErrorCode::BadRequest, format!("cannot read the request body: {reason}"));
+    let bad_request = |reason: String| {
+        RpcError::new(RpcErrorCode::BadRequest, format!("cannot read the request body: {reason}"))
+    };
     let bytes = tokio::time::timeout(CALL_TIMEOUT, axum::body::to_bytes(body, max_size))
         .await
         .map_err(|_| bad_request("timed out after one minute".to_owned()))?
@@ -337,9 +367,21 @@ async fn body<T: DeserializeOwned>(body: Body, max_size: usize) -> Result<T, Rpc
 
 /// Parses the query string.
 fn query<T: DeserializeOwned>(uri: &Uri) -> Result<T, RpcError> {
-    let Query(query) =
-        Query::try_from_uri(uri).map_err(|error| RpcError::new(RpcErrorCode::BadRequest, error.body_text()))?;
+    let Query(query) = Query::try_from_uri(uri)
+        .map_err(|error| RpcError::new(RpcErrorCode::BadRequest, error.body_text()))?;
     Ok(query)
+}
+
+/// Runs the request in a span of the caller's trace, if the request has a trace header.
+async fn propagate_trace(request: Request, next: Next) -> Response {
+    let header = request.headers().get(traces::HEADER).and_then(|header| header.to_str().ok());
+    let Some(caller) = header.and_then(TraceParent::parse) else { return next.run(request).await };
+    let span = tracing::info_span!(
+        "agent.request", method = %request.method(), path = request.uri().path(),
+        trace_id = tracing::field::Empty,
+    );
+    traces::set_parent(&span, caller);
+    next.run(request).instrument(span).await
 }
 
 #[cfg(test)]

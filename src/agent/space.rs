@@ -4,12 +4,13 @@
 //! repositories. Reported free space never exceeds that of the disk.
 
 use super::inventory::Inventory;
-use trued_model::humanize::{format_size_pair, format_size};
-use trued_model::wire::{RpcError, RpcErrorCode};
+use parking_lot::Mutex;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use trued_model::humanize::{format_size, format_size_pair};
+use trued_model::wire::{RpcError, RpcErrorCode};
 
 /// Bounds of the safety margin for journals and locks, which is 2% of the capacity.
 const MIN_MARGIN: i64 = 1024 * 1024;
@@ -94,7 +95,13 @@ impl Reservation {
 
 impl SpaceTracker {
     pub(super) fn new(root: PathBuf, capacity: Option<i64>, inventory: Arc<Inventory>) -> Self {
-        Self { root, capacity, inventory, reserved_bytes: ReservedBytes::default(), reserve_lock: Mutex::default() }
+        Self {
+            root,
+            capacity,
+            inventory,
+            reserved_bytes: ReservedBytes::default(),
+            reserve_lock: Mutex::default(),
+        }
     }
 
     /// Returns the current totals. Queries the file system, which may be slow on a failing disk.
@@ -115,14 +122,18 @@ impl SpaceTracker {
         Ok(Reservation { bytes, written: AtomicI64::new(0), space: Arc::clone(self) })
     }
 
+    /// Adds `bytes` to the reserved totals, or returns `DiskFull` if they do not fit.
     fn claim(&self, bytes: i64) -> Result<(), RpcError> {
-        let _asking = self.reserve_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.reserve_lock.lock();
         let disk = DiskUsage::at(&self.root).map_err(|error| {
             RpcError::new(RpcErrorCode::Failed, format!("cannot query free disk space: {error}"))
         })?;
         let totals = self.totals_for(disk);
         if bytes > totals.free {
-            return Err(RpcError::new(RpcErrorCode::DiskFull, disk.shortage(bytes, totals)));
+            return Err(RpcError::new(
+                RpcErrorCode::DiskFull,
+                disk.describe_shortage(bytes, totals),
+            ));
         }
         self.reserved_bytes.total_reserved.fetch_add(bytes, Ordering::AcqRel);
         self.reserved_bytes.unwritten.fetch_add(bytes, Ordering::AcqRel);
@@ -130,6 +141,7 @@ impl SpaceTracker {
     }
 }
 
+/// File system totals in bytes, from `statvfs`.
 #[derive(Debug, Clone, Copy)]
 struct DiskUsage {
     total: i64,
@@ -140,27 +152,44 @@ struct DiskUsage {
 impl DiskUsage {
     fn at(root: &Path) -> io::Result<Self> {
         let stat = rustix::fs::statvfs(root)?;
-        let bytes = |blocks: u64| i64::try_from(blocks.saturating_mul(stat.f_frsize)).unwrap_or(i64::MAX);
+        let bytes =
+            |blocks: u64| i64::try_from(blocks.saturating_mul(stat.f_frsize)).unwrap_or(i64::MAX);
         let used = bytes(stat.f_blocks.saturating_sub(stat.f_bfree));
         Ok(Self { total: bytes(stat.f_blocks), used, available: bytes(stat.f_bavail) })
     }
 
     /// Computes the totals from the size of installed replicas, the reserved bytes and their
     /// unwritten part.
-    fn totals(self, capacity: Option<i64>, replica_bytes: i64, total_reserved: i64, unwritten: i64) -> SpaceTotals {
+    fn totals(
+        self,
+        capacity: Option<i64>,
+        replica_bytes: i64,
+        total_reserved: i64,
+        unwritten: i64,
+    ) -> SpaceTotals {
         let whole_disk = capacity.is_none();
         let on_disk = self.available.saturating_sub(unwritten);
         let (capacity, used, remaining) = match capacity {
-            Some(capacity) => (capacity, replica_bytes, (capacity - replica_bytes).saturating_sub(total_reserved).min(on_disk)),
+            Some(capacity) => (
+                capacity,
+                replica_bytes,
+                (capacity - replica_bytes).saturating_sub(total_reserved).min(on_disk),
+            ),
             None => (self.total, self.used, on_disk),
         };
         let margin = (capacity / 50).clamp(MIN_MARGIN, MAX_MARGIN);
-        SpaceTotals { capacity, used, free: remaining.saturating_sub(margin).max(0), reserved: total_reserved, whole_disk }
+        SpaceTotals {
+            capacity,
+            used,
+            free: remaining.saturating_sub(margin).max(0),
+            reserved: total_reserved,
+            whole_disk,
+        }
     }
 
     /// Explains why `bytes` do not fit. Reports the disk's totals if the disk, rather than the
     /// capacity, is the limit.
-    fn shortage(self, bytes: i64, totals: SpaceTotals) -> String {
+    fn describe_shortage(self, bytes: i64, totals: SpaceTotals) -> String {
         let (needed, free) = format_size_pair(bytes, totals.free);
         let within_capacity = totals.capacity - totals.used - totals.reserved;
         let (used, limit) = if totals.whole_disk || self.available < within_capacity {
@@ -184,15 +213,16 @@ mod tests {
     fn reservation_blocks_others_until_released() {
         let directory = tempfile::tempdir().unwrap();
         let inventory = Inventory::new(RootLayout::new(directory.path()));
-        let space = Arc::new(SpaceTracker::new(directory.path().to_owned(), Some(10 * MIB), inventory));
+        let space =
+            Arc::new(SpaceTracker::new(directory.path().to_owned(), Some(10 * MIB), inventory));
         assert_eq!(space.totals().unwrap().free, 9 * MIB, "a margin is kept");
         let first = space.reserve(6 * MIB).unwrap();
         let error = space.reserve(4 * MIB).unwrap_err();
         assert_eq!(error.code, RpcErrorCode::DiskFull);
         assert!(
-            error
-                .message
-                .contains("needs 4 MiB, 3 MiB free: 0 B of its capacity of 10 MiB used, 6 MiB reserved"),
+            error.message.contains(
+                "needs 4 MiB, 3 MiB free: 0 B of its capacity of 10 MiB used, 6 MiB reserved"
+            ),
             "{error}"
         );
         drop(first);
@@ -205,7 +235,11 @@ mod tests {
     fn free_space_is_capped_by_disk() {
         let disk = DiskUsage { total: 100 * MIB, used: 90 * MIB, available: 10 * MIB };
         let totals = disk.totals(Some(1_000 * MIB), 0, 0, 0);
-        assert_eq!((totals.capacity, totals.used, totals.free), (1_000 * MIB, 0, 0), "the margin is 20 MiB");
+        assert_eq!(
+            (totals.capacity, totals.used, totals.free),
+            (1_000 * MIB, 0, 0),
+            "the margin is 20 MiB"
+        );
         let totals = disk.totals(None, 0, MIB, MIB);
         assert_eq!((totals.capacity, totals.used, totals.free), (100 * MIB, 90 * MIB, 7 * MIB));
     }
@@ -226,16 +260,25 @@ mod tests {
     fn stream_reserves_in_increments() {
         let directory = tempfile::tempdir().unwrap();
         let inventory = Inventory::new(RootLayout::new(directory.path()));
-        let space = Arc::new(SpaceTracker::new(directory.path().to_owned(), Some(1 << 30), inventory));
-        let reserved_bytes =
-            || (space.reserved_bytes.total_reserved.load(Ordering::Acquire), space.reserved_bytes.unwritten.load(Ordering::Acquire));
+        let space =
+            Arc::new(SpaceTracker::new(directory.path().to_owned(), Some(1 << 30), inventory));
+        let reserved_bytes = || {
+            (
+                space.reserved_bytes.total_reserved.load(Ordering::Acquire),
+                space.reserved_bytes.unwritten.load(Ordering::Acquire),
+            )
+        };
         let mut reservation = space.reserve(0).unwrap();
         reservation.reserve_and_record(MIB).unwrap();
         assert_eq!(reserved_bytes(), (RESERVATION_INCREMENT, RESERVATION_INCREMENT - MIB));
         reservation.reserve_and_record(RESERVATION_INCREMENT).unwrap();
         assert_eq!(reserved_bytes(), (2 * RESERVATION_INCREMENT, RESERVATION_INCREMENT - MIB));
         reservation.record_written(i64::MAX);
-        assert_eq!(reserved_bytes(), (2 * RESERVATION_INCREMENT, 0), "written bytes are capped at the reservation");
+        assert_eq!(
+            reserved_bytes(),
+            (2 * RESERVATION_INCREMENT, 0),
+            "written bytes are capped at the reservation"
+        );
         drop(reservation);
         assert_eq!(reserved_bytes(), (0, 0));
     }
@@ -244,7 +287,10 @@ mod tests {
     fn shortage_message_names_the_limit() {
         let full = DiskUsage { total: 100 * MIB, used: 99 * MIB, available: MIB };
         let totals = full.totals(Some(1 << 40), 5 * MIB, 0, 0);
-        let message = full.shortage(4 * MIB, totals);
-        assert_eq!(message, "needs 4 MiB, 0 B free: 99 MiB of the disk's 100 MiB used, 0 B reserved");
+        let message = full.describe_shortage(4 * MIB, totals);
+        assert_eq!(
+            message,
+            "needs 4 MiB, 0 B free: 99 MiB of the disk's 100 MiB used, 0 B reserved"
+        );
     }
 }

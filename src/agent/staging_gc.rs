@@ -8,12 +8,12 @@
 use super::fencing::EpochRegistry;
 use super::layout::RootLayout;
 use super::space::SpaceTracker;
-use trued_model::id::RepositoryId;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio_util::sync::CancellationToken;
+use trued_model::id::RepositoryId;
 
 /// How long a resumable entry is kept after its last write.
 const RETENTION: Duration = Duration::from_hours(24);
@@ -39,7 +39,12 @@ pub(super) fn collect_at_startup(layout: &RootLayout, now: SystemTime) -> io::Re
 }
 
 /// Periodically deletes abandoned entries until cancelled.
-pub(super) async fn run(layout: RootLayout, space: Arc<SpaceTracker>, epochs: Arc<EpochRegistry>, cancel: CancellationToken) {
+pub(super) async fn run(
+    layout: RootLayout,
+    space: Arc<SpaceTracker>,
+    epochs: Arc<EpochRegistry>,
+    cancel: CancellationToken,
+) {
     let mut last_run = tokio::time::Instant::now();
     loop {
         tokio::select! {
@@ -88,10 +93,11 @@ fn collect<T>(
     let (mut newer, mut cleared) = (0_u64, 0);
     for staged in entries {
         let age = now.duration_since(staged.modified).unwrap_or_default();
-        let is_resumable = staged.is_transfer || staged.path.to_string_lossy().ends_with("import.git");
+        let is_resumable =
+            staged.is_transfer || staged.path.to_string_lossy().ends_with("import.git");
         let retain = is_resumable && age < RETENTION && (!staged.is_transfer || newer < max_bytes);
         newer = newer.saturating_add(if staged.is_transfer { staged.bytes } else { 0 });
-        if !retain && let Some(_right) = try_lock(staged.id) {
+        if !retain && let Some(_lock) = try_lock(staged.id) {
             match remove(&staged.path) {
                 Ok(()) => cleared += 1,
                 Err(error) => log_failure(&staged.path, &error),
@@ -165,7 +171,8 @@ mod tests {
             std::fs::create_dir_all(layout.staging().join(name).join("objects")).unwrap();
             std::fs::write(layout.staging().join(name).join("objects/some"), [1; 100]).unwrap();
         }
-        let written = std::fs::metadata(layout.staging().join(names[0])).unwrap().modified().unwrap();
+        let written =
+            std::fs::metadata(layout.staging().join(names[0])).unwrap().modified().unwrap();
         (directory, layout, written)
     }
 
@@ -181,20 +188,31 @@ mod tests {
     #[test]
     fn holds_lock_while_deleting() {
         let (_directory, layout, written) = staging(&["7-copy.git"]);
-        let (transfer, was_there) = (layout.staging().join("7-copy.git"), Cell::new(None));
-        assert_eq!(collect(&layout, written, 0, |_| Some(LockProbe(&transfer, &was_there))).unwrap(), 1);
-        assert_eq!(was_there.get(), Some(false));
+        let (transfer, existed) = (layout.staging().join("7-copy.git"), Cell::new(None));
+        assert_eq!(
+            collect(&layout, written, 0, |_| Some(LockProbe(&transfer, &existed))).unwrap(),
+            1
+        );
+        assert_eq!(existed.get(), Some(false));
     }
 
     #[test]
     fn keeps_only_recent_transfers_and_imports() {
-        let (_directory, layout, written) = staging(&["7-copy.git", "8-import.git", "9-3.git", "7-1-push"]);
+        let (_directory, layout, written) =
+            staging(&["7-copy.git", "8-import.git", "9-3.git", "7-1-push"]);
         let try_lock = |id: Option<RepositoryId>| id.filter(|id| id.0 != 9);
-        assert_eq!(collect(&layout, written, MAX_RETAINED_BYTES, try_lock).unwrap(), 0, "a running push must be kept");
+        assert_eq!(
+            collect(&layout, written, MAX_RETAINED_BYTES, try_lock).unwrap(),
+            0,
+            "a running push must be kept"
+        );
         assert_eq!(collect_at_startup(&layout, written).unwrap(), 2);
         assert!(!layout.staging().join("9-3.git").exists());
         assert!(layout.staging().join("7-copy.git/objects").exists());
-        assert_eq!(collect_at_startup(&layout, written + RETENTION + Duration::from_mins(1)).unwrap(), 2);
+        assert_eq!(
+            collect_at_startup(&layout, written + RETENTION + Duration::from_mins(1)).unwrap(),
+            2
+        );
         assert_eq!(std::fs::read_dir(layout.staging()).unwrap().count(), 0);
     }
 
@@ -220,7 +238,11 @@ mod tests {
         assert_eq!(collect(&layout, written, 100, |_| None::<()>).unwrap(), 0);
         assert_eq!(collect(&layout, written, 200, |_| Some(())).unwrap(), 1);
         assert_eq!(collect(&layout, written, 200, |_| Some(())).unwrap(), 0);
-        assert_eq!(collect(&layout, written, 50, |_| Some(())).unwrap(), 1, "the newest transfer is kept even if it exceeds the limit");
+        assert_eq!(
+            collect(&layout, written, 50, |_| Some(())).unwrap(),
+            1,
+            "the newest transfer is kept even if it exceeds the limit"
+        );
         assert_eq!(
             collect(&layout, written, 0, |_| Some(())).unwrap(),
             1,

@@ -6,17 +6,18 @@
 
 use super::durable::{self, Durability};
 use super::fencing::RecordedEpochs;
-use super::git::load_average;
 use super::layout::RootLayout;
 use super::root::{self, RootOwner};
 use super::space::SpaceTotals;
 use super::store::ReplicaStore;
-use trued_model::wire::AgentStatus;
+use parking_lot::Mutex;
 use std::ffi::OsString;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
+use trued_git::load_average;
+use trued_model::wire::AgentStatus;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 const SELF_TEST_INTERVAL: Duration = Duration::from_secs(10);
@@ -33,6 +34,7 @@ pub(super) struct StatusMonitor {
     latest: Mutex<HealthSample>,
 }
 
+/// The latest results of sampling and of the self-test.
 #[derive(Debug, Clone, Default)]
 struct HealthSample {
     totals: Option<SpaceTotals>,
@@ -54,9 +56,14 @@ impl StatusMonitor {
         long_reads: i64,
         highest: RecordedEpochs,
     ) -> AgentStatus {
-        let latest = self.latest().clone();
-        let totals =
-            latest.totals.unwrap_or(SpaceTotals { capacity: 0, used: 0, free: 0, reserved: 0, whole_disk: false });
+        let latest = self.latest.lock().clone();
+        let totals = latest.totals.unwrap_or(SpaceTotals {
+            capacity: 0,
+            used: 0,
+            free: 0,
+            reserved: 0,
+            whole_disk: false,
+        });
         let (inventory_generation, inventory_complete) = store.inventory.progress();
         AgentStatus {
             fileserver: store.fileserver.clone(),
@@ -78,7 +85,10 @@ impl StatusMonitor {
             locks_removed: store.inventory.locks_removed(),
             highest_repair_epoch: highest.repair,
             highest_push_epoch: highest.push,
-            self_test_error: latest.root_error.or(latest.self_test_error).or_else(|| store.inventory.scan_error()),
+            self_test_error: latest
+                .root_error
+                .or(latest.self_test_error)
+                .or_else(|| store.inventory.scan_error()),
         }
     }
 
@@ -90,7 +100,7 @@ impl StatusMonitor {
             (root, task_store.space.totals(), load_average())
         });
         let result = tokio::time::timeout(SAMPLE_TIMEOUT, task).await;
-        let mut latest = self.latest();
+        let mut latest = self.latest.lock();
         match result {
             Ok(Ok((root, totals, load))) => {
                 latest.load = load;
@@ -99,35 +109,46 @@ impl StatusMonitor {
                 latest.totals = totals.ok().or(latest.totals);
             }
             Ok(Err(_)) | Err(_) => {
-                latest.root_error = Some(format!("the root directory did not respond within {} s", SAMPLE_TIMEOUT.as_secs()));
+                latest.root_error = Some(format!(
+                    "the root directory did not respond within {} s",
+                    SAMPLE_TIMEOUT.as_secs()
+                ));
             }
         }
     }
 
     /// Samples periodically until cancelled.
-    pub(super) async fn run_sampling(self: Arc<Self>, store: Arc<ReplicaStore>, cancel: CancellationToken) {
+    pub(super) async fn run_sampling(
+        self: Arc<Self>,
+        store: Arc<ReplicaStore>,
+        cancel: CancellationToken,
+    ) {
         repeat(SAMPLE_INTERVAL, &cancel, || self.sample(&store)).await;
     }
 
     /// Runs the self-test periodically until cancelled.
-    pub(super) async fn run_self_tests(self: Arc<Self>, store: Arc<ReplicaStore>, cancel: CancellationToken) {
+    pub(super) async fn run_self_tests(
+        self: Arc<Self>,
+        store: Arc<ReplicaStore>,
+        cancel: CancellationToken,
+    ) {
         repeat(SELF_TEST_INTERVAL, &cancel, async || {
-            let failure = match tokio::time::timeout(SELF_TEST_TIMEOUT, self_test(&store, &cancel)).await {
+            let failure = match tokio::time::timeout(SELF_TEST_TIMEOUT, self_test(&store, &cancel))
+                .await
+            {
                 Ok(tested) => tested.err(),
-                Err(_) => Some(format!("the self-test timed out after {} s", SELF_TEST_TIMEOUT.as_secs())),
+                Err(_) => {
+                    Some(format!("the self-test timed out after {} s", SELF_TEST_TIMEOUT.as_secs()))
+                }
             };
-            if failure != self.latest().self_test_error
+            if failure != self.latest.lock().self_test_error
                 && let Some(failure) = &failure
             {
                 tracing::warn!(failure, "self-test failed");
             }
-            self.latest().self_test_error = failure;
+            self.latest.lock().self_test_error = failure;
         })
         .await;
-    }
-
-    fn latest(&self) -> MutexGuard<'_, HealthSample> {
-        self.latest.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -148,10 +169,14 @@ async fn repeat<F: Future<Output = ()>>(
     }
 }
 
+/// Returns an error message if the root is unreadable or no longer belongs to this agent.
 fn check_root(layout: &RootLayout, expected: &RootOwner) -> Option<String> {
     match root::owner(layout) {
         Ok(Some(owner)) if owner == *expected => None,
-        Ok(Some(_)) => Some("fleet.json changed: this agent's root directory was replaced with another's".to_owned()),
+        Ok(Some(_)) => Some(
+            "fleet.json changed: this agent's root directory was replaced with another's"
+                .to_owned(),
+        ),
         Ok(None) => Some("the root directory is gone: fleet.json is missing".to_owned()),
         Err(error) => Some(format!("cannot read the root directory: {error}")),
     }
@@ -162,7 +187,9 @@ fn check_root(layout: &RootLayout, expected: &RootOwner) -> Option<String> {
 async fn self_test(store: &Arc<ReplicaStore>, cancel: &CancellationToken) -> Result<(), String> {
     let directory = store.layout.self_test();
     let (file, timestamp) = (directory.join("written"), trued_runtime::clock::now().to_string());
-    let written = tokio::task::spawn_blocking(move || durable::write(&file, timestamp.as_bytes(), Durability::Durable));
+    let written = tokio::task::spawn_blocking(move || {
+        durable::write(&file, timestamp.as_bytes(), Durability::Durable)
+    });
     match written.await.map_err(io::Error::other).flatten() {
         Err(error) if error.kind() == io::ErrorKind::StorageFull => return Ok(()),
         Err(error) => return Err(format!("cannot write and sync in the root directory: {error}")),
@@ -173,22 +200,24 @@ async fn self_test(store: &Arc<ReplicaStore>, cancel: &CancellationToken) -> Res
         let mut arguments: Vec<OsString> =
             ["init", "--bare", "--quiet", "--template=", "--"].map(Into::into).into();
         arguments.push(std::path::absolute(&repository).unwrap_or(repository.clone()).into());
-        run(store.git.command(None, arguments), b"", cancel).await?;
+        run_test_command(store.git.command(None, arguments), b"", cancel).await?;
     }
     let arguments = ["hash-object", "-w", "--stdin"].map(Into::into).into();
-    run(store.git.command(Some(&repository), arguments), b"self-test\n", cancel).await
+    run_test_command(store.git.command(Some(&repository), arguments), b"self-test\n", cancel).await
 }
 
-async fn run(
-    command: super::git::GitCommand,
+async fn run_test_command(
+    command: trued_git::GitCommand,
     input: &[u8],
     cancel: &CancellationToken,
 ) -> Result<(), String> {
     match command.run(input, 4096, SELF_TEST_TIMEOUT, cancel).await {
         Ok(output) if output.code == Some(0) => Ok(()),
         Ok(output) if output.stderr.contains("No space left on device") => Ok(()),
-        Ok(output) => Err(format!("git failed in the scratch repository: {}", output.stderr.trim())),
-        Err(super::git::GitError::Cancelled) => Ok(()),
+        Ok(output) => {
+            Err(format!("git failed in the scratch repository: {}", output.stderr.trim()))
+        }
+        Err(trued_git::GitError::Cancelled) => Ok(()),
         Err(error) => Err(format!("git failed in the scratch repository: {error}")),
     }
 }

@@ -6,68 +6,65 @@
 
 mod derived;
 mod disk;
-mod external_refs;
-mod sanitize;
 pub(super) mod identity;
 mod import;
-mod ref_writer;
-mod partial_transfer;
 mod manifest;
-mod pack_moves;
 mod objects;
-mod replica_dir;
-mod ref_backup;
+mod pack_moves;
 pub(super) mod pack_verifier;
 mod packs;
 mod peer;
-mod purge;
 mod push;
 mod quarantine;
-mod refs;
-pub(super) mod removal_marker;
+mod ref_writer;
 mod repack;
+mod replica_dir;
 mod replicate;
 mod resync;
 mod salvage;
+mod sanitize;
 mod scrub;
 mod staging;
 mod verify;
 
-pub use self::external_refs::{ExternalRefs, read_external_refs, parse_external_refs};
 pub use self::manifest::PinOwner;
 pub use self::push::{
-    StagedObjects, PreparedPush, SeverityError, has_too_many_loose_refs, ingest, recover_push, pack_loose_refs, prepare, interrupted_pushes,
-    severities,
+    PreparedPush, SeverityError, StagedObjects, has_too_many_loose_refs, ingest,
+    interrupted_pushes, pack_loose_refs, prepare, recover_push, severities,
 };
 
-use self::refs::RefSnapshot;
-use super::store::{SourceReplica, ReplicaStore, OperationContext};
-use trued_model::Millis;
+use super::store::{OperationContext, ReplicaStore, SourceReplica};
+use std::path::PathBuf;
+use tokio::io::AsyncRead;
+use trued_git::refs::RefSnapshot;
+use trued_model::Timestamp;
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::RepositoryId;
 use trued_model::wire::{
-    ChecksumResponse, CopyResponse, ReplicaIdentity, ImportResponse, ImportRequest, Manifest, PackResponse, PurgeResponse,
-    PurgeRequest, QuarantineResponse, QuarantinePage, QuarantineRequest, RpcError, RpcErrorCode, RepackResponse,
-    ReplicateRequest, ResyncRequest, SalvageRequest, VerifyResponse,
+    ChecksumResponse, CopyResponse, ImportRequest, ImportResponse, Manifest, PackResponse,
+    PurgeRequest, PurgeResponse, QuarantinePage, QuarantineRequest, QuarantineResponse,
+    RepackResponse, ReplicaIdentity, ReplicateRequest, ResyncRequest, RpcError, RpcErrorCode,
+    SalvageRequest, VerifyResponse,
 };
-use std::path::PathBuf;
-use tokio::io::AsyncRead;
 
 /// Computes the checksum of a replica's refs.
 ///
 /// # Errors
 /// Returns `NotFound` or `Corrupt`.
-pub async fn checksum(store: &ReplicaStore, id: RepositoryId) -> Result<ChecksumResponse, RpcError> {
+pub async fn checksum(
+    store: &ReplicaStore,
+    id: RepositoryId,
+) -> Result<ChecksumResponse, RpcError> {
     let replica = replica_dir::open(store, id).await?;
     let format = replica.format;
     let identity_path = store.layout.identity(id);
-    let (references, journal_version) = disk::blocking(move || {
+    let (refs, journal_version) = disk::blocking(move || {
         let version = identity::version(&identity_path)?;
         Ok((RefSnapshot::read(&replica.path, replica.format)?, version))
     })
     .await?;
-    let checksum = references.checksum(&store.key, format);
-    Ok(ChecksumResponse { checksum, refs: references.count(), journal_version })
+    let checksum = refs.checksum(&store.key, format);
+    Ok(ChecksumResponse { checksum, refs: refs.count(), journal_version })
 }
 
 /// Computes a replica's checksum and checks its pack trailers. A corrupt or missing replica is
@@ -75,7 +72,11 @@ pub async fn checksum(store: &ReplicaStore, id: RepositoryId) -> Result<Checksum
 ///
 /// # Errors
 /// Returns `Cancelled` or `Failed`.
-pub async fn verify(store: &ReplicaStore, id: RepositoryId, work: &OperationContext) -> Result<VerifyResponse, RpcError> {
+pub async fn verify(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    work: &OperationContext,
+) -> Result<VerifyResponse, RpcError> {
     verify::verify(store, id, work).await
 }
 
@@ -84,7 +85,11 @@ pub async fn verify(store: &ReplicaStore, id: RepositoryId, work: &OperationCont
 ///
 /// # Errors
 /// Returns `Cancelled` or `Failed`.
-pub async fn scrub(store: &ReplicaStore, id: RepositoryId, work: &OperationContext) -> Result<VerifyResponse, RpcError> {
+pub async fn scrub(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    work: &OperationContext,
+) -> Result<VerifyResponse, RpcError> {
     scrub::scrub(store, id, work).await
 }
 
@@ -94,7 +99,11 @@ pub async fn scrub(store: &ReplicaStore, id: RepositoryId, work: &OperationConte
 /// # Errors
 /// Returns `NotFound`, `Corrupt`, `DiskFull`, `Cancelled` or `Failed`. `Failed` includes the case
 /// that packs replaced by the last repack cannot be deleted yet.
-pub async fn repack(store: &ReplicaStore, id: RepositoryId, work: &OperationContext) -> Result<RepackResponse, RpcError> {
+pub async fn repack(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    work: &OperationContext,
+) -> Result<RepackResponse, RpcError> {
     repack::repack(store, id, work).await
 }
 
@@ -160,7 +169,11 @@ pub async fn quarantine(
 ///
 /// # Errors
 /// Returns `Failed`.
-pub async fn list_quarantined(store: &ReplicaStore, after: String, limit: usize) -> Result<QuarantinePage, RpcError> {
+pub async fn list_quarantined(
+    store: &ReplicaStore,
+    after: String,
+    limit: usize,
+) -> Result<QuarantinePage, RpcError> {
     quarantine::page(store, after, limit).await
 }
 
@@ -168,8 +181,12 @@ pub async fn list_quarantined(store: &ReplicaStore, after: String, limit: usize)
 ///
 /// # Errors
 /// Returns `BadRequest` for an invalid path, `DatabaseBehind` or `Failed`.
-pub async fn purge(store: &ReplicaStore, id: RepositoryId, request: &PurgeRequest) -> Result<PurgeResponse, RpcError> {
-    purge::purge(store, id, request).await
+pub async fn purge(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    request: &PurgeRequest,
+) -> Result<PurgeResponse, RpcError> {
+    quarantine::purge(store, id, request).await
 }
 
 /// Stages a streamed pack for an import, replacing any earlier one.
@@ -202,7 +219,10 @@ pub async fn import_finish(
 ///
 /// # Errors
 /// Returns `Failed`.
-pub async fn read_identity(store: &ReplicaStore, id: RepositoryId) -> Result<Option<ReplicaIdentity>, RpcError> {
+pub async fn read_identity(
+    store: &ReplicaStore,
+    id: RepositoryId,
+) -> Result<Option<ReplicaIdentity>, RpcError> {
     let identity_path = store.layout.identity(id);
     disk::blocking(move || identity::try_read(&identity_path)).await
 }
@@ -212,7 +232,11 @@ pub async fn read_identity(store: &ReplicaStore, id: RepositoryId) -> Result<Opt
 ///
 /// # Errors
 /// Returns `NotFound` or `Failed`.
-pub async fn update_identity(store: &ReplicaStore, id: RepositoryId, new: ReplicaIdentity) -> Result<(), RpcError> {
+pub async fn update_identity(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    new: ReplicaIdentity,
+) -> Result<(), RpcError> {
     replica_dir::open(store, id).await?;
     let identity_path = store.layout.identity(id);
     disk::blocking(move || {
@@ -231,9 +255,13 @@ pub async fn update_identity(store: &ReplicaStore, id: RepositoryId, new: Replic
 pub async fn highest_repository_id(store: &ReplicaStore) -> Result<RepositoryId, RpcError> {
     let (quarantine, known) = (store.layout.quarantine(), store.inventory.highest());
     disk::blocking(move || {
-        let names =
-            std::fs::read_dir(quarantine).into_iter().flatten().flatten().map(|entry| entry.file_name());
-        let ids = names.filter_map(|name| name.to_str()?.split_once('-')?.0.parse().ok().map(RepositoryId));
+        let names = std::fs::read_dir(quarantine)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|entry| entry.file_name());
+        let ids = names
+            .filter_map(|name| name.to_str()?.split_once('-')?.0.parse().ok().map(RepositoryId));
         Ok(ids.chain([known]).max().unwrap_or(known))
     })
     .await
@@ -243,7 +271,7 @@ pub async fn highest_repository_id(store: &ReplicaStore) -> Result<RepositoryId,
 ///
 /// # Errors
 /// Returns `NotFound` or `Corrupt`.
-pub async fn references(store: &ReplicaStore, id: RepositoryId) -> Result<Vec<u8>, RpcError> {
+pub async fn list_refs(store: &ReplicaStore, id: RepositoryId) -> Result<Vec<u8>, RpcError> {
     let replica = replica_dir::open(store, id).await?;
     disk::blocking(move || Ok(RefSnapshot::read(&replica.path, replica.format)?.to_text())).await
 }
@@ -252,7 +280,11 @@ pub async fn references(store: &ReplicaStore, id: RepositoryId) -> Result<Vec<u8
 ///
 /// # Errors
 /// Returns `NotFound`.
-pub async fn pin(store: &ReplicaStore, id: RepositoryId, holder: PinOwner) -> Result<Manifest, RpcError> {
+pub async fn pin(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    holder: PinOwner,
+) -> Result<Manifest, RpcError> {
     manifest::pin(store, id, holder).await
 }
 
@@ -271,7 +303,7 @@ pub async fn open_file(
 /// Extends the repository's transfer pins. Returns the new expiry time, or `None` if there are no
 /// pins.
 #[must_use]
-pub fn renew_pins(store: &ReplicaStore, id: RepositoryId, now: Millis) -> Option<Millis> {
+pub fn renew_pins(store: &ReplicaStore, id: RepositoryId, now: Timestamp) -> Option<Timestamp> {
     manifest::renew(store, id, now)
 }
 
@@ -280,7 +312,11 @@ pub fn renew_pins(store: &ReplicaStore, id: RepositoryId, now: Millis) -> Option
 /// # Errors
 /// Returns `NotFound`.
 #[allow(clippy::unused_async, reason = "that pins are kept in memory is an implementation detail")]
-pub async fn release_pin(store: &ReplicaStore, id: RepositoryId, pin_id: &str) -> Result<(), RpcError> {
+pub async fn release_pin(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    pin_id: &str,
+) -> Result<(), RpcError> {
     manifest::release(store, id, pin_id)
 }
 
@@ -292,7 +328,7 @@ pub fn release_stale_pins(store: &ReplicaStore, id: RepositoryId, repair: i64, p
 
 /// Whether a transfer has pinned this replica. If so, none of its files may be deleted.
 #[must_use]
-pub fn is_pinned(store: &ReplicaStore, id: RepositoryId, now: Millis) -> bool {
+pub fn is_pinned(store: &ReplicaStore, id: RepositoryId, now: Timestamp) -> bool {
     manifest::is_pinned(store, id, now)
 }
 
@@ -309,7 +345,10 @@ fn check_same_repository(path: RepositoryId, requested: RepositoryId) -> Result<
     if path == requested {
         return Ok(());
     }
-    Err(RpcError::new(RpcErrorCode::BadRequest, "the request body and path name different repositories"))
+    Err(RpcError::new(
+        RpcErrorCode::BadRequest,
+        "the request body and path name different repositories",
+    ))
 }
 
 #[cfg(test)]

@@ -4,20 +4,20 @@ pub use super::bandwidth::BandwidthLimiter;
 use super::inventory::Fingerprint;
 pub use super::space::Reservation;
 
-use super::storage::pack_verifier::CheckQueue;
-use super::git::Git;
-use super::pins::PackPins;
 use super::inventory::Inventory;
 use super::layout::RootLayout;
+use super::pins::PackPins;
 use super::space::SpaceTracker;
-use trued_model::checksum::ChecksumKey;
-use trued_model::grant::Credentials;
-use trued_model::id::RepositoryId;
-use trued_model::wire::{OperationProgress, RpcError, RpcErrorCode};
+use super::storage::pack_verifier::CheckQueue;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
+use trued_git::Git;
+use trued_model::checksum::ChecksumKey;
+use trued_model::grant::Credentials;
+use trued_model::id::RepositoryId;
+use trued_model::wire::{OperationProgress, RpcError, RpcErrorCode};
 
 /// An agent's root directory and the resources for working on it. Shared by all requests.
 #[derive(Debug)]
@@ -70,7 +70,8 @@ impl ReplicaStore {
             .build()
             .map_err(|error| format!("cannot create an HTTP client: {error}"))?;
         let inventory = Inventory::new(layout.clone());
-        let space = Arc::new(SpaceTracker::new(layout.root().to_owned(), capacity, Arc::clone(&inventory)));
+        let space =
+            Arc::new(SpaceTracker::new(layout.root().to_owned(), capacity, Arc::clone(&inventory)));
         let (fleet, fileserver) = (credentials.fleet.clone(), credentials.component.name.clone());
         Ok(Self {
             layout,
@@ -104,7 +105,7 @@ impl ReplicaStore {
     /// start once the verification completes.
     pub async fn record_write(&self, id: RepositoryId) -> i64 {
         let inventory = Arc::clone(&self.inventory);
-        self.update_inventory(id, move || inventory.touched(id)).await
+        self.update_inventory(id, move || inventory.record_write(id)).await
     }
 
     /// Computes a repository's fingerprint, to be accepted after verification.
@@ -117,7 +118,12 @@ impl ReplicaStore {
             .await
             .map_err(io::Error::other)
             .flatten()
-            .map_err(|error| RpcError::new(RpcErrorCode::Failed, format!("cannot inspect repository {id}: {error}")))
+            .map_err(|error| {
+                RpcError::new(
+                    RpcErrorCode::Failed,
+                    format!("cannot inspect repository {id}: {error}"),
+                )
+            })
     }
 
     /// Accepts `fingerprint` as the expected state. Returns the generation up to which the
@@ -129,7 +135,11 @@ impl ReplicaStore {
 
     /// Runs an inventory update and only logs a failure, because the scan will detect the change
     /// and trigger a verification.
-    async fn update_inventory(&self, id: RepositoryId, update: impl FnOnce() -> io::Result<i64> + Send + 'static) -> i64 {
+    async fn update_inventory(
+        &self,
+        id: RepositoryId,
+        update: impl FnOnce() -> io::Result<i64> + Send + 'static,
+    ) -> i64 {
         match tokio::task::spawn_blocking(update).await.map_err(io::Error::other).flatten() {
             Ok(generation) => generation,
             Err(error) => {

@@ -1,11 +1,11 @@
 //! Helpers for the agent's tests: deterministic keys, grants and credentials.
 
-use trued_model::checksum::ChecksumKey;
-use trued_model::grant::{Action, Endpoint, Credentials, Grant, Component, Role};
-use trued_model::id::RepositoryId;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use ed25519_dalek::SigningKey;
+use trued_model::checksum::ChecksumKey;
+use trued_model::grant::{Action, Component, Credentials, Endpoint, Grant, Role};
+use trued_model::id::RepositoryId;
 
 /// Derives a component's secret key from its ID.
 pub(crate) fn key(component_id: &str) -> SigningKey {
@@ -57,11 +57,22 @@ pub(crate) fn create_repository(path: &std::path::Path) {
             .current_dir(work.path())
             .env("GIT_CONFIG_GLOBAL", "/dev/null")
             .env("GIT_CONFIG_NOSYSTEM", "1")
-            .args(["-c", "user.name=n", "-c", "user.email=e@localhost", "-c", "init.defaultBranch=main"])
+            .args([
+                "-c",
+                "user.name=n",
+                "-c",
+                "user.email=e@localhost",
+                "-c",
+                "init.defaultBranch=main",
+            ])
             .args(arguments)
             .output()
             .unwrap();
-        assert!(output.status.success(), "git {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+        assert!(
+            output.status.success(),
+            "git {arguments:?}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
     };
     git(&["init", "--quiet", "."]);
     std::fs::write(work.path().join("file"), "content\n".repeat(100)).unwrap();

@@ -6,13 +6,13 @@
 
 use super::durable::{self, Durability};
 use super::layout::RootLayout;
-use trued_model::grant::{Credentials, Component, Role};
-use trued_model::wire::{TrustedComponents, RpcError, RpcErrorCode};
 use ed25519_dalek::VerifyingKey;
+use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::io;
-use std::sync::{PoisonError, RwLock};
+use trued_model::grant::{Component, Credentials, Role};
+use trued_model::wire::{RpcError, RpcErrorCode, TrustedComponents};
 
 /// Exceeds the size of any fleet. Limits the memory that one request can consume.
 const MAX_COMPONENTS: usize = 20_000;
@@ -25,6 +25,7 @@ pub(super) struct TrustedKeys {
     index: RwLock<KeyIndex>,
 }
 
+/// A component list with its digest and its parsed keys by component ID.
 #[derive(Debug, Default)]
 struct KeyIndex {
     list: Vec<Component>,
@@ -32,6 +33,7 @@ struct KeyIndex {
     keys: HashMap<String, (Role, VerifyingKey)>,
 }
 
+/// Contents of `parts.json`.
 #[derive(Debug, Serialize, Deserialize)]
 struct PersistedKeys {
     #[serde(rename = "enrolment")]
@@ -51,7 +53,9 @@ impl TrustedKeys {
             Err(error) => return Err(error),
         };
         let list = match persisted {
-            Some(persisted) if persisted.credentials_digest == digest => sorted(persisted.components),
+            Some(persisted) if persisted.credentials_digest == digest => {
+                sorted(persisted.components)
+            }
             _ => initial,
         };
         let index = RwLock::new(KeyIndex::from_list(&list));
@@ -60,42 +64,58 @@ impl TrustedKeys {
 
     /// Returns a component's role and public key.
     pub(super) fn find(&self, component: &str) -> Option<(Role, VerifyingKey)> {
-        self.index.read().unwrap_or_else(PoisonError::into_inner).keys.get(component).copied()
+        self.index.read().keys.get(component).copied()
     }
 
     /// Returns the digest of the current list.
     pub(super) fn digest(&self) -> String {
-        self.index.read().unwrap_or_else(PoisonError::into_inner).digest.clone()
+        self.index.read().digest.clone()
     }
 
     /// Returns the current list.
     pub(super) fn list(&self) -> TrustedComponents {
-        TrustedComponents { components: self.index.read().unwrap_or_else(PoisonError::into_inner).list.clone() }
+        TrustedComponents { components: self.index.read().list.clone() }
     }
 
     /// Replaces and persists the list.
     pub(super) fn replace(&self, list: TrustedComponents) -> Result<(), RpcError> {
         let bad_request = |reason: String| RpcError::new(RpcErrorCode::BadRequest, reason);
         if list.components.len() > MAX_COMPONENTS {
-            return Err(bad_request(format!("{} components exceed the limit of {MAX_COMPONENTS}", list.components.len())));
+            return Err(bad_request(format!(
+                "{} components exceed the limit of {MAX_COMPONENTS}",
+                list.components.len()
+            )));
         }
-        if let Some(component) = list.components.iter().find(|component| component.key().is_none()) {
+        if let Some(component) = list.components.iter().find(|component| component.key().is_none())
+        {
             return Err(bad_request(format!("the key of component {} is malformed", component.id)));
         }
         if !list.components.iter().any(|component| component.role == Role::Controller) {
-            return Err(bad_request("the list must contain a controller, or it could never be replaced".to_owned()));
+            return Err(bad_request(
+                "the list must contain a controller, or it could never be replaced".to_owned(),
+            ));
         }
         let list = sorted(list.components);
         let index = KeyIndex::from_list(&list);
         if index.digest == self.digest() {
             return Ok(());
         }
-        let persisted = PersistedKeys { credentials_digest: self.credentials_digest.clone(), components: list.components };
-        let mut current = self.index.write().unwrap_or_else(PoisonError::into_inner);
+        let persisted = PersistedKeys {
+            credentials_digest: self.credentials_digest.clone(),
+            components: list.components,
+        };
+        let mut current = self.index.write();
         serde_json::to_vec(&persisted)
             .map_err(io::Error::from)
-            .and_then(|text| durable::write(&self.layout.trusted_keys_file(), &text, Durability::Durable))
-            .map_err(|error| RpcError::new(RpcErrorCode::Failed, format!("cannot persist the trusted keys: {error}")))?;
+            .and_then(|text| {
+                durable::write(&self.layout.trusted_keys_file(), &text, Durability::Durable)
+            })
+            .map_err(|error| {
+                RpcError::new(
+                    RpcErrorCode::Failed,
+                    format!("cannot persist the trusted keys: {error}"),
+                )
+            })?;
         *current = index;
         Ok(())
     }
@@ -103,46 +123,53 @@ impl TrustedKeys {
 
 impl KeyIndex {
     fn from_list(list: &TrustedComponents) -> Self {
-        let keys = list.components.iter().filter_map(|component| Some((component.id.clone(), (component.role, component.key()?))));
+        let keys = list.components.iter().filter_map(|component| {
+            Some((component.id.clone(), (component.role, component.key()?)))
+        });
         Self { list: list.components.clone(), digest: list.digest(), keys: keys.collect() }
     }
 }
 
-fn sorted(mut parts: Vec<Component>) -> TrustedComponents {
-    parts.sort_by(|a, b| a.id.cmp(&b.id));
-    TrustedComponents { components: parts }
+fn sorted(mut components: Vec<Component>) -> TrustedComponents {
+    components.sort_by(|a, b| a.id.cmp(&b.id));
+    TrustedComponents { components }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::{credentials, component};
+    use super::super::testing::{component, credentials};
     use super::*;
 
     #[test]
     fn received_list_persists_until_credentials_change() {
         let directory = tempfile::tempdir().unwrap();
         let layout = RootLayout::new(directory.path());
-        let mut enrolment = credentials("fleet", "alpha");
-        let parts = TrustedKeys::load(&layout, &enrolment).unwrap();
-        assert!(parts.find("worker").is_some());
+        let mut own_credentials = credentials("fleet", "alpha");
+        let keys = TrustedKeys::load(&layout, &own_credentials).unwrap();
+        assert!(keys.find("worker").is_some());
 
-        let list = TrustedComponents { components: vec![component("controller", Role::Controller)] };
-        parts.replace(list.clone()).unwrap();
-        assert!(parts.find("worker").is_none());
-        assert_eq!(parts.digest(), list.digest());
-        assert!(TrustedKeys::load(&layout, &enrolment).unwrap().find("worker").is_none());
+        let list =
+            TrustedComponents { components: vec![component("controller", Role::Controller)] };
+        keys.replace(list.clone()).unwrap();
+        assert!(keys.find("worker").is_none());
+        assert_eq!(keys.digest(), list.digest());
+        assert!(TrustedKeys::load(&layout, &own_credentials).unwrap().find("worker").is_none());
 
-        enrolment.components.push(component("second-controller", Role::Controller));
-        let parts = TrustedKeys::load(&layout, &enrolment).unwrap();
-        assert!(parts.find("second-controller").is_some() && parts.find("worker").is_some());
+        own_credentials.components.push(component("second-controller", Role::Controller));
+        let keys = TrustedKeys::load(&layout, &own_credentials).unwrap();
+        assert!(keys.find("second-controller").is_some() && keys.find("worker").is_some());
     }
 
     #[test]
     fn rejects_list_without_controller() {
         let directory = tempfile::tempdir().unwrap();
-        let parts = TrustedKeys::load(&RootLayout::new(directory.path()), &credentials("fleet", "alpha")).unwrap();
-        let error = parts.replace(TrustedComponents { components: vec![component("worker", Role::Worker)] }).unwrap_err();
+        let keys =
+            TrustedKeys::load(&RootLayout::new(directory.path()), &credentials("fleet", "alpha"))
+                .unwrap();
+        let error = keys
+            .replace(TrustedComponents { components: vec![component("worker", Role::Worker)] })
+            .unwrap_err();
         assert_eq!(error.code, RpcErrorCode::BadRequest);
-        assert!(parts.find("controller").is_some());
+        assert!(keys.find("controller").is_some());
     }
 }

@@ -7,30 +7,37 @@
 
 mod output;
 mod read_test;
-mod request;
 
-pub(super) use read_test::ReadTests;
+use std::ffi::OsString;
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
 
-use super::git::{GitCommand, GitOutput, RunningGit};
-use super::pins::PackPin;
-use super::store::ReplicaStore;
-use trued_model::hidden_refs::HiddenRefs;
-use trued_model::id::RepositoryId;
-use trued_model::wire::read::{FailureKind, CloneFilter, Frame, GitFailure, ROUTER_CLOSES_AFTER, ReadService};
-use trued_model::wire::{RpcError, RpcErrorCode};
-use trued_runtime::shutdown::Shutdown;
 use axum::body::{Body, Bytes};
+use flate2::write::GzDecoder;
 use futures::future::FusedFuture as _;
 use futures::{FutureExt as _, Stream, StreamExt as _, stream};
-use output::OutputScanner;
-use std::ffi::OsString;
-use std::io;
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
-use tokio::io::AsyncReadExt as _;
+use parking_lot::Mutex;
+use tokio::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use trued_git::{Git, GitCommand, GitOutput, RunningGit};
+use trued_model::hidden_refs::HiddenRefs;
+use trued_model::id::RepositoryId;
+use trued_model::wire::read::{
+    CloneFilter, FailureKind, Frame, GitFailure, ROUTER_CLOSES_AFTER, ReadService,
+};
+use trued_model::wire::{RpcError, RpcErrorCode};
+use trued_runtime::body::{ByteStream, drain, with_idle_timeout};
+use trued_runtime::shutdown::Shutdown;
+
+use super::pins::PackPin;
+use super::store::ReplicaStore;
+use output::OutputScanner;
+
+pub(super) use read_test::ReadTests;
 
 /// How long a peer or a hook may accept no data.
 const DIRECT_SEND_TIMEOUT: Duration = Duration::from_secs(8);
@@ -65,7 +72,7 @@ pub(super) struct ReadGuard {
 
 impl ActiveReads {
     pub(super) fn begin(self: &Arc<Self>, permit: OwnedSemaphorePermit) -> ReadGuard {
-        let mut started = self.started.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut started = self.started.lock();
         let read_id = started.last().map_or(0, |(read_id, _)| read_id + 1);
         started.push((read_id, Instant::now()));
         ReadGuard { reads: Arc::clone(self), read_id, _permit: permit }
@@ -73,18 +80,15 @@ impl ActiveReads {
 
     /// Returns the number of reads that have run for over a minute.
     pub(super) fn long_running_count(&self) -> i64 {
-        let started = self.started.lock().unwrap_or_else(PoisonError::into_inner);
-        i64::try_from(started.iter().filter(|(_, at)| at.elapsed() > LONG_READ_THRESHOLD).count()).unwrap_or(i64::MAX)
+        let started = self.started.lock();
+        i64::try_from(started.iter().filter(|(_, at)| at.elapsed() > LONG_READ_THRESHOLD).count())
+            .unwrap_or(i64::MAX)
     }
 }
 
 impl Drop for ReadGuard {
     fn drop(&mut self) {
-        self.reads
-            .started
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .retain(|(read_id, _)| *read_id != self.read_id);
+        self.reads.started.lock().retain(|(read_id, _)| *read_id != self.read_id);
     }
 }
 
@@ -141,9 +145,12 @@ pub(super) async fn serve(
 ) -> Result<Body, RpcError> {
     // This also sanitizes the replica's configuration before git reads it.
     let path = super::storage::directory(store, id).await?;
-    let (advertisement, for_router) = (matches!(read_request, GitReadRequest::Advertisement), options.caller == ReadCaller::Router);
+    let (advertisement, for_router) = (
+        matches!(read_request, GitReadRequest::Advertisement),
+        options.caller == ReadCaller::Router,
+    );
     let pin = store.pins.read(id).await;
-    let git = command(store, &path, &options, advertisement)
+    let git = build_command(store, &path, &options, advertisement)
         .spawn()
         .map_err(|error| RpcError::new(RpcErrorCode::Failed, error.to_string()))?;
     let mut head = Vec::new();
@@ -179,13 +186,19 @@ pub(super) async fn serve(
         match receiver.recv().await {
             Some(Frame::Exit(Err(failure))) => return Err(to_rpc_error(failure)),
             Some(Frame::Exit(Ok(()))) if advertisement => {
-                return Err(RpcError::new(RpcErrorCode::Failed, "git exited without an advertisement"));
+                return Err(RpcError::new(
+                    RpcErrorCode::Failed,
+                    "git exited without an advertisement",
+                ));
             }
             Some(frame) => head.push(frame),
-            None => return Err(RpcError::new(RpcErrorCode::Cancelled, "the agent is shutting down")),
+            None => {
+                return Err(RpcError::new(RpcErrorCode::Cancelled, "the agent is shutting down"));
+            }
         }
     }
-    let frames = stream::iter(head).chain(stream::poll_fn(move |context| receiver.poll_recv(context)));
+    let frames =
+        stream::iter(head).chain(stream::poll_fn(move |context| receiver.poll_recv(context)));
     Ok(if for_router { framed_body(frames) } else { plain_body(frames) })
 }
 
@@ -198,7 +211,9 @@ fn plain_body(frames: impl Stream<Item = Frame> + Send + 'static) -> Body {
     Body::from_stream(stream::try_unfold(frames.boxed(), |mut frames| async move {
         match frames.next().await {
             Some(Frame::Data(data)) => Ok(Some((data, frames))),
-            Some(Frame::Exit(Ok(()) | Err(GitFailure { kind: FailureKind::Rejected, .. }))) => Ok(None),
+            Some(Frame::Exit(Ok(()) | Err(GitFailure { kind: FailureKind::Rejected, .. }))) => {
+                Ok(None)
+            }
             Some(Frame::Exit(Err(failure))) => Err(io::Error::other(failure.reason)),
             None => Err(io::Error::other("the read was aborted")),
         }
@@ -207,16 +222,23 @@ fn plain_body(frames: impl Stream<Item = Frame> + Send + 'static) -> Body {
 
 fn to_rpc_error(failure: GitFailure) -> RpcError {
     let code = match failure.kind {
-        FailureKind::BadBody | FailureKind::InvalidRequest | FailureKind::Rejected => RpcErrorCode::BadRequest,
+        FailureKind::BadBody | FailureKind::InvalidRequest | FailureKind::Rejected => {
+            RpcErrorCode::BadRequest
+        }
         FailureKind::Interrupted => RpcErrorCode::Failed,
         FailureKind::Transfer | FailureKind::Other => RpcErrorCode::Corrupt,
     };
     RpcError::new(code, failure.reason)
 }
 
-fn command(store: &ReplicaStore, path: &Path, options: &ReadOptions, advertisement: bool) -> GitCommand {
+fn build_command(
+    store: &ReplicaStore,
+    path: &Path,
+    options: &ReadOptions,
+    advertisement: bool,
+) -> GitCommand {
     let arguments = match options.service {
-        ReadService::UploadPack => arguments(advertisement, &options.filters),
+        ReadService::UploadPack => upload_pack_arguments(advertisement, &options.filters),
         ReadService::UploadArchive => vec!["upload-archive".into(), ".".into()],
     };
     let mut command = store.git.command(Some(path), arguments);
@@ -236,7 +258,7 @@ fn command(store: &ReplicaStore, path: &Path, options: &ReadOptions, advertiseme
 
 /// Builds the `upload-pack` arguments, overriding every setting that the repository's configuration
 /// could change.
-fn arguments(advertisement: bool, filters: &[CloneFilter]) -> Vec<OsString> {
+fn upload_pack_arguments(advertisement: bool, filters: &[CloneFilter]) -> Vec<OsString> {
     let config_args = |setting: String| ["-c".into(), setting.into()];
     let mut arguments: Vec<OsString> = Vec::new();
     arguments.extend(config_args("uploadpack.allowAnySHA1InWant=true".to_owned()));
@@ -272,7 +294,12 @@ struct ReadSession {
 
 impl ReadSession {
     /// Sends git's output and then its exit. Fails if the caller stops accepting frames.
-    async fn run(mut self, git: RunningGit, read_request: GitReadRequest, guards: (ReadGuard, PackPin)) -> Result<(), GitFailure> {
+    async fn run(
+        mut self,
+        git: RunningGit,
+        read_request: GitReadRequest,
+        guards: (ReadGuard, PackPin),
+    ) -> Result<(), GitFailure> {
         let result = self.execute(git, read_request).await;
         drop(guards);
         let routed = self.options.caller == ReadCaller::Router;
@@ -293,25 +320,30 @@ impl ReadSession {
         Ok(())
     }
 
-    async fn execute(&mut self, mut git: RunningGit, read_request: GitReadRequest) -> Result<(), GitFailure> {
+    /// Feeds the request to git and forwards its output until git exits.
+    async fn execute(
+        &mut self,
+        mut git: RunningGit,
+        read_request: GitReadRequest,
+    ) -> Result<(), GitFailure> {
         let (Some(stdin), Some(mut stdout)) = (git.stdin.take(), git.stdout.take()) else {
-            return Err(interrupted("git has no pipes"));
+            return Err(interrupted_failure("git has no pipes"));
         };
         let (body, gzip) = match read_request {
             GitReadRequest::Service { request, gzip } => (request, gzip),
             GitReadRequest::Advertisement => (Body::empty(), false),
         };
-        let mut feeding = request::feed(body, gzip, stdin).boxed().fuse();
+        let mut feeding = feed(body, gzip, stdin).boxed().fuse();
         let (mut recorded, mut block, mut open) = (None, Vec::new(), true);
         while open || !feeding.is_terminated() {
             block.reserve(BLOCK_SIZE);
             tokio::select! {
-                fed = &mut feeding => {
-                    recorded = fed.map_err(|error| GitFailure { kind: FailureKind::BadBody, reason: error.to_string() })?;
+                feed_result = &mut feeding => {
+                    recorded = feed_result.map_err(|error| GitFailure { kind: FailureKind::BadBody, reason: error.to_string() })?;
                 }
                 read = tokio::time::timeout(OUTPUT_TIMEOUT, stdout.read_buf(&mut block)), if open => {
-                    let read = read.map_err(|_| interrupted("timed out waiting for output from git"))?;
-                    open = read.map_err(|error| interrupted(error.to_string()))? > 0;
+                    let read = read.map_err(|_| interrupted_failure("timed out waiting for output from git"))?;
+                    open = read.map_err(|error| interrupted_failure(error.to_string()))? > 0;
                 }
             }
             // Clients send the whole request before reading, but protocols 0 and 1 acknowledge each
@@ -327,11 +359,14 @@ impl ReadSession {
             }
         }
         let exit = git.finish(EXIT_TIMEOUT, &self.tasks.token()).await;
-        let exit = exit.map_err(|error| interrupted(error.to_string()))?;
+        let exit = exit.map_err(|error| interrupted_failure(error.to_string()))?;
         if exit.ok() {
             return Ok(());
         }
-        Err(GitFailure { kind: self.classify(&exit, recorded.as_deref()).await, reason: exit.error_message() })
+        Err(GitFailure {
+            kind: self.classify(&exit, recorded.as_deref()).await,
+            reason: exit.error_message(),
+        })
     }
 
     async fn send_withheld(&mut self) -> Result<(), GitFailure> {
@@ -347,9 +382,13 @@ impl ReadSession {
             ReadCaller::Router => ROUTER_SEND_TIMEOUT,
             ReadCaller::Peer | ReadCaller::Direct => DIRECT_SEND_TIMEOUT,
         };
-        self.sender.send_timeout(frame, timeout).await.map_err(|_| interrupted("the caller stopped reading"))
+        self.sender
+            .send_timeout(frame, timeout)
+            .await
+            .map_err(|_| interrupted_failure("the caller stopped reading"))
     }
 
+    /// Determines the kind of a non-zero exit. `request` is the request body, if it was recorded.
     async fn classify(&self, exit: &GitOutput, request: Option<&[u8]>) -> FailureKind {
         if exit.ran_out_of_resources() {
             return FailureKind::Interrupted;
@@ -358,7 +397,7 @@ impl ReadSession {
             return FailureKind::Other;
         }
         if let Some(request) = request
-            && request::is_invalid(&self.store.git, &self.path, request, &self.tasks.token()).await
+            && is_invalid(&self.store.git, &self.path, request, &self.tasks.token()).await
         {
             return FailureKind::InvalidRequest;
         }
@@ -389,7 +428,7 @@ impl ReadSession {
     }
 }
 
-fn interrupted(reason: impl Into<String>) -> GitFailure {
+fn interrupted_failure(reason: impl Into<String>) -> GitFailure {
     GitFailure { kind: FailureKind::Interrupted, reason: reason.into() }
 }
 
@@ -404,16 +443,132 @@ fn packet_length(header: &[u8]) -> Option<usize> {
     }
 }
 
+/// Maximum request size in bytes, before and after decompression: over a million wants and haves.
+const MAX_REQUEST: usize = 128 << 20;
+/// Maximum size in bytes of a request that is recorded for validation.
+const MAX_RECORDED: usize = 1 << 20;
+/// Bytes decompressed at a time. They expand by a factor of about 1,000 at most.
+const CHUNK_SIZE: usize = 4 * 1024;
+/// Maximum pause in a request body. Longer than the router's limit for its client.
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time allowed for git to check whether a failed request was invalid.
+const VALIDATION_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Why a request body could not be decoded.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum BodyError {
+    #[error("the request body is incomplete")]
+    Incomplete,
+    #[error("the request body is too large")]
+    TooLarge,
+    #[error("the request body is not valid gzip")]
+    Gzip,
+}
+
+/// Writes the decoded request to git and closes git's input. Returns the request unless it exceeds
+/// [`MAX_RECORDED`].
+async fn feed(
+    body: Body,
+    gzip: bool,
+    stdin: impl AsyncWrite + Unpin,
+) -> Result<Option<Vec<u8>>, BodyError> {
+    let mut blocks = with_idle_timeout(body.into_data_stream(), RECEIVE_TIMEOUT);
+    let result = copy(&mut blocks, gzip, stdin, MAX_REQUEST).await;
+    // Closing a connection with unread input resets it, and the caller would lose the response.
+    drain(blocks).await;
+    result
+}
+
+/// Decodes the body into git's stdin, failing above `limit` bytes. Returns the same as [`feed`].
+async fn copy(
+    blocks: &mut ByteStream,
+    gzip: bool,
+    mut stdin: impl AsyncWrite + Unpin,
+    limit: usize,
+) -> Result<Option<Vec<u8>>, BodyError> {
+    let mut decoder = gzip.then(|| GzDecoder::new(Vec::new()));
+    let (mut recorded, mut size) = (Vec::new(), 0);
+    while let Some(block) = blocks.next().await {
+        for chunk in block.map_err(|_| BodyError::Incomplete)?.chunks(CHUNK_SIZE) {
+            let plain = match &mut decoder {
+                None => chunk.to_vec(),
+                Some(decoder) => {
+                    decoder.write_all(chunk).map_err(|_| BodyError::Gzip)?;
+                    std::mem::take(decoder.get_mut())
+                }
+            };
+            size += plain.len().max(chunk.len());
+            if size > limit {
+                return Err(BodyError::TooLarge);
+            }
+            // A write fails when git has exited. Its exit status carries the reason.
+            let written = stdin.write_all(&plain).await;
+            if size <= MAX_RECORDED {
+                recorded.extend(plain);
+            } else if written.is_err() {
+                return Ok(None);
+            }
+        }
+    }
+    let tail = decoder.map_or(Ok(Vec::new()), GzDecoder::finish).map_err(|_| BodyError::Gzip)?;
+    let _ = stdin.write_all(&tail).await;
+    recorded.extend(tail);
+    Ok((size <= MAX_RECORDED).then_some(recorded))
+}
+
+/// Returns `true` if the request provably fails on every replica: it is not a sequence of
+/// pkt-lines, or its `deepen-since` excludes every wanted commit. `false` means unknown.
+///
+/// This only avoids retries on other replicas. It runs after git has failed, so it cannot reject a
+/// request that git accepts.
+async fn is_invalid(git: &Git, replica: &Path, request: &[u8], cancel: &CancellationToken) -> bool {
+    let Some(lines) = text_lines(request) else { return true };
+    let since =
+        lines.iter().rev().find_map(|line| line.strip_prefix("deepen-since ")?.parse::<u64>().ok());
+    let Some(since) = since else { return false };
+    let wants: String = lines
+        .iter()
+        .filter_map(|line| line.strip_prefix("want ")?.split(' ').next())
+        .filter(|id| id.bytes().all(|digit| digit.is_ascii_hexdigit()))
+        .flat_map(|id| [id, "\n"])
+        .collect();
+    let max_age = format!("--max-age={since}");
+    // A corrupt commit-graph could supply wrong dates.
+    let arguments =
+        ["-c", "core.commitGraph=false", "rev-list", "--max-count=1", &max_age, "--stdin"];
+    let command = git.command(Some(replica), arguments.map(OsString::from).to_vec());
+    let selected = command.run(wants.as_bytes(), 1024, VALIDATION_TIMEOUT, cancel).await;
+    selected.is_ok_and(|output| output.ok() && output.stdout.is_empty())
+}
+
+/// Returns the payloads that are valid UTF-8, or `None` if the pkt-line framing is invalid.
+fn text_lines(mut request: &[u8]) -> Option<Vec<&str>> {
+    let mut lines = Vec::new();
+    while !request.is_empty() {
+        let (packet, rest) = request.split_at_checked(packet_length(request)?)?;
+        lines.extend(std::str::from_utf8(&packet[4..]).map(str::trim_end));
+        request = rest;
+    }
+    Some(lines)
+}
+
 #[cfg(test)]
 mod tests {
+    use flate2::Compression;
+    use flate2::write::GzEncoder;
+
     use super::*;
 
     #[tokio::test]
     async fn plain_response_ends_cleanly_only_after_git_exits() {
-        for (exit, clean) in [(Some(Ok(())), true), (Some(Err(interrupted("killed"))), false), (None, false)]
+        for (exit, clean) in
+            [(Some(Ok(())), true), (Some(Err(interrupted_failure("killed"))), false), (None, false)]
         {
             let frames = std::iter::once(Frame::Data("PACK".into())).chain(exit.map(Frame::Exit));
-            assert_eq!(axum::body::to_bytes(plain_body(stream::iter(frames)), 100).await.is_ok(), clean);
+            assert_eq!(
+                axum::body::to_bytes(plain_body(stream::iter(frames)), 100).await.is_ok(),
+                clean
+            );
         }
     }
 
@@ -424,5 +579,36 @@ mod tests {
             assert_eq!(protocol(Some(other)), None, "{other}");
         }
         assert_eq!(protocol(None), None);
+    }
+
+    fn compress(bytes: &[u8]) -> Vec<u8> {
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
+        encoder.write_all(bytes).unwrap();
+        encoder.finish().unwrap()
+    }
+
+    async fn inflate(body: &[u8]) -> Result<Vec<u8>, BodyError> {
+        let mut blocks: ByteStream = futures::stream::iter([Ok(body.to_vec().into())]).boxed();
+        let mut written = Vec::new();
+        let recorded = copy(&mut blocks, true, &mut written, 1 << 20).await?;
+        assert_eq!(recorded.as_ref(), Some(&written));
+        Ok(written)
+    }
+
+    #[tokio::test]
+    async fn gzip_requests_are_decompressed_up_to_the_size_limit() {
+        let request = b"0032want 0123456789012345678901234567890123456789\n".repeat(1_000);
+        assert_eq!(inflate(&compress(&request)).await.unwrap(), request);
+        assert_eq!(inflate(&compress(&vec![0; 16 << 20])).await, Err(BodyError::TooLarge));
+        assert_eq!(inflate(b"this is plain text, not gzip").await, Err(BodyError::Gzip));
+        assert_eq!(inflate(&compress(&request)[..40]).await, Err(BodyError::Gzip));
+    }
+
+    #[test]
+    fn invalid_framing_is_detected() {
+        assert_eq!(text_lines(b"00010009done\n0000").unwrap(), ["", "done", ""]);
+        for request in ["00", "0003", "zzzz", "0009do", "0000x"] {
+            assert_eq!(text_lines(request.as_bytes()), None, "{request}");
+        }
     }
 }

@@ -3,13 +3,13 @@
 
 use super::auth::UiUser;
 use super::error::ApiResult;
-use super::state::ApiState;
 use crate::auth::Authenticated;
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, Query, State};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
+use trued_admin::Admin;
 use utoipa::ToSchema;
 
 /// The request and response schemas of a handler.
@@ -22,7 +22,7 @@ pub struct HandlerSchema {
     /// Request body schema by content type.
     pub body: Value,
     /// Response schema.
-    pub answer: Value,
+    pub response: Value,
     /// Named schemas referenced by the other fields.
     pub schemas: BTreeMap<String, Value>,
 }
@@ -49,34 +49,33 @@ pub trait HandlerArgument {
     fn describe(_: &mut HandlerSchema) {}
 }
 
-impl HandlerArgument for State<ApiState> {}
+impl HandlerArgument for State<Admin> {}
 impl HandlerArgument for Authenticated {}
 impl HandlerArgument for UiUser {}
 
 impl<T: ToSchema> HandlerArgument for Path<T> {
-    fn describe(of: &mut HandlerSchema) {
-        of.in_path = json!(T::schema());
+    fn describe(handler: &mut HandlerSchema) {
+        handler.in_path = json!(T::schema());
     }
 }
 
 impl<T: ToSchema> HandlerArgument for Query<T> {
-    fn describe(of: &mut HandlerSchema) {
-        of.register_dependencies::<T>();
-        of.in_query = json!(T::schema());
+    fn describe(handler: &mut HandlerSchema) {
+        handler.register_dependencies::<T>();
+        handler.in_query = json!(T::schema());
     }
 }
 
 impl<T: ToSchema> HandlerArgument for Json<T> {
-    fn describe(of: &mut HandlerSchema) {
-        let schema = of.schema_ref::<T>();
-        of.body = json!({ "application/json": { "schema": schema } });
+    fn describe(handler: &mut HandlerSchema) {
+        let schema = handler.schema_ref::<T>();
+        handler.body = json!({ "application/json": { "schema": schema } });
     }
 }
 
 impl HandlerArgument for Body {
-    fn describe(of: &mut HandlerSchema) {
-        of.body =
-            json!({ "application/octet-stream": { "schema": { "type": "string", "format": "binary" } } });
+    fn describe(handler: &mut HandlerSchema) {
+        handler.body = json!({ "application/octet-stream": { "schema": { "type": "string", "format": "binary" } } });
     }
 }
 
@@ -97,10 +96,10 @@ macro_rules! describe {
             $($argument: HandlerArgument),*
         {
             fn describe() -> HandlerSchema {
-                let mut of = HandlerSchema::default();
-                $($argument::describe(&mut of);)*
-                of.answer = of.schema_ref::<T>();
-                of
+                let mut handler = HandlerSchema::default();
+                $($argument::describe(&mut handler);)*
+                handler.response = handler.schema_ref::<T>();
+                handler
             }
         }
     };

@@ -1,14 +1,14 @@
 //! Liveness, readiness, fleet health and metrics endpoints for probes and scrapers.
 
 use super::error::ApiError;
-use super::types::FleetStatus;
 use super::state::ApiState;
-use trued_db::SchemaState;
-use trued_runtime::telemetry::metrics::classic;
 use axum::extract::{RawQuery, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use std::fmt::Write as _;
+use trued_api_types::FleetStatus;
+use trued_db::SchemaState;
+use trued_runtime::telemetry::metrics::classic;
 
 /// Liveness probe. Always succeeds.
 pub async fn livez() -> &'static str {
@@ -24,15 +24,18 @@ pub async fn readyz(State(api): State<ApiState>) -> Result<&'static str, ApiErro
     if api.shutdown_requested.is_cancelled() {
         return Err(ApiError::unavailable("the process is shutting down"));
     }
-    if let Some(error) = api.db.health().problem() {
+    if let Some(error) = api.admin.db.health().problem() {
         return Err(ApiError::unavailable(error));
     }
-    match api.db.schema().await? {
+    match api.admin.db.schema().await? {
         SchemaState::Current | SchemaState::Ahead { .. } => Ok("ok\n"),
-        SchemaState::Behind(count) => Err(ApiError::unavailable(format!("{count} migrations are pending"))),
-        SchemaState::Incompatible { found, known } => {
-            Err(ApiError::unavailable(format!("the schema is at version {found}, but this binary supports {known}")))
+        SchemaState::Behind(count) => {
+            let migrations = if count == 1 { "migration is" } else { "migrations are" };
+            Err(ApiError::unavailable(format!("{count} {migrations} pending")))
         }
+        SchemaState::Incompatible { found, known } => Err(ApiError::unavailable(format!(
+            "the schema is at version {found}, but this binary supports {known}"
+        ))),
     }
 }
 
@@ -40,9 +43,13 @@ pub async fn readyz(State(api): State<ApiState>) -> Result<&'static str, ApiErro
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn healthz(State(api): State<ApiState>, RawQuery(query): RawQuery) -> Result<Response, ApiError> {
-    let FleetStatus { health, .. } = super::status::read(&api).await?;
-    let code = if health.level == "HEALTH_ERR" { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK };
+pub async fn healthz(
+    State(api): State<ApiState>,
+    RawQuery(query): RawQuery,
+) -> Result<Response, ApiError> {
+    let FleetStatus { health, .. } = trued_admin::status::read(&api.admin).await?;
+    let code =
+        if health.level == "HEALTH_ERR" { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK };
     let mut text = format!("{}\n", health.level);
     if query.is_some_and(|query| query.split('&').any(|item| item.starts_with("verbose"))) {
         for item in health.details {
@@ -60,15 +67,20 @@ pub async fn healthz(State(api): State<ApiState>, RawQuery(query): RawQuery) -> 
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn metrics(State(api): State<ApiState>, headers: HeaderMap) -> Result<Response, ApiError> {
-    Ok(metrics_response(&headers, api.sampler.text(&api).await?))
+pub async fn metrics(
+    State(api): State<ApiState>,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    Ok(metrics_response(&headers, api.admin.sampler.text(&api.admin).await?))
 }
 
 /// Encodes metrics in the format selected by the `Accept` header.
 pub fn metrics_response(headers: &HeaderMap, text: String) -> Response {
-    let accept = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let accept =
+        headers.get(header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
     if classic::accepts_openmetrics(accept) {
         return ([(header::CONTENT_TYPE, classic::OPENMETRICS_CONTENT_TYPE)], text).into_response();
     }
-    ([(header::CONTENT_TYPE, classic::CLASSIC_CONTENT_TYPE)], classic::classic(&text)).into_response()
+    ([(header::CONTENT_TYPE, classic::CLASSIC_CONTENT_TYPE)], classic::to_classic(&text))
+        .into_response()
 }

@@ -1,53 +1,24 @@
 //! The HTTP API, the health and metrics endpoints, and the web UI.
 //!
-//! Handlers read from the database and write requested changes to it; they never call an agent.
-//! Everything else (signing a grant, waking a controller, resolving a path on an agent) is injected
-//! as [`ApiHooks`]. The [`auth`] middleware authenticates and authorizes each request before its
-//! handler runs.
+//! Handlers extract their arguments and call [`trued_admin`], which contains the rules. The
+//! [`auth`] middleware authenticates and authorizes each request before its handler runs.
 
 pub mod auth;
-pub mod adopt;
-mod retry;
-mod backlog;
-pub mod circuit_breakers;
-pub mod health_checks;
-pub mod compare;
-pub mod handler_schema;
-pub mod drains;
-pub mod fileservers;
-pub mod forecasts;
-pub mod goals;
-pub mod health;
-pub mod imports;
-pub mod limits;
-pub mod listen;
-pub mod mutes;
-mod names;
-pub mod openapi;
-pub mod ui;
-pub mod probes;
-pub mod components;
-pub mod history;
-pub mod populate;
 pub mod error;
-pub mod refs;
-pub mod removals;
-pub mod repositories;
+pub mod handler_schema;
+mod handlers;
+pub mod health;
+pub mod listen;
+pub mod openapi;
+pub mod probes;
+mod retry;
 pub mod routes;
-pub mod sampler;
-pub mod types;
 pub mod state;
-pub mod status;
-pub mod overrides;
-pub mod maintenance_leases;
-pub mod tokens;
-pub mod dry_run;
+pub mod ui;
 pub mod v1;
-pub mod why;
-pub mod work;
 
 pub use listen::{ListenError, bind, bind_anywhere, serve};
-pub use state::{ApiState, ApiHooks, ConfiguredLimits};
+pub use state::ApiState;
 
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
@@ -59,14 +30,17 @@ const MAX_BODY_BYTES: usize = 1 << 20;
 
 /// Builds the router with all routes and middleware.
 pub fn router(api: ApiState) -> Router {
-    let v1 = v1::routes().router().fallback(error::path_not_found).layer(map_response(error::normalize_rejection));
+    let v1 = v1::routes()
+        .router()
+        .fallback(error::path_not_found)
+        .layer(map_response(error::normalize_rejection));
     Router::new()
         .route("/livez", get(health::livez))
         .route("/readyz", get(health::readyz))
         .route("/healthz", get(health::healthz))
         .route("/metrics", get(health::metrics))
-        .route("/login", post(auth::login::log_in))
-        .route("/logout", post(auth::login::log_out))
+        .route("/login", post(auth::log_in))
+        .route("/logout", post(auth::log_out))
         .route("/api/openapi.json", get(openapi::show))
         .nest("/api/v1", v1)
         .merge(ui::routes())

@@ -6,23 +6,25 @@
 //! messages.
 
 use super::state::ApiState;
-use trued_runtime::listener::{self, ListenerLimits};
-use trued_runtime::shutdown::Shutdown;
-use trued_runtime::tls::ServerCertificate;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
+use trued_runtime::listener::{self, ListenerLimits};
+use trued_runtime::shutdown::Shutdown;
+use trued_runtime::tls::ServerCertificate;
 
 /// Connection limits of the API listener.
-const CONNECTION_LIMITS: ListenerLimits = ListenerLimits { connections: 1_024, send_timeout: Duration::from_mins(1) };
+const CONNECTION_LIMITS: ListenerLimits =
+    ListenerLimits { connections: 1_024, send_timeout: Duration::from_mins(1) };
 
 /// Failure to bind a listen address.
 #[derive(Debug, thiserror::Error)]
 pub enum ListenError {
     /// An unauthenticated endpoint was given a non-loopback address.
     #[error(
-        "{given} is set to {address}, but these endpoints have no authentication and must listen on loopback"
+        "{given} is set to {address}, but these endpoints have no authentication and must listen \
+         on loopback"
     )]
     NotLoopback {
         /// The listen address.
@@ -32,7 +34,8 @@ pub enum ListenError {
     },
     /// The API was given a non-loopback address without TLS.
     #[error(
-        "{given} is set to {address}, which is not loopback: this requires http.certificate and http.certificate_key so that tokens are encrypted"
+        "{given} is set to {address}, which is not loopback: this requires http.certificate and \
+         http.certificate_key so that tokens are encrypted"
     )]
     NoCertificate {
         /// The listen address.
@@ -49,14 +52,14 @@ pub enum ListenError {
         given: String,
     },
     /// The operating system rejected the bind.
-    #[error("cannot listen on {address} (from {given}): {why}")]
+    #[error("cannot listen on {address} (from {given}): {cause}")]
     Refused {
         /// The listen address.
         address: SocketAddr,
         /// The flag, variable or config key that supplied the address.
         given: String,
         /// The operating system's error.
-        why: std::io::Error,
+        cause: std::io::Error,
     },
 }
 
@@ -92,15 +95,20 @@ pub async fn bind_api(
 /// See [`ListenError`].
 pub async fn bind_anywhere(address: SocketAddr, given: &str) -> Result<TcpListener, ListenError> {
     let given = || given.to_owned();
-    TcpListener::bind(address).await.map_err(|why| match why.kind() {
+    TcpListener::bind(address).await.map_err(|cause| match cause.kind() {
         std::io::ErrorKind::AddrInUse => ListenError::InUse { address, given: given() },
-        _ => ListenError::Refused { address, given: given(), why },
+        _ => ListenError::Refused { address, given: given(), cause },
     })
 }
 
 /// Serves the API until shutdown and completes in-flight requests. Uses TLS if a certificate is
 /// given.
-pub async fn serve(listener: TcpListener, certificate: Option<Arc<ServerCertificate>>, api: ApiState, tasks: Shutdown) {
+pub async fn serve(
+    listener: TcpListener,
+    certificate: Option<Arc<ServerCertificate>>,
+    api: ApiState,
+    tasks: Shutdown,
+) {
     listener::serve(listener, certificate, CONNECTION_LIMITS, super::router(api), tasks).await;
 }
 
@@ -110,9 +118,13 @@ mod tests {
 
     #[tokio::test]
     async fn rejects_non_loopback_address() {
-        let error = bind("0.0.0.0:0".parse().unwrap(), "worker.listen").await.unwrap_err();
+        let error = bind("0.0.0.0:0".parse().unwrap(), "worker.metrics_listen").await.unwrap_err();
         let message = error.to_string();
-        assert!(message.starts_with("worker.listen is set to 0.0.0.0:0, ") && message.contains("loopback"), "{message}");
+        assert!(
+            message.starts_with("worker.metrics_listen is set to 0.0.0.0:0, ")
+                && message.contains("loopback"),
+            "{message}"
+        );
     }
 
     #[tokio::test]
@@ -127,10 +139,10 @@ mod tests {
     async fn reports_port_in_use() {
         let taken = bind("127.0.0.1:0".parse().unwrap(), "--listen").await.unwrap();
         let address = taken.local_addr().unwrap();
-        let error = bind(address, "router.pages").await.unwrap_err();
+        let error = bind(address, "router.metrics_listen").await.unwrap_err();
         assert_eq!(
             error.to_string(),
-            format!("{address} is already in use; set another address with router.pages")
+            format!("{address} is already in use; set another address with router.metrics_listen")
         );
     }
 }

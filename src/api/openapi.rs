@@ -3,11 +3,12 @@
 use super::auth::PUBLIC_PATHS;
 use super::handler_schema::HandlerSchema;
 use super::routes::{ApiRoute, RouteTable};
-use super::{error::ApiError, v1};
+use super::v1;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use serde_json::{Map, Value, json};
 use std::sync::LazyLock;
+use trued_api_types::ErrorBody;
 use utoipa::{PartialSchema, ToSchema};
 
 /// The serialized document, built once per process.
@@ -19,7 +20,11 @@ const ERROR_RESPONSES: [(&str, &str); 7] = [
     ("401", "Authentication required: `unauthorized`"),
     ("403", "Permission denied: `forbidden`"),
     ("404", "Resource not found: `not-found`"),
-    ("409", "The request conflicts with the current state (`refused`) or would put data at risk (`unsafe`)"),
+    (
+        "409",
+        "The request conflicts with the current state (`refused`) or would put data at risk \
+         (`unsafe`)",
+    ),
     ("500", "Internal error: `failed`"),
     ("503", "Temporarily unavailable: `unavailable`"),
 ];
@@ -40,7 +45,7 @@ pub async fn show() -> Response {
 /// Builds the document for the given routes.
 fn document(routes: &RouteTable) -> Value {
     let mut schemas = Map::new();
-    schemas.insert(ApiError::name().into_owned(), json!(ApiError::schema()));
+    schemas.insert(ErrorBody::name().into_owned(), json!(ErrorBody::schema()));
     let mut paths: Map<String, Value> = PROBE_ROUTES.iter().map(probe_path_item).collect();
     for route in routes.all() {
         let described = (route.describe)();
@@ -55,7 +60,8 @@ fn document(routes: &RouteTable) -> Value {
         "info": {
             "title": "trued",
             "version": env!("CARGO_PKG_VERSION"),
-            "description": "Times are in milliseconds since the Unix epoch unless the field name says otherwise. Sizes are in bytes.",
+            "description": "Times are in milliseconds since the Unix epoch unless the field name says \
+                 otherwise. Sizes are in bytes.",
             "license": { "name": "MIT OR Apache-2.0", "identifier": "MIT OR Apache-2.0" },
         },
         "paths": paths,
@@ -76,7 +82,7 @@ fn operation(route: &ApiRoute, described: &HandlerSchema) -> Value {
         "description": format!("Requires the {} role.", route.required_role),
         "tags": [route.path.split('/').nth(1).unwrap_or_default()],
         "parameters": parameters(route, described),
-        "responses": responses(&described.answer),
+        "responses": responses(&described.response),
     });
     if !described.body.is_null() {
         operation["requestBody"] = json!({ "required": true, "content": described.body });
@@ -86,12 +92,15 @@ fn operation(route: &ApiRoute, described: &HandlerSchema) -> Value {
 
 /// Returns the path parameter, if any, and the query parameters.
 fn parameters(route: &ApiRoute, described: &HandlerSchema) -> Vec<Value> {
-    let named = route.path.split('/').find_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
-    let in_path = named
-        .map(|name| json!({ "name": name, "in": "path", "required": true, "schema": described.in_path }));
+    let named =
+        route.path.split('/').find_map(|segment| segment.strip_prefix('{')?.strip_suffix('}'));
+    let in_path = named.map(
+        |name| json!({ "name": name, "in": "path", "required": true, "schema": described.in_path }),
+    );
     let query = &described.in_query;
-    let required =
-        |name: &str| query["required"].as_array().is_some_and(|all| all.iter().any(|item| item == name));
+    let required = |name: &str| {
+        query["required"].as_array().is_some_and(|all| all.iter().any(|item| item == name))
+    };
     let in_query = query["properties"].as_object().into_iter().flatten().map(|(name, schema)| {
         json!({ "name": name, "in": "query", "required": required(name), "schema": schema,
                 "description": schema["description"] })
@@ -100,10 +109,11 @@ fn parameters(route: &ApiRoute, described: &HandlerSchema) -> Vec<Value> {
 }
 
 fn responses(response_schema: &Value) -> Value {
-    let problem = json!({ "application/json": { "schema": { "$ref": "#/components/schemas/ApiError" } } });
-    let problems = ERROR_RESPONSES
-        .iter()
-        .map(|(status, description)| ((*status).to_owned(), json!({ "description": description, "content": problem })));
+    let problem =
+        json!({ "application/json": { "schema": { "$ref": "#/components/schemas/ApiError" } } });
+    let problems = ERROR_RESPONSES.iter().map(|(status, description)| {
+        ((*status).to_owned(), json!({ "description": description, "content": problem }))
+    });
     let mut all: Map<String, Value> = problems.collect();
     let content = json!({ "application/json": { "schema": response_schema } });
     all.insert("200".to_owned(), json!({ "description": "Success", "content": content }));
@@ -112,7 +122,8 @@ fn responses(response_schema: &Value) -> Value {
 
 fn probe_path_item((path, summary, content_types): &(&str, &str, &[&str])) -> (String, Value) {
     let text = json!({ "schema": { "type": "string" } });
-    let content_types: Map<String, Value> = content_types.iter().map(|kind| ((*kind).to_owned(), text.clone())).collect();
+    let content_types: Map<String, Value> =
+        content_types.iter().map(|kind| ((*kind).to_owned(), text.clone())).collect();
     let success = json!({ "description": "OK", "content": content_types });
     let problem = json!({ "schema": { "$ref": "#/components/schemas/ApiError" } });
     let content = json!({ "text/plain": text, "application/json": problem });
@@ -136,7 +147,9 @@ fn is_primitive(name: &str) -> bool {
 /// Replaces references to primitive schemas with the schemas themselves.
 fn inline_primitives(value: &mut Value, known: &Map<String, Value>) {
     let named = value["$ref"].as_str().and_then(|path| path.strip_prefix("#/components/schemas/"));
-    if let Some(schema) = named.filter(|name| is_primitive(name)).and_then(|name| known.get(name)).cloned() {
+    if let Some(schema) =
+        named.filter(|name| is_primitive(name)).and_then(|name| known.get(name)).cloned()
+    {
         let description = value.as_object_mut().and_then(|all| all.remove("description"));
         *value = schema;
         if let (Some(description), Some(all)) = (description, value.as_object_mut()) {

@@ -1,8 +1,5 @@
 //! Liveness, readiness and metrics endpoints for components that do not serve the API.
 
-use trued_db::Database;
-use trued_queue::{TransportStatus, Outbox};
-use trued_runtime::telemetry::metrics::Metrics;
 use axum::Router;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
@@ -11,6 +8,9 @@ use axum::routing::get;
 use std::sync::Arc;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
+use trued_db::Database;
+use trued_queue::{Outbox, TransportStatus};
+use trued_runtime::telemetry::metrics::Metrics;
 
 /// State of the probe endpoints.
 #[derive(Clone)]
@@ -54,18 +54,21 @@ async fn readyz(State(state): State<ProbeState>) -> Response {
         Some(check) if error.is_some() => check(),
         _ => error,
     };
-    let stopping = state.shutdown_requested.is_cancelled().then(|| "the process is shutting down".to_owned());
+    let stopping =
+        state.shutdown_requested.is_cancelled().then(|| "the process is shutting down".to_owned());
     match stopping.or(error) {
-        Some(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")).into_response(),
+        Some(cause) => (StatusCode::SERVICE_UNAVAILABLE, format!("{cause}\n")).into_response(),
         None => "ok\n".into_response(),
     }
 }
 
 async fn metrics(State(state): State<ProbeState>, headers: HeaderMap) -> Response {
     let db_health = state.db.health();
-    state.metrics.database(db_health.problem().is_none(), db_health.round_trip);
+    state.metrics.set_database_status(db_health.problem().is_none(), db_health.round_trip);
     if let Some(outbox) = &state.outbox {
-        state.metrics.redis(!matches!(outbox.transport_status(), TransportStatus::Down { .. }));
+        state
+            .metrics
+            .set_redis_up(!matches!(outbox.transport_status(), TransportStatus::Down { .. }));
     }
     super::health::metrics_response(&headers, state.metrics.text().unwrap_or_default())
 }

@@ -19,7 +19,11 @@ pub async fn retry_reads(request: Request, next: Next) -> Response {
     let (parts, body) = request.into_parts();
     let retry_request = Request::from_parts(parts.clone(), Body::empty());
     let response = next.clone().run(Request::from_parts(parts, body)).await;
-    if response.extensions().get::<ConnectionLost>().is_some() { next.run(retry_request).await } else { response }
+    if response.extensions().get::<ConnectionLost>().is_some() {
+        next.run(retry_request).await
+    } else {
+        response
+    }
 }
 
 #[cfg(test)]

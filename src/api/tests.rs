@@ -1,16 +1,7 @@
 //! Tests the API against a scratch database, using the requests that the CLI sends.
 
 use super::auth::AuthConfig;
-use super::types::{FinishImportRequest, ImportPlan};
-use super::{ApiState, ApiHooks, ConfiguredLimits, router};
-use trued_db::goals::GoalRegistration;
-use trued_db::scratch::ScratchDatabase;
-use trued_db::{fileservers, goals, components};
-use trued_goals::session::GoalEvaluator;
-use trued_model::checksum::{Checksum, ChecksumKey};
-use trued_model::fleet::Health;
-use trued_model::grant::{Component, Receipt, Role};
-use trued_model::wire::AgentStatus;
+use super::{ApiState, router};
 use axum::body::{Body, to_bytes};
 use axum::extract::ConnectInfo;
 use axum::http::{Request, StatusCode};
@@ -21,15 +12,25 @@ use serde_json::{Value, json};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use tower::ServiceExt as _;
+use trued_admin::{Admin, AdminHooks, ConfiguredLimits};
+use trued_api_types::{FinishImportRequest, ImportPlan};
+use trued_db::goals::GoalRegistration;
+use trued_db::scratch::ScratchDatabase;
+use trued_db::{components, fileservers, goals};
+use trued_goals::session::GoalEvaluator;
+use trued_model::checksum::{Checksum, ChecksumKey};
+use trued_model::fleet::Health;
+use trued_model::grant::{Component, Receipt, Role};
+use trued_model::wire::AgentStatus;
 
 mod auth;
-mod replicas;
 mod connection_loss;
+mod dry_runs;
 mod imports;
 mod mutes;
 mod overrides;
+mod replicas;
 mod reporting;
-mod dry_runs;
 mod work;
 
 const FLEET: &str = "fleet";
@@ -48,40 +49,46 @@ fn fixture_on(scratch: ScratchDatabase) -> ApiFixture {
     let evaluation_requests: Arc<Mutex<Vec<String>>> = Arc::default();
     let recorded = Arc::clone(&evaluation_requests);
     let api = ApiState {
-        db: scratch.database().clone(),
-        source: GoalEvaluator::new(scratch.url()).unwrap(),
-        limits: ConfiguredLimits {
-            repairs: Arc::new(trued_planner::library::shipped().unwrap()).into(),
-            in_flight: 2_000,
-        },
-        config_overrides: Arc::default(),
-        hooks: ApiHooks {
-            update_refs: Arc::new(|_, commands, _| {
-                Box::pin(async move { Ok(commands.into_iter().map(|command| (command.name, None)).collect()) })
-            }),
-            deliver_markers: Arc::new(|_| Box::pin(async {})),
-            set_head: Arc::new(|_, _| Box::pin(async { Ok(()) })),
-            is_empty: Arc::new(|_| Box::pin(async { Ok(false) })),
-            populate: Arc::new(|_, _, _| Box::pin(async { Ok(()) })),
-            sign_import: Arc::new(|id, to, _| format!("grant of {id} for {}", to.name)),
-            evaluate: Arc::new(move |names: &[String]| recorded.lock().unwrap().extend_from_slice(names)),
-            replica_path: Arc::new(|server, id| {
-                format!("{}/{id}.git", server.root.as_deref().unwrap_or_default())
-            }),
-            goals: Arc::new(Vec::new),
-            reload_goals: Arc::new(|| Box::pin(async {})),
+        admin: Admin {
+            db: scratch.database().clone(),
+            source: GoalEvaluator::new(scratch.url()).unwrap(),
+            limits: ConfiguredLimits {
+                repairs: Arc::new(trued_planner::library::shipped().unwrap()).into(),
+                in_flight: 2_000,
+            },
+            config_overrides: Arc::default(),
+            hooks: AdminHooks {
+                update_refs: Arc::new(|_, commands, _| {
+                    Box::pin(async move {
+                        Ok(commands.into_iter().map(|command| (command.name, None)).collect())
+                    })
+                }),
+                deliver_markers: Arc::new(|_| Box::pin(async {})),
+                set_head: Arc::new(|_, _| Box::pin(async { Ok(()) })),
+                is_empty: Arc::new(|_| Box::pin(async { Ok(false) })),
+                populate: Arc::new(|_, _, _| Box::pin(async { Ok(()) })),
+                sign_import: Arc::new(|id, to, _| format!("grant of {id} for {}", to.name)),
+                evaluate: Arc::new(move |names: &[String]| {
+                    recorded.lock().unwrap().extend_from_slice(names);
+                }),
+                replica_path: Arc::new(|server, id| {
+                    format!("{}/{id}.git", server.root.as_deref().unwrap_or_default())
+                }),
+                goals: Arc::new(Vec::new),
+                reload_goals: Arc::new(|| Box::pin(async {})),
+            },
+            fleet: FLEET.into(),
+            component_id: "c-1".into(),
+            checksum_key: ChecksumKey { id: 1, secret: [1; 32] },
+            clone_base: "http://git.example".into(),
+            max_utilization: 90,
+            outbox: None,
+            rate_percent: Arc::new(std::sync::atomic::AtomicU32::new(100)),
+            sampler: Arc::default(),
+            stopping: tokio_util::sync::CancellationToken::new(),
         },
         auth: AuthConfig { trusts_loopback: true, secure: false },
-        fleet: FLEET.into(),
-        component_id: "c-1".into(),
-        checksum_key: ChecksumKey { id: 1, secret: [1; 32] },
-        clone_base: "http://git.example".into(),
-        max_utilization: 90,
-        outbox: None,
-        rate_percent: Arc::new(std::sync::atomic::AtomicU32::new(100)),
         shutdown_requested: tokio_util::sync::CancellationToken::new(),
-        sampler: Arc::default(),
-        stopping: tokio_util::sync::CancellationToken::new(),
     };
     ApiFixture { scratch, api, evaluation_requests }
 }
@@ -99,19 +106,24 @@ async fn waits_for_late_body_and_keeps_connection() {
     let client = async {
         let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
         let head = format!(
-            "POST /api/v1/repositories/nothing/compare?object_format=sha1 HTTP/1.1\r\nhost: localhost\r\n\
-             content-type: application/octet-stream\r\ncontent-length: {}\r\n\r\n",
+            "POST /api/v1/repositories/nothing/compare?object_format=sha1 HTTP/1.1\r\n\
+             host: localhost\r\ncontent-type: application/octet-stream\r\ncontent-length: {}\r\n\
+             \r\n",
             list.len()
         );
         for _ in 0..2 {
             stream.write_all(head.as_bytes()).await.unwrap();
-            let early = tokio::time::timeout(std::time::Duration::from_millis(300), stream.read_u8()).await;
+            let early =
+                tokio::time::timeout(std::time::Duration::from_millis(300), stream.read_u8()).await;
             assert!(early.is_err(), "responded before the ref list arrived");
             stream.write_all(list).await.unwrap();
             let mut response = vec![0; 4_096];
             let length = stream.read(&mut response).await.unwrap();
             let response = String::from_utf8_lossy(&response[..length]).into_owned();
-            assert!(response.starts_with("HTTP/1.1 200") && response.contains("\"exists\":false"), "{response}");
+            assert!(
+                response.starts_with("HTTP/1.1 200") && response.contains("\"exists\":false"),
+                "{response}"
+            );
         }
     };
     tokio::select! {
@@ -136,15 +148,23 @@ impl ApiFixture {
     async fn add_fileservers(&self, count: u8) {
         for number in 1..=count {
             let name = format!("fs-{number}");
-            let part = Component {
+            let component = Component {
                 id: name.clone(),
                 name: name.clone(),
                 role: Role::Agent,
                 public_key: STANDARD.encode(key(number).verifying_key().as_bytes()),
             };
             let rack = format!("rack-{number}");
-            let id = fileservers::add(&self.api.db, &name, &rack, "http://127.0.0.1:1", &part).await.unwrap();
-            fileservers::record_status(&self.api.db, id, &status(&name), 1).await.unwrap();
+            let id = fileservers::add(
+                &self.api.admin.db,
+                &name,
+                &rack,
+                "http://127.0.0.1:1",
+                &component,
+            )
+            .await
+            .unwrap();
+            fileservers::record_status(&self.api.admin.db, id, &status(&name), 1).await.unwrap();
             let verdict = fileservers::HealthAssessment {
                 id,
                 health: Health::Online,
@@ -153,16 +173,16 @@ impl ApiFixture {
                 counts: true,
                 empty_since: None,
             };
-            fileservers::record_assessments(&self.api.db, &[verdict]).await.unwrap();
+            fileservers::record_assessments(&self.api.admin.db, &[verdict]).await.unwrap();
         }
     }
 
     async fn send(&self, method: &str, path: &str, body: Option<Value>) -> (StatusCode, Value) {
         let request = Request::builder().method(method).uri(path).extension(loopback_peer());
         let request = match body {
-            Some(body) => {
-                request.header("content-type", "application/json").body(Body::from(body.to_string()))
-            }
+            Some(body) => request
+                .header("content-type", "application/json")
+                .body(Body::from(body.to_string())),
             None => request.body(Body::empty()),
         };
         let response = router(self.api.clone()).oneshot(request.unwrap()).await.unwrap();
@@ -173,7 +193,8 @@ impl ApiFixture {
     }
 
     async fn plan(&self, name: &str) -> ImportPlan {
-        let payload = json!({ "name": name, "object_format": "sha1", "wanted": 3, "bytes": 10 });
+        let payload =
+            json!({ "name": name, "object_format": "sha1", "replication_factor": 3, "bytes": 10 });
         let (status, plan) = self.send("POST", "/api/v1/imports", Some(payload)).await;
         assert_eq!(status, StatusCode::OK, "{plan}");
         serde_json::from_value(plan).unwrap()
@@ -192,7 +213,8 @@ impl ApiFixture {
             };
             receipt.sign(&key(number))
         });
-        serde_json::to_value(FinishImportRequest { receipts: signed.collect(), reason: None }).unwrap()
+        serde_json::to_value(FinishImportRequest { receipts: signed.collect(), reason: None })
+            .unwrap()
     }
 }
 
@@ -232,16 +254,21 @@ async fn import_uses_distinct_racks_and_needs_quorum() {
     assert_eq!((racks.len(), plan.quorum), (3, 2));
     assert_eq!(fixture.plan("group/repo").await, plan, "planning again returns the same plan");
     let finish = format!("/api/v1/imports/{}/finish", plan.id);
-    let (status, response) = fixture.send("POST", &finish, Some(ApiFixture::receipts(&plan, &[7, 8, 9]))).await;
+    let (status, response) =
+        fixture.send("POST", &finish, Some(ApiFixture::receipts(&plan, &[7, 8, 9]))).await;
     assert_eq!((status, response["code"].as_str()), (StatusCode::CONFLICT, Some("refused")));
-    let (status, details) = fixture.send("POST", &finish, Some(ApiFixture::receipts(&plan, &[7, 7]))).await;
+    let (status, details) =
+        fixture.send("POST", &finish, Some(ApiFixture::receipts(&plan, &[7, 7]))).await;
     assert_eq!(status, StatusCode::OK, "{details}");
     let (_, again) = fixture.send("GET", "/api/v1/repositories/group%2Frepo", None).await;
-    assert_eq!((&again["seats"], again["replicas"].as_array().unwrap().len()), (&json!(3), 2));
+    assert_eq!(
+        (&again["voter_count"], again["replicas"].as_array().unwrap().len()),
+        (&json!(3), 2)
+    );
     assert_eq!(again, details);
     let (_, list) = fixture.send("GET", "/api/v1/repositories", None).await;
     let row = &list["repositories"][0];
-    assert_eq!((&row["good"], &row["behind"]), (&json!(2), &json!(true)));
+    assert_eq!((&row["healthy"], &row["under_replicated"]), (&json!(2), &json!(true)));
     fixture.scratch.close().await;
 }
 
@@ -262,7 +289,13 @@ async fn rejects_forged_receipt() {
     let (status, response) =
         fixture.send("POST", &format!("/api/v1/imports/{}/finish", plan.id), Some(body)).await;
     assert_eq!(status, StatusCode::CONFLICT);
-    assert!(response["message"].as_str().unwrap().contains("not signed by the part"), "{response}");
+    assert!(
+        response["message"]
+            .as_str()
+            .unwrap()
+            .contains("signature does not match the named component"),
+        "{response}"
+    );
     fixture.scratch.close().await;
 }
 
@@ -272,18 +305,28 @@ async fn responses_have_exactly_the_documented_fields() {
     fixture.add_fileservers(3).await;
     let plan = fixture.plan("repo").await;
     let finish = format!("/api/v1/imports/{}/finish", plan.id);
-    let (_, details) = fixture.send("POST", &finish, Some(ApiFixture::receipts(&plan, &[7, 7, 7]))).await;
-    let keys = |value: &Value| value.as_object().unwrap().keys().cloned().collect::<Vec<_>>().join(" ");
-    assert_eq!(keys(&details), "checksum clone_url id name replicas seats version wanted");
+    let (_, details) =
+        fixture.send("POST", &finish, Some(ApiFixture::receipts(&plan, &[7, 7, 7]))).await;
+    let keys =
+        |value: &Value| value.as_object().unwrap().keys().cloned().collect::<Vec<_>>().join(" ");
+    assert_eq!(
+        keys(&details),
+        "checksum clone_url id name replicas replication_factor version voter_count"
+    );
     assert_eq!(
         keys(&details["replicas"][0]),
-        "checksum corruption fileserver in_sync path rack scrub_pending scrubbed_at state verified_at"
+        "checksum corruption fileserver in_sync path rack scrub_pending scrubbed_at state \
+         verified_at"
     );
     let (_, list) = fixture.send("GET", "/api/v1/fileservers", None).await;
     assert_eq!(keys(&list), "fileservers");
-    assert_eq!(keys(&list["fileservers"][0]), "counts disk_free disk_used health intent name rack replicas");
+    assert_eq!(
+        keys(&list["fileservers"][0]),
+        "counts_for_replication disk_free disk_used health intent name rack replicas"
+    );
     let (_, status) = fixture.send("GET", "/api/v1/status", None).await;
-    let all = "backlog brakes drains fileservers forecasts goals health notes parts pressure";
+    let all =
+        "backlog backpressure breakers components drains fileservers forecasts goals health notes";
     assert_eq!(keys(&status), all);
     assert_eq!(keys(&status["backlog"]), "held oldest_seconds ready running stuck total waiting");
     fixture.scratch.close().await;
@@ -294,7 +337,8 @@ async fn intent_change_is_idempotent_and_honours_dry_run() {
     let fixture = fixture().await;
     fixture.add_fileservers(3).await;
     let path = "/api/v1/fileservers/fs-1/intent";
-    let payload = |dry_run| Some(json!({ "intent": "quiesce", "reason": "disk", "dry_run": dry_run }));
+    let payload =
+        |dry_run| Some(json!({ "intent": "quiesce", "reason": "disk", "dry_run": dry_run }));
     let (_, dry) = fixture.send("PUT", path, payload(true)).await;
     let (_, first) = fixture.send("PUT", path, payload(false)).await;
     let (_, second) = fixture.send("PUT", path, payload(false)).await;
@@ -305,7 +349,7 @@ async fn intent_change_is_idempotent_and_honours_dry_run() {
     fixture.scratch.close().await;
 }
 
-// Case 7: an infeasible drain fails immediately and reports the totals.
+// An infeasible drain fails immediately and reports the totals.
 #[tokio::test]
 async fn evacuation_checks_feasibility_first() {
     let fixture = fixture().await;
@@ -313,10 +357,11 @@ async fn evacuation_checks_feasibility_first() {
     let plan = fixture.plan("a/b").await;
     let path = format!("/api/v1/imports/{}/finish", plan.id);
     fixture.send("POST", &path, Some(ApiFixture::receipts(&plan, &[1, 1, 1]))).await;
-    let evacuate = |dry_run| Some(json!({ "fileservers": ["fs-1"], "reason": "old", "dry_run": dry_run }));
+    let evacuate =
+        |dry_run| Some(json!({ "fileservers": ["fs-1"], "reason": "old", "dry_run": dry_run }));
     let (status, rejected) = fixture.send("POST", "/api/v1/drains", evacuate(false)).await;
     assert_eq!((status, &rejected["code"]), (StatusCode::CONFLICT, &json!("unsafe")));
-    assert_eq!(rejected["message"], "fs-1 cannot be evacuated: needs 3 others, has 2");
+    assert_eq!(rejected["message"], "fs-1 cannot be evacuated: needs 3 other fileservers, has 2");
     let retire = Some(json!({ "intent": "retire" }));
     let (_, rejected) = fixture.send("PUT", "/api/v1/fileservers/fs-1/intent", retire).await;
     assert_eq!(
@@ -327,7 +372,10 @@ async fn evacuation_checks_feasibility_first() {
     let (_, dry) = fixture.send("POST", "/api/v1/drains", evacuate(true)).await;
     assert_eq!(
         (&dry["changed"], &dry["message"]),
-        (&json!(false), &json!("fs-1 would be evacuated: 10 B to move, enough free space is available"))
+        (
+            &json!(false),
+            &json!("fs-1 would be evacuated: 10 B to move, enough free space is available")
+        )
     );
     let (_, none) = fixture.send("GET", "/api/v1/drains", None).await;
     assert_eq!(none, json!({ "drains": [] }));
@@ -335,15 +383,24 @@ async fn evacuation_checks_feasibility_first() {
     assert_eq!(accepted["changed"], true);
     let (_, list) = fixture.send("GET", "/api/v1/drains?fileservers=fs-1", None).await;
     let drain = &list["drains"][0];
-    assert_eq!((&drain["name"], &drain["left"], &drain["done"]), (&json!("fs-1"), &json!(1), &json!(false)));
-    let (_, details) = fixture.send("GET", "/api/v1/status", None).await;
-    assert_eq!((&details["drains"][0]["name"], &details["drains"][0]["percent"]), (&json!("fs-1"), &json!(0)));
-    let (_, second) = fixture.send("POST", "/api/v1/drains", Some(json!({ "fileservers": ["fs-2"] }))).await;
     assert_eq!(
-        second["message"], "fs-2 cannot be evacuated: needs 3 others, has 2",
+        (&drain["name"], &drain["left"], &drain["done"]),
+        (&json!("fs-1"), &json!(1), &json!(false))
+    );
+    let (_, details) = fixture.send("GET", "/api/v1/status", None).await;
+    assert_eq!(
+        (&details["drains"][0]["name"], &details["drains"][0]["percent"]),
+        (&json!("fs-1"), &json!(0))
+    );
+    let (_, second) =
+        fixture.send("POST", "/api/v1/drains", Some(json!({ "fileservers": ["fs-2"] }))).await;
+    assert_eq!(
+        second["message"], "fs-2 cannot be evacuated: needs 3 other fileservers, has 2",
         "existing drains are taken into account"
     );
-    fixture.send("PUT", "/api/v1/fileservers/fs-1/intent", Some(json!({ "intent": "serve" }))).await;
+    fixture
+        .send("PUT", "/api/v1/fileservers/fs-1/intent", Some(json!({ "intent": "serve" })))
+        .await;
     let (_, none) = fixture.send("GET", "/api/v1/drains", None).await;
     assert_eq!(none, json!({ "drains": [] }), "a drain can be cancelled at any time");
     fixture.scratch.close().await;
@@ -356,23 +413,33 @@ async fn stop_takes_lease_and_online_fileserver_cannot_be_lost() {
     let plan = fixture.plan("a/b").await;
     let path = format!("/api/v1/imports/{}/finish", plan.id);
     fixture.send("POST", &path, Some(ApiFixture::receipts(&plan, &[1, 1, 1]))).await;
-    let payload = |name| Some(json!({ "fileservers": [name], "keep_ms": 60_000 }));
-    let (_, accepted) = fixture.send("POST", "/api/v1/stops", payload("fs-1")).await;
-    assert_eq!((&accepted["ok"], &accepted["below"], &accepted["one_more"]), (&json!(true), &json!(0), &json!(1)));
-    let (_, rejected) = fixture.send("POST", "/api/v1/stops", payload("fs-2")).await;
+    let payload = |name| Some(json!({ "fileservers": [name], "lease_ms": 60_000 }));
+    let (_, accepted) = fixture.send("POST", "/api/v1/maintenance-leases", payload("fs-1")).await;
     assert_eq!(
-        (&rejected["ok"], &rejected["below"], &rejected["stopped_by_others"]),
+        (&accepted["ok"], &accepted["below_quorum"], &accepted["at_risk"]),
+        (&json!(true), &json!(0), &json!(1))
+    );
+    let (_, rejected) = fixture.send("POST", "/api/v1/maintenance-leases", payload("fs-2")).await;
+    assert_eq!(
+        (&rejected["ok"], &rejected["below_quorum"], &rejected["stopped_by_others"]),
         (&json!(false), &json!(1), &json!(["fs-1"]))
     );
-    let (status, _) =
-        fixture.send("POST", "/api/v1/stops", Some(json!({ "fileservers": ["fs-2"], "keep_ms": 1 }))).await;
+    let (status, _) = fixture
+        .send(
+            "POST",
+            "/api/v1/maintenance-leases",
+            Some(json!({ "fileservers": ["fs-2"], "lease_ms": 1 })),
+        )
+        .await;
     assert_eq!(status, StatusCode::BAD_REQUEST);
-    let (_, rejected) = fixture.send("POST", "/api/v1/fileservers/fs-1/lost", Some(json!({}))).await;
+    let (_, rejected) =
+        fixture.send("POST", "/api/v1/fileservers/fs-1/lost", Some(json!({}))).await;
     assert_eq!(
         (&rejected["code"], &rejected["message"]),
         (&json!("unsafe"), &json!("cannot mark fileserver fs-1 as lost: it is online"))
     );
-    let (_, rejected) = fixture.send("POST", "/api/v1/fileservers/fs-1/accept-empty", Some(json!({}))).await;
+    let (_, rejected) =
+        fixture.send("POST", "/api/v1/fileservers/fs-1/accept-empty", Some(json!({}))).await;
     assert_eq!(rejected["code"], "refused");
     fixture.scratch.close().await;
 }
@@ -381,7 +448,9 @@ async fn stop_takes_lease_and_online_fileserver_cannot_be_lost() {
 async fn health_metrics_and_why_work_on_empty_fleet() {
     let fixture = fixture().await;
     fixture.add_fileservers(1).await;
-    for path in ["/livez", "/readyz", "/healthz?verbose", "/api/v1/why?subject=fs-1", "/api/v1/backlog"] {
+    for path in
+        ["/livez", "/readyz", "/healthz?verbose", "/api/v1/why?subject=fs-1", "/api/v1/backlog"]
+    {
         let (status, response) = fixture.send("GET", path, None).await;
         assert_eq!(status, StatusCode::OK, "{path}: {response}");
     }
@@ -399,14 +468,17 @@ async fn adds_component_once_by_public_key() {
         let public_key = STANDARD.encode(key(number).verifying_key().as_bytes());
         Some(json!({ "name": "w-1", "role": "worker", "public_key": public_key }))
     };
-    let (status, enrolled) = fixture.send("POST", "/api/v1/parts", payload(5)).await;
+    let (status, enrolled) = fixture.send("POST", "/api/v1/components", payload(5)).await;
     assert_eq!((status, &enrolled["fleet"]), (StatusCode::OK, &json!(FLEET)));
-    assert_eq!(components::list(&fixture.api.db).await.unwrap().len(), 1);
+    assert_eq!(components::list(&fixture.api.admin.db).await.unwrap().len(), 1);
     let (_, status) = fixture.send("GET", "/api/v1/status", None).await;
-    assert_eq!(status["parts"][0]["silent"], true, "it never started: {status}");
-    components::record_heartbeat(&fixture.api.db, "w-1", true).await.unwrap();
-    assert_eq!(fixture.send("POST", "/api/v1/parts", payload(6)).await.0, StatusCode::CONFLICT);
-    let status = fixture.send("POST", "/api/v1/parts", Some(json!({ "name": "A b" }))).await.0;
+    assert_eq!(status["components"][0]["down"], true, "it never started: {status}");
+    components::record_heartbeat(&fixture.api.admin.db, "w-1", true).await.unwrap();
+    assert_eq!(
+        fixture.send("POST", "/api/v1/components", payload(6)).await.0,
+        StatusCode::CONFLICT
+    );
+    let status = fixture.send("POST", "/api/v1/components", Some(json!({ "name": "A b" }))).await.0;
     assert!(status.is_client_error());
     fixture.scratch.close().await;
 }
@@ -421,22 +493,25 @@ async fn pause_requires_goal_expiry_and_reason() {
         file_error: Some("bad".into()),
         rolled_back_digest: None,
     };
-    goals::register(&fixture.api.db, &[declared]).await.unwrap();
+    goals::register(&fixture.api.admin.db, &[declared]).await.unwrap();
     let path = "/api/v1/goals/all-well/pause";
-    let good = json!({ "for_ms": 3_600_000, "reason": "a rack moves" });
+    let valid = json!({ "for_ms": 3_600_000, "reason": "a rack moves" });
     for (path, payload, expected) in [
-        ("/api/v1/goals/all-wel/pause", good.clone(), StatusCode::NOT_FOUND),
-        (path, json!({ "reason": "no end" }), StatusCode::BAD_REQUEST),
+        ("/api/v1/goals/all-wel/pause", valid.clone(), StatusCode::NOT_FOUND),
+        (path, json!({ "reason": "no expiry" }), StatusCode::BAD_REQUEST),
         (path, json!({ "for_ms": 1, "until": 5, "reason": " " }), StatusCode::BAD_REQUEST),
         (path, json!({ "until": 5, "reason": "in the past" }), StatusCode::BAD_REQUEST),
     ] {
         assert_eq!(fixture.send("POST", path, Some(payload)).await.0, expected);
     }
-    let (_, changed) = fixture.send("POST", path, Some(good)).await;
+    let (_, changed) = fixture.send("POST", path, Some(valid)).await;
     assert_eq!(changed["changed"], true, "{changed}");
     let (_, status) = fixture.send("GET", "/api/v1/status", None).await;
     let goal = &status["goals"][0];
-    assert_eq!((&goal["paused"]["reason"], &goal["file_error"]), (&json!("a rack moves"), &json!("bad")));
+    assert_eq!(
+        (&goal["paused"]["reason"], &goal["file_error"]),
+        (&json!("a rack moves"), &json!("bad"))
+    );
     assert_eq!(goal["no_version"], true);
     let (_, text) = fixture.send("GET", "/metrics", None).await;
     for line in ["trued_goals_paused 1", "trued_goal_file_errors 1"] {
@@ -444,8 +519,8 @@ async fn pause_requires_goal_expiry_and_reason() {
     }
     let (_, history) = fixture.send("GET", "/api/v1/goals/all-well/history", None).await;
     assert_eq!(history["evaluations"], json!([]));
-    let note =
-        "goal all-well was never evaluated because its file is invalid: bad (trued goal show all-well)";
+    let note = "goal all-well was never evaluated because its file is invalid: bad (trued goal show \
+         all-well)";
     assert_eq!(history["note"], note);
     let (_, changed) = fixture.send("POST", "/api/v1/goals/all-well/resume", Some(json!({}))).await;
     assert_eq!(changed["changed"], true);

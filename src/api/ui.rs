@@ -1,6 +1,6 @@
 //! The web UI.
 //!
-//! Pages and forms call the API handlers as the logged-in user, so the UI has no SQL and no
+//! Pages and forms call admin operations as the logged-in user, so the UI has no SQL and no
 //! features that the CLI could not have. All assets are embedded in the binary, and every page
 //! works without JavaScript. Untrusted text (names, reasons, Git output) is truncated by
 //! [`filters`] and escaped by the templates.
@@ -9,29 +9,26 @@ mod attempts;
 mod audit;
 mod backlog;
 mod bulk;
-mod chart;
-mod subject_names;
-pub mod security_headers;
 mod fileserver;
 mod filters;
 mod finding;
 mod fleet;
-mod layout;
 mod goal;
-mod goals;
 mod help;
+mod layout;
 mod limits;
 mod login;
 mod outcome;
 mod overview;
 mod repositories;
+pub mod security_headers;
 
 use super::auth;
 use super::state::ApiState;
-use trued_model::operator::OperatorRole;
 use axum::Router;
 use axum::middleware::from_fn_with_state;
 use axum::routing::{get, post};
+use trued_model::operator::OperatorRole;
 
 /// Returns the routes of all pages and form actions.
 pub fn routes() -> Router<ApiState> {
@@ -40,7 +37,7 @@ pub fn routes() -> Router<ApiState> {
         .route("/fleet", get(fleet::map))
         .route("/fileservers", get(fleet::list))
         .route("/fileservers/{name}", get(fileserver::show))
-        .route("/goals", get(goals::list))
+        .route("/goals", get(goal::list))
         .route("/goals/{name}", get(goal::show))
         .route("/goals/{name}/explain", get(goal::explain))
         .route("/backlog", get(backlog::list))

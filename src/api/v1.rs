@@ -1,23 +1,36 @@
 //! Route table of `/api/v1`: the path, required role and summary of each route.
 
-use super::routes::RouteTable;
-use super::{
-    adopt, backlog, circuit_breakers, compare, drains, fileservers, goals, imports, limits, mutes, components, history,
-    populate, refs, removals, repositories, status, overrides, maintenance_leases, tokens, dry_run, why, work,
+use super::handlers::{
+    adopt, backlog, circuit_breakers, compare, components, drains, dry_run, fileservers, goals,
+    history, imports, limits, maintenance_leases, mutes, overrides, populate, refs, removals,
+    repositories, status, tokens, why, work,
 };
+use super::routes::RouteTable;
 use trued_model::operator::OperatorRole::{Admin, Operator, Viewer};
 
 /// Returns all v1 routes.
 #[must_use]
 pub fn routes() -> RouteTable {
-    components_and_tokens(repositories(fleet(goals(work(RouteTable::default())))))
+    add_access_routes(add_repository_routes(add_fleet_routes(add_goal_routes(add_work_routes(
+        RouteTable::default(),
+    )))))
 }
 
-fn work(routes: RouteTable) -> RouteTable {
+fn add_work_routes(routes: RouteTable) -> RouteTable {
     routes
         .get("/status", Viewer, "Get the fleet status", status::show)
-        .post("/health/{name}/mute", Operator, "Mute a health code or unmet goal temporarily", mutes::mute)
-        .post("/health/{name}/unmute", Operator, "Unmute a health code or unmet goal", mutes::unmute)
+        .post(
+            "/health/{name}/mute",
+            Operator,
+            "Mute a health code or unmet goal temporarily",
+            mutes::mute,
+        )
+        .post(
+            "/health/{name}/unmute",
+            Operator,
+            "Unmute a health code or unmet goal",
+            mutes::unmute,
+        )
         .get("/why", Viewer, "Explain the state of a repository, replica or fileserver", why::show)
         .get("/backlog", Viewer, "List open findings that need a repair", backlog::list)
         .get("/backlog/ids", Viewer, "List the IDs of findings that match a filter", work::ids)
@@ -42,27 +55,52 @@ fn work(routes: RouteTable) -> RouteTable {
             "Set or remove a run-time override of a limit",
             limits::set,
         )
-        .post("/brakes/approve", Operator, "Release circuit breakers until their cause clears", circuit_breakers::approve)
+        .post(
+            "/breakers/approve",
+            Operator,
+            "Release circuit breakers until their cause clears",
+            circuit_breakers::approve,
+        )
 }
 
-fn goals(routes: RouteTable) -> RouteTable {
+fn add_goal_routes(routes: RouteTable) -> RouteTable {
     routes
         .get("/goals", Viewer, "List goals and their states", goals::list)
         .post("/goals/check", Viewer, "Check a goal file", goals::check)
         .post("/goals/evaluate", Operator, "Evaluate goals immediately", goals::evaluate)
         // A check only prepares the query, but a diff runs arbitrary SQL and so needs the operator
         // role.
-        .post("/goals/diff", Operator, "Compare an edited goal with the running version; changes nothing", dry_run::diff)
+        .post(
+            "/goals/diff",
+            Operator,
+            "Compare an edited goal with the running version; changes nothing",
+            dry_run::diff,
+        )
         .get("/goals/{name}", Viewer, "Get a goal with its query", goals::show)
         .get("/goals/{name}/run", Viewer, "List a goal's current violations", goals::run)
         .get("/goals/{name}/explain", Viewer, "Get the query plan of a goal", dry_run::explain)
-        .get("/goals/{name}/history", Viewer, "List a goal's evaluations, newest first", dry_run::history)
-        .post("/goals/{name}/pause", Operator, "Pause a goal's repairs temporarily", overrides::pause)
+        .get(
+            "/goals/{name}/history",
+            Viewer,
+            "List a goal's evaluations, newest first",
+            dry_run::history,
+        )
+        .post(
+            "/goals/{name}/pause",
+            Operator,
+            "Pause a goal's repairs temporarily",
+            overrides::pause,
+        )
         .post("/goals/{name}/resume", Operator, "Resume a paused goal", overrides::resume)
-        .put("/goals/{name}/settings", Operator, "Set or unset overrides of a goal file", overrides::set)
+        .put(
+            "/goals/{name}/settings",
+            Operator,
+            "Set or unset overrides of a goal file",
+            overrides::set,
+        )
 }
 
-fn fleet(routes: RouteTable) -> RouteTable {
+fn add_fleet_routes(routes: RouteTable) -> RouteTable {
     routes
         .get("/fileservers", Viewer, "List fileservers", fileservers::list)
         .post("/fileservers", Admin, "Add a fileserver", fileservers::add)
@@ -73,8 +111,18 @@ fn fleet(routes: RouteTable) -> RouteTable {
             "Set a fileserver's intent",
             fileservers::set_intent,
         )
-        .put("/fileservers/{name}/url", Admin, "Set the URL of a fileserver's agent", fileservers::set_url)
-        .post("/fileservers/{name}/lost", Operator, "Mark a fileserver as permanently lost", drains::lost)
+        .put(
+            "/fileservers/{name}/url",
+            Admin,
+            "Set the URL of a fileserver's agent",
+            fileservers::set_url,
+        )
+        .post(
+            "/fileservers/{name}/lost",
+            Operator,
+            "Mark a fileserver as permanently lost",
+            drains::lost,
+        )
         .post(
             "/fileservers/{name}/accept-empty",
             Operator,
@@ -83,25 +131,45 @@ fn fleet(routes: RouteTable) -> RouteTable {
         )
         .get("/drains", Viewer, "List evacuations with progress and blockers", drains::list)
         .post("/drains", Operator, "Evacuate fileservers, all or none", drains::begin)
-        .post("/stops", Operator, "Take a maintenance lease if the fileservers can be stopped safely", maintenance_leases::request)
-        .post("/stops/release", Operator, "Release maintenance leases", maintenance_leases::release)
+        .post(
+            "/maintenance-leases",
+            Operator,
+            "Take a maintenance lease if the fileservers can be stopped safely",
+            maintenance_leases::request,
+        )
+        .post(
+            "/maintenance-leases/release",
+            Operator,
+            "Release maintenance leases",
+            maintenance_leases::release,
+        )
 }
 
-fn repositories(routes: RouteTable) -> RouteTable {
+fn add_repository_routes(routes: RouteTable) -> RouteTable {
     routes
         .get("/repositories", Viewer, "List repositories by name", repositories::list)
-        .get("/repositories/{name}", Viewer, "Get a repository with its replicas", repositories::show)
+        .get(
+            "/repositories/{name}",
+            Viewer,
+            "Get a repository with its replicas",
+            repositories::show,
+        )
         .get(
             "/repositories/{name}/pushes",
             Viewer,
             "List a repository's pushes, newest first",
             history::pushes,
         )
-        .put("/repositories/{name}/wanted", Operator, "Set a repository's replication factor", repositories::set_replication_factor)
+        .put(
+            "/repositories/{name}/replication-factor",
+            Operator,
+            "Set a repository's replication factor",
+            repositories::set_replication_factor,
+        )
         .put("/repositories/{name}/name", Operator, "Rename a repository", removals::rename)
         .put("/repositories/{name}/head", Operator, "Point HEAD at another branch", refs::set_head)
         .post(
-            "/repositories/{name}/references",
+            "/repositories/{name}/refs",
             Operator,
             "Update refs by compare-and-swap",
             refs::change,
@@ -119,9 +187,24 @@ fn repositories(routes: RouteTable) -> RouteTable {
             compare::compare,
         )
         .post("/repositories/{name}/scrub", Operator, "Scrub all replicas now", repositories::scrub)
-        .post("/repositories/{name}/remove", Operator, "Remove a repository; it can be restored", removals::remove)
-        .post("/repositories/{name}/undelete", Operator, "Restore a removed repository", removals::undelete)
-        .post("/repositories/{name}/adopt", Operator, "Make one replica authoritative", adopt::adopt)
+        .post(
+            "/repositories/{name}/remove",
+            Operator,
+            "Remove a repository; it can be restored",
+            removals::remove,
+        )
+        .post(
+            "/repositories/{name}/undelete",
+            Operator,
+            "Restore a removed repository",
+            removals::undelete,
+        )
+        .post(
+            "/repositories/{name}/adopt",
+            Operator,
+            "Make one replica authoritative",
+            adopt::adopt,
+        )
         .post("/imports", Operator, "Plan an import and get its grants", imports::plan)
         .post(
             "/imports/{id}/finish",
@@ -129,19 +212,14 @@ fn repositories(routes: RouteTable) -> RouteTable {
             "Finish an import once a quorum of replicas exists",
             imports::finish,
         )
-        .post(
-            "/imports/{id}/abandon",
-            Operator,
-            "Abandon an unfinished import",
-            imports::abandon,
-        )
+        .post("/imports/{id}/abandon", Operator, "Abandon an unfinished import", imports::abandon)
 }
 
-fn components_and_tokens(routes: RouteTable) -> RouteTable {
+fn add_access_routes(routes: RouteTable) -> RouteTable {
     routes
-        .get("/parts", Viewer, "List components with their public keys", components::list)
-        .post("/parts", Admin, "Add a controller, worker or router", components::add)
-        .post("/parts/{name}/withdraw", Admin, "Revoke a component", components::revoke)
+        .get("/components", Viewer, "List components with their public keys", components::list)
+        .post("/components", Admin, "Add a controller, worker or router", components::add)
+        .post("/components/{name}/revoke", Admin, "Revoke a component", components::revoke)
         .get("/audit", Viewer, "List the audit log, newest first", history::changes)
         .get("/tokens", Admin, "List tokens, without their secrets", tokens::list)
         .post("/tokens", Admin, "Create a token; the secret is returned only once", tokens::create)

@@ -1,42 +1,37 @@
 //! Commands, flags and their help text.
 
-mod bench;
 mod blank;
 pub mod examples;
 mod goal;
-mod health;
-mod inventory;
-pub mod slips;
-mod times;
-mod tokens;
-pub mod told;
 mod resources;
 mod work;
 
-pub use bench::{BenchCommand, BenchSubcommand, LossBenchArgs, BenchDatabaseArgs, SyntheticFleetArgs};
-pub use goal::{GoalCommand, GoalSubcommand, NewGoalArgs, GoalOverrideArgs};
-pub use health::{HealthCommand, HealthSubcommand};
-pub use inventory::{InventoryArgs, InventoryCommand, InventorySubcommand};
-pub use resources::{
-    AcceptEmptyArgs, ComponentRoleArg, ChangeArgs, EvacuateArgs, FileserverCommand, FileserverSubcommand, ImportArgs, LostArgs, OkToStopArgs,
-    ComponentCommand, ComponentSubcommand, QuiesceArgs, RepoCommand, RepoSubcommand,
-};
-
-pub use tokens::{AuditArgs, TokenCommand, TokenSubcommand};
-pub use work::{
-    AttemptSubcommand, AttemptsArgs, BacklogArgs, BacklogSubcommand, FindingSelectionArgs, FindingFilterArgs, StatusArgs, LimitSubcommand, LimitsCommand,
-    RepairCommand, RepairSubcommand, WatchArgs,
-};
-
-use trued_config::value;
-use trued_runtime::telemetry::LogFormat;
-use clap::{Args, Parser, Subcommand, ValueEnum};
+use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use clap::{Args, Parser, Subcommand, ValueEnum};
+use trued_config::value;
+use trued_model::operator::OperatorRole;
+use trued_runtime::telemetry::LogFormat;
+
+use goal::validate_timestamp;
+
+pub use goal::{GoalCommand, GoalOverrideArgs, GoalSubcommand, NewGoalArgs};
+pub use resources::{
+    AcceptEmptyArgs, ChangeArgs, ComponentCommand, ComponentRoleArg, ComponentSubcommand,
+    EvacuateArgs, FileserverCommand, FileserverSubcommand, ImportArgs, LostArgs, OkToStopArgs,
+    QuiesceArgs, RepoCommand, RepoSubcommand,
+};
+pub use work::{
+    AttemptSubcommand, AttemptsArgs, BacklogArgs, BacklogSubcommand, FindingFilterArgs,
+    FindingSelectionArgs, LimitSubcommand, LimitsCommand, RepairCommand, RepairSubcommand,
+    StatusArgs, WatchArgs,
+};
+
 /// Self-healing storage for Git.
 #[derive(Debug, Parser)]
-#[command(name = "trued", version, about, propagate_version = true, max_term_width = 100)]
+#[command(name = "trued", version, propagate_version = true, max_term_width = 100)]
 pub struct Arguments {
     /// Flags accepted by every command.
     #[command(flatten)]
@@ -164,8 +159,6 @@ pub enum Command {
         #[arg(long, value_name = "DIR", conflicts_with = "command")]
         directory: Option<PathBuf>,
     },
-    /// Run benchmarks on synthetic fleets.
-    Bench(BenchCommand),
 }
 
 /// Arguments of `trued up`.
@@ -204,11 +197,11 @@ pub struct UpArgs {
 /// Arguments of `trued serve`.
 #[derive(Debug, Args)]
 pub struct ServeArgs {
-    /// The controller's credentials file, from `trued part add controller NAME`.
+    /// The controller's credentials file, from `trued component add controller NAME`.
     #[arg(long, value_name = "FILE")]
     pub credentials: PathBuf,
     /// Also run a worker.
-    #[arg(long, requires = "worker_enrolment")]
+    #[arg(long, requires = "worker_credentials")]
     pub worker: bool,
     /// The worker's credentials file.
     #[arg(long, value_name = "FILE")]
@@ -230,7 +223,7 @@ pub struct ServeArgs {
 /// Arguments of `trued worker`.
 #[derive(Debug, Args)]
 pub struct WorkerArgs {
-    /// The worker's credentials file, from `trued part add worker NAME`.
+    /// The worker's credentials file, from `trued component add worker NAME`.
     #[arg(long, value_name = "FILE")]
     pub credentials: PathBuf,
     /// Database URL.
@@ -241,7 +234,7 @@ pub struct WorkerArgs {
 /// Arguments of `trued router`.
 #[derive(Debug, Args)]
 pub struct RouterArgs {
-    /// The router's credentials file, from `trued part add router NAME`.
+    /// The router's credentials file, from `trued component add router NAME`.
     #[arg(long, value_name = "FILE")]
     pub credentials: PathBuf,
     /// Database URL.
@@ -317,16 +310,192 @@ pub enum ConfigSubcommand {
     },
 }
 
-fn validate_duration(text: &str) -> Result<String, String> {
-    times::duration(text)
+/// Parses a command line with the definition `command`.
+///
+/// # Errors
+/// Fails if the command line is invalid, has a blank value, or requests help or the version.
+pub fn parse<T: Parser>(
+    mut command: clap::Command,
+    line: impl Iterator<Item = OsString>,
+) -> Result<T, clap::Error> {
+    let matches = command.try_get_matches_from_mut(line)?;
+    blank::reject(&mut command, &matches)?;
+    T::from_arg_matches(&matches).map_err(|error| error.format(&mut command))
 }
 
-fn validate_size(text: &str) -> Result<String, String> {
+/// Value parser for durations such as `2h`. Returns the text unchanged.
+///
+/// # Errors
+/// Describes the expected format.
+pub fn validate_duration(text: &str) -> Result<String, String> {
+    value::duration(text).map(|_| text.to_owned())
+}
+
+/// Value parser for sizes such as `10GiB`. Returns the text unchanged.
+///
+/// # Errors
+/// Describes the expected format.
+pub fn validate_size(text: &str) -> Result<String, String> {
     value::size(text).map(|_| text.to_owned())
 }
 
-fn validate_schedule(text: &str) -> Result<String, String> {
+/// Value parser for cron schedules. Returns the text unchanged.
+///
+/// # Errors
+/// Describes the expected format.
+pub fn validate_schedule(text: &str) -> Result<String, String> {
     value::schedule(text).map(|_| text.to_owned())
+}
+
+/// Arguments of `trued health`.
+#[derive(Debug, Args)]
+pub struct HealthCommand {
+    /// The subcommand to run.
+    #[command(subcommand)]
+    pub verb: HealthSubcommand,
+}
+
+/// Subcommands of `trued health`.
+#[derive(Debug, Subcommand)]
+pub enum HealthSubcommand {
+    /// Mute a health code or an unmet goal for a limited time. `trued status` shows it as muted.
+    /// Last-replica alerts cannot be muted.
+    #[command(group = clap::ArgGroup::new("end").required(true).args(["until", "length"]))]
+    Mute {
+        /// Health code, such as `FILESERVER_DOWN`. `trued status` shows the active codes, and
+        /// docs/runbook/README.md lists all codes. `GOAL_UNMET:NAME` is the warning that goal NAME
+        /// is unmet.
+        code: String,
+        /// End time, such as 2026-03-01T08:00:00Z.
+        #[arg(long, value_name = "TIME", value_parser = validate_timestamp, conflicts_with = "length")]
+        until: Option<String>,
+        /// Duration, such as 2h.
+        #[arg(id = "length", long = "for", value_name = "DURATION", value_parser = validate_duration)]
+        length: Option<String>,
+        /// Reason to record in the audit log.
+        #[arg(long, value_name = "TEXT")]
+        reason: String,
+        /// Show the change without applying it.
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// Unmute a health code or a goal's warning.
+    Unmute {
+        /// Health code, or `GOAL_UNMET:NAME`.
+        code: String,
+        /// Reason and dry-run flags.
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+}
+
+/// Arguments of `trued inventory`.
+#[derive(Debug, Args)]
+pub struct InventoryCommand {
+    /// The subcommand to run.
+    #[command(subcommand)]
+    pub verb: InventorySubcommand,
+}
+
+/// Subcommands of `trued inventory`.
+#[derive(Debug, Subcommand)]
+pub enum InventorySubcommand {
+    /// Compare disks with the database and list every difference. Read-only. Exit code 3 if there
+    /// are differences.
+    Verify {
+        /// Database and fileservers to use.
+        #[command(flatten)]
+        sources: InventoryArgs,
+    },
+    /// Rebuild missing database rows from the replicas on disk. Keeps existing rows and does not
+    /// modify disks.
+    Import {
+        /// Database and fileservers to use.
+        #[command(flatten)]
+        sources: InventoryArgs,
+        /// Agent credentials file from which an empty database takes the fleet's checksum key.
+        #[arg(long, value_name = "FILE")]
+        key_from: Option<PathBuf>,
+        /// Show the rows that would be created without creating them.
+        #[arg(long)]
+        dry_run: bool,
+    },
+}
+
+/// Selects the database, the agents to query and the controller credentials to query them with.
+#[derive(Debug, Args)]
+pub struct InventoryArgs {
+    /// The controller's credentials file. Defaults to the one in the --data directory.
+    #[arg(long, value_name = "FILE")]
+    pub credentials: Option<PathBuf>,
+    /// Database URL. Defaults to the configured database, or the one in the --data directory.
+    #[arg(long, value_name = "URL")]
+    pub database_url: Option<String>,
+    /// Fileserver name, or NAME=RACK@URL if it is not in the database. May be repeated. Defaults to
+    /// all fileservers in the database.
+    #[arg(long = "fileserver", value_name = "NAME")]
+    pub fileservers: Vec<String>,
+}
+
+/// Arguments of `trued token`.
+#[derive(Debug, Args)]
+pub struct TokenCommand {
+    /// The subcommand to run.
+    #[command(subcommand)]
+    pub verb: TokenSubcommand,
+}
+
+/// Subcommands of `trued token`.
+#[derive(Debug, Subcommand)]
+pub enum TokenSubcommand {
+    /// Create a token and print it. The token is shown only once and is not stored.
+    Create {
+        /// Token name. It identifies the holder in the audit log and cannot be reused.
+        name: String,
+        /// Role: viewer (read-only), operator (make changes) or admin (manage fleet membership and
+        /// access).
+        #[arg(long, value_name = "ROLE")]
+        role: OperatorRole,
+        /// Lifetime of the token. By default it is valid until revoked.
+        #[arg(id = "length", long = "for", value_name = "DURATION", value_parser = validate_duration)]
+        length: Option<String>,
+        /// Write directly to this database, bypassing the API. Use this for the first token.
+        #[arg(long, value_name = "URL")]
+        database_url: Option<String>,
+        /// Reason and dry-run flags.
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+    /// List tokens with their names, roles and last use. Never shows the secrets.
+    List,
+    /// Revoke a token immediately and end all of its browser sessions.
+    Revoke {
+        /// Token name.
+        name: String,
+        /// Reason and dry-run flags.
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+}
+
+/// Arguments of `trued audit`.
+#[derive(Debug, Args)]
+pub struct AuditArgs {
+    /// Filter by actor: a token name, or local.
+    #[arg(long, value_name = "NAME")]
+    pub actor: Option<String>,
+    /// Filter by action, such as goal.pause.
+    #[arg(long, value_name = "ACTION")]
+    pub action: Option<String>,
+    /// Filter by the name of the changed repository, fileserver, goal or other object.
+    #[arg(long, value_name = "NAME")]
+    pub subject: Option<String>,
+    /// Show only entries older than this ID.
+    #[arg(long, value_name = "ID")]
+    pub before: Option<i64>,
+    /// Maximum number of entries, newest first.
+    #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u16).range(1..=10_000), value_name = "N")]
+    pub limit: u16,
 }
 
 #[cfg(test)]
@@ -336,6 +505,12 @@ mod tests {
 
     fn parse(line: &str) -> Result<Arguments, clap::Error> {
         Arguments::try_parse_from(line.split_whitespace())
+    }
+
+    #[test]
+    fn help_describes_the_product_instead_of_the_crate() {
+        let about = Arguments::command().get_about().unwrap().to_string();
+        assert!(about.starts_with("Self-healing"), "{about}");
     }
 
     #[test]
@@ -362,7 +537,7 @@ mod tests {
             "trued backlog bump 7 --priority 1000 --reason x",
             "trued limits set re-replicate.in_flight",
             "trued repo create x --object-format md5",
-            "trued serve --worker --enrolment x",
+            "trued serve --worker --credentials x",
         ] {
             assert!(parse(invalid).is_err(), "{invalid}");
         }
@@ -385,6 +560,28 @@ mod tests {
     }
 
     #[test]
+    fn pause_error_lists_all_missing_flags() {
+        let error = parse("trued goal pause x").unwrap_err().to_string();
+        assert!(
+            ["--reason", "--for", "--until"].iter().all(|flag| error.contains(flag)),
+            "{error}"
+        );
+    }
+
+    #[test]
+    fn durations_need_a_unit_and_timestamps_need_rfc_3339() {
+        let pause = |flag: &str| parse(&format!("trued goal pause x --reason y {flag}"));
+        assert!(pause("--for 4h").is_ok() && pause("--until 2026-12-20T23:00:00+01:00").is_ok());
+        for duration in ["4", "4H", "4hours"] {
+            assert!(pause(&format!("--for {duration}")).is_err(), "{duration}");
+        }
+        for timestamp in ["23:00", "tomorrow", "2026-12-24", "2026-12-20T23:00:00"] {
+            let error = pause(&format!("--until {timestamp}")).unwrap_err().to_string();
+            assert!(error.contains("expected an RFC 3339 timestamp"), "{error}");
+        }
+    }
+
+    #[test]
     fn accepts_global_flags_before_or_after_command() {
         assert!(parse("trued --url http://127.0.0.1:1 status -o json").is_ok());
         assert!(parse("trued status -o json --url http://127.0.0.1:1").is_ok());
@@ -394,7 +591,9 @@ mod tests {
     #[test]
     fn fileserver_add_url_is_not_the_api_url() {
         let line = "trued fileserver add fs-9 --rack r --url http://agent:1 --api http://api:1";
-        let Command::Fileserver(FileserverCommand { verb }) = parse(line).unwrap().command else { panic!() };
+        let Command::Fileserver(FileserverCommand { verb }) = parse(line).unwrap().command else {
+            panic!()
+        };
         let FileserverSubcommand::Add { agent_url, api, .. } = verb else { panic!() };
         assert_eq!((agent_url.as_str(), api.as_deref()), ("http://agent:1", Some("http://api:1")));
         assert!(parse("trued fileserver add fs-9 --rack r").is_err());

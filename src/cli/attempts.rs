@@ -2,12 +2,11 @@
 
 use super::args::{AttemptSubcommand, AttemptsArgs, ChangeArgs, GlobalArgs};
 use super::client::ApiClient;
-use super::failure::{Exit, CliError};
+use super::failure::{CliError, Exit};
 use super::output::{self, format_duration, size};
 use super::watch::watch;
-use trued_db::report::LiveAttemptRow;
-use trued_api::types::{AttemptList, CancelAttemptRequest, ChangeResponse};
-use trued_model::Millis;
+use trued_api_types::{AttemptList, CancelAttemptRequest, ChangeResponse, LiveAttemptRow};
+use trued_model::Timestamp;
 
 /// Runs `trued attempts`.
 ///
@@ -20,16 +19,17 @@ pub async fn run(global: &GlobalArgs, args: AttemptsArgs) -> anyhow::Result<Exit
     let client = ApiClient::new(global)?;
     let fetch = async || client.get::<AttemptList>(&["attempts"], &[]).await;
     if args.watch.watch {
-        return watch(global, &args.watch, fetch, table).await;
+        return watch(global, &args.watch, fetch, attempts_table).await;
     }
     let list = fetch().await?;
-    output::print_value(global.output, &list, || table(&list))?;
+    output::print_value(global.output, &list, || attempts_table(&list))?;
     Ok(Exit::Done)
 }
 
 async fn cancel(global: &GlobalArgs, id: i64, change: ChangeArgs) -> anyhow::Result<Exit> {
-    let reason =
-        change.reason.ok_or_else(|| CliError::missing_reason("cancelling an attempt requires --reason"))?;
+    let reason = change
+        .reason
+        .ok_or_else(|| CliError::missing_reason("cancelling an attempt requires --reason"))?;
     let request = CancelAttemptRequest { reason, dry_run: change.dry_run };
     let path = ["attempts", &id.to_string(), "cancel"];
     let changed: ChangeResponse = ApiClient::new(global)?.post(&path, &request).await?;
@@ -37,9 +37,21 @@ async fn cancel(global: &GlobalArgs, id: i64, change: ChangeArgs) -> anyhow::Res
     Ok(Exit::Done)
 }
 
-fn table(list: &AttemptList) -> String {
-    let columns = ["ID", "REPAIR", "SUBJECT", "FROM", "TO", "STATE", "AGE", "SIZE", "WORKER", "PROGRESS"];
-    let mut text = output::table(&columns, list.attempts.iter().map(|row| cells(row, list.now)));
+fn attempts_table(list: &AttemptList) -> String {
+    let columns = [
+        "ID",
+        "REPAIR",
+        "SUBJECT",
+        "SOURCE",
+        "DESTINATION",
+        "STATE",
+        "AGE",
+        "SIZE",
+        "WORKER",
+        "PROGRESS",
+    ];
+    let mut text =
+        output::table(&columns, list.attempts.iter().map(|row| table_row(row, list.now)));
     if list.attempts.is_empty() {
         "no queued or running attempts".clone_into(&mut text);
     } else if list.more {
@@ -48,7 +60,7 @@ fn table(list: &AttemptList) -> String {
     text
 }
 
-fn cells(row: &LiveAttemptRow, now: Millis) -> Vec<String> {
+fn table_row(row: &LiveAttemptRow, now: Timestamp) -> Vec<String> {
     let or_dash = |name: &Option<String>| name.clone().unwrap_or_else(|| "-".to_owned());
     let overdue = row.lease_until.is_some_and(|until| until < now);
     vec![
@@ -57,7 +69,7 @@ fn cells(row: &LiveAttemptRow, now: Millis) -> Vec<String> {
         row.repository.clone().unwrap_or_else(|| row.subject.clone()),
         or_dash(&row.source),
         or_dash(&row.destination),
-        if overdue { "silent".to_owned() } else { row.state.clone() },
+        if overdue { "overdue".to_owned() } else { row.state.clone() },
         format_duration(now - row.started_at.unwrap_or(row.queued_at)),
         if row.bytes > 0 { size(row.bytes) } else { "-".to_owned() },
         or_dash(&row.worker),

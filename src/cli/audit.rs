@@ -4,8 +4,8 @@ use super::args::{AuditArgs, GlobalArgs};
 use super::client::ApiClient;
 use super::failure::Exit;
 use super::output::{self, format_timestamp};
-use trued_api::types::{AuditList, AuditLogEntry};
-use trued_model::Millis;
+use trued_api_types::{AuditList, AuditLogEntry};
+use trued_model::Timestamp;
 
 /// Runs `trued audit`.
 ///
@@ -19,7 +19,8 @@ pub async fn run(global: &GlobalArgs, args: AuditArgs) -> anyhow::Result<Exit> {
         let remaining = max_entries - all.changes.len();
         let mut query = vec![("limit", remaining.to_string())];
         query.extend(all.next.map(|before| ("before", before.to_string())));
-        let filters = [("who", &args.actor), ("what", &args.action), ("subject", &args.subject)];
+        let filters =
+            [("actor", &args.actor), ("action", &args.action), ("subject", &args.subject)];
         query.extend(filters.into_iter().filter_map(|(name, value)| Some((name, value.clone()?))));
         let page: AuditList = client.get(&["audit"], &query).await?;
         all.now = page.now;
@@ -31,8 +32,8 @@ pub async fn run(global: &GlobalArgs, args: AuditArgs) -> anyhow::Result<Exit> {
         }
     }
     output::print_value(global.output, &all, || {
-        let columns = ["ID", "WHEN", "WHO", "WHAT", "SUBJECT", "WHY"];
-        output::table(&columns, all.changes.iter().map(|row| cells(row, all.now)))
+        let columns = ["ID", "TIME", "ACTOR", "ACTION", "SUBJECT", "REASON"];
+        output::table(&columns, all.changes.iter().map(|row| table_row(row, all.now)))
     })?;
     if let Some(next) = all.next {
         eprintln!("use --before {next} to show older entries");
@@ -40,7 +41,14 @@ pub async fn run(global: &GlobalArgs, args: AuditArgs) -> anyhow::Result<Exit> {
     Ok(Exit::Done)
 }
 
-fn cells(row: &AuditLogEntry, now: Millis) -> Vec<String> {
+fn table_row(row: &AuditLogEntry, now: Timestamp) -> Vec<String> {
     let reason = row.reason.clone().unwrap_or_else(|| "-".to_owned());
-    vec![row.id.to_string(), format_timestamp(row.at, now), row.actor.clone(), row.action.clone(), row.subject.clone(), reason]
+    vec![
+        row.id.to_string(),
+        format_timestamp(row.at, now),
+        row.actor.clone(),
+        row.action.clone(),
+        row.subject.clone(),
+        reason,
+    ]
 }

@@ -1,21 +1,36 @@
 //! API client used by the commands.
+//!
+//! Each request uses its own connection, because a command sends few requests and they can be far
+//! apart. TLS trusts the system's certificate authorities, or those in `SSL_CERT_FILE`.
 
-mod transport;
-
-use super::args::GlobalArgs;
-use super::failure::{Exit, CliError};
-use super::settings;
-use trued_api::error::ApiError;
-use axum::body::Body;
-use axum::http::{Method, Request, header};
-use transport::{TransportError, ApiTransport};
-use reqwest::Url;
-use rustix::fs::{FlockOperation, flock};
-use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+use std::error::Error;
 use std::fs::File;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
+
+use axum::body::{Body, Bytes, to_bytes};
+use axum::http::{Method, Request, Response, Uri, header};
+use hyper::client::conn::http1;
+use hyper_rustls::{HttpsConnector, MaybeHttpsStream};
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::TokioIo;
+use reqwest::Url;
+use rustix::fs::{FlockOperation, flock};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tokio_rustls::rustls::crypto::ring;
+use tokio_rustls::rustls::{ClientConfig, RootCertStore};
+use tower::ServiceExt as _;
+use trued_api_types::ErrorBody;
+use trued_server::local::UpFile;
+
+use super::args::GlobalArgs;
+use super::failure::{CliError, Exit};
+use super::settings;
 
 /// Timeout for an upload and its response. A repository can be many gigabytes.
 const UPLOAD_TIMEOUT: Duration = Duration::from_hours(12);
@@ -25,28 +40,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_mins(1);
 /// timeout, and the response reports which did.
 const GOAL_QUERY_TIMEOUT: Duration = Duration::from_mins(30);
 
-/// Contents of `up.json`, which `trued up` writes to its data directory so that other commands can
-/// find the API.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct UpFile {
-    /// API URL.
-    pub url: String,
-    /// Process ID of `trued up`.
-    pub pid: u32,
-}
-
-impl UpFile {
-    /// Returns the file's path in a data directory.
-    #[must_use]
-    pub fn path(data: &Path) -> PathBuf {
-        data.join("up.json")
-    }
-}
-
 /// HTTP client for the trued API.
 #[derive(Debug, Clone)]
 pub struct ApiClient {
-    transport: ApiTransport,
+    connector: HttpsConnector<HttpConnector>,
     base: Url,
     token: Option<String>,
     timeout: Duration,
@@ -70,16 +67,21 @@ impl ApiClient {
             None => url_from_data_directory(&global.data)?,
         };
         let invalid_url = || {
-            let failure = CliError::usage(format!("{text:?} is not a URL such as http://127.0.0.1:7080"));
-            if text.contains("://") { failure } else { failure.hint(format!("did you mean http://{text}?")) }
+            let failure =
+                CliError::usage(format!("{text:?} is not a URL such as http://127.0.0.1:7080"));
+            if text.contains("://") {
+                failure
+            } else {
+                failure.hint(format!("did you mean http://{text}?"))
+            }
         };
         let mut base: Url = text.parse().map_err(|_| invalid_url())?;
         if !matches!(base.scheme(), "http" | "https") {
             return Err(invalid_url().into());
         }
         base.set_path("/api/v1/");
-        let transport = ApiTransport::new(&base)?;
-        Ok(Self { transport, base, token: token(global)?, timeout: REQUEST_TIMEOUT })
+        let connector = build_connector(&base)?;
+        Ok(Self { connector, base, token: read_token(global)?, timeout: REQUEST_TIMEOUT })
     }
 
     /// Uses the longer timeout for requests that run goal queries.
@@ -97,23 +99,42 @@ impl ApiClient {
         path: &[&str],
         query: &[(&str, String)],
     ) -> anyhow::Result<T> {
-        self.send(Method::GET, self.endpoint_url(path, query)?, RequestBody::empty(self.timeout)).await
+        self.send(Method::GET, self.endpoint_url(path, query)?, RequestBody::empty(self.timeout))
+            .await
     }
 
     /// Sends a POST request with a JSON body.
     ///
     /// # Errors
     /// See [`ApiClient::get`].
-    pub async fn post<T: DeserializeOwned>(&self, path: &[&str], body: &impl Serialize) -> anyhow::Result<T> {
-        self.send(Method::POST, self.endpoint_url(path, &[])?, RequestBody::json(body, self.timeout)?).await
+    pub async fn post<T: DeserializeOwned>(
+        &self,
+        path: &[&str],
+        body: &impl Serialize,
+    ) -> anyhow::Result<T> {
+        self.send(
+            Method::POST,
+            self.endpoint_url(path, &[])?,
+            RequestBody::json(body, self.timeout)?,
+        )
+        .await
     }
 
     /// Sends a PUT request with a JSON body.
     ///
     /// # Errors
     /// See [`ApiClient::get`].
-    pub async fn put<T: DeserializeOwned>(&self, path: &[&str], body: &impl Serialize) -> anyhow::Result<T> {
-        self.send(Method::PUT, self.endpoint_url(path, &[])?, RequestBody::json(body, self.timeout)?).await
+    pub async fn put<T: DeserializeOwned>(
+        &self,
+        path: &[&str],
+        body: &impl Serialize,
+    ) -> anyhow::Result<T> {
+        self.send(
+            Method::PUT,
+            self.endpoint_url(path, &[])?,
+            RequestBody::json(body, self.timeout)?,
+        )
+        .await
     }
 
     /// Sends a POST request with a binary body.
@@ -139,7 +160,11 @@ impl ApiClient {
         query: &[(&str, String)],
         bytes: Body,
     ) -> anyhow::Result<T> {
-        let content = RequestBody { content_type: "application/octet-stream", body: bytes, timeout: UPLOAD_TIMEOUT };
+        let content = RequestBody {
+            content_type: "application/octet-stream",
+            body: bytes,
+            timeout: UPLOAD_TIMEOUT,
+        };
         self.send(Method::POST, self.endpoint_url(path, query)?, content).await
     }
 
@@ -161,9 +186,11 @@ impl ApiClient {
         url: Url,
         content: RequestBody,
     ) -> anyhow::Result<T> {
-        let path =
-            url.query().map_or_else(|| url.path().to_owned(), |query| format!("{}?{query}", url.path()));
-        let mut request = Request::builder().method(method).uri(path).header(header::HOST, self.authority());
+        let path = url
+            .query()
+            .map_or_else(|| url.path().to_owned(), |query| format!("{}?{query}", url.path()));
+        let mut request =
+            Request::builder().method(method).uri(path).header(header::HOST, self.authority());
         if !content.content_type.is_empty() {
             request = request.header(header::CONTENT_TYPE, content.content_type);
         }
@@ -171,17 +198,21 @@ impl ApiClient {
             request = request.header(header::AUTHORIZATION, format!("Bearer {token}"));
         }
         let request = request.body(content.body)?;
-        let response = self.transport.call(request, content.timeout).await;
+        let origin = format!("{}://{}", self.base.scheme(), self.authority()).parse()?;
+        let response = self.call(origin, request, content.timeout).await;
         let response = response.map_err(|error| self.transport_failure(&error, content.timeout))?;
         let (status, bytes) = (response.status(), response.into_body());
         if status.is_success() {
             return serde_json::from_slice(&bytes).map_err(|error| {
-                CliError::new(Exit::Failed, format!("cannot parse the response from {}: {error}", self.base))
-                    .into()
+                CliError::new(
+                    Exit::Failed,
+                    format!("cannot parse the response from {}: {error}", self.base),
+                )
+                .into()
             });
         }
-        Err(match serde_json::from_slice::<ApiError>(&bytes) {
-            Ok(problem) => failure(problem),
+        Err(match serde_json::from_slice::<ErrorBody>(&bytes) {
+            Ok(problem) => api_error(problem),
             Err(_) => CliError::new(
                 Exit::Failed,
                 format!("{}: {status}: {}", self.base, String::from_utf8_lossy(&bytes).trim()),
@@ -190,24 +221,52 @@ impl ApiClient {
         .into())
     }
 
+    /// Connects to `origin`, sends a request and reads the whole response within the timeout.
+    async fn call(
+        &self,
+        origin: Uri,
+        request: Request<Body>,
+        request_timeout: Duration,
+    ) -> Result<Response<Bytes>, TransportError> {
+        let connecting = timeout(CONNECT_TIMEOUT, self.connector.clone().oneshot(origin));
+        let timed_out =
+            |_| TransportError::Connect(format!("connection timed out after {CONNECT_TIMEOUT:?}"));
+        let stream = connecting
+            .await
+            .map_err(timed_out)?
+            .map_err(|error| TransportError::Connect(root_cause(&*error)))?;
+        timeout(request_timeout, exchange(stream, request))
+            .await
+            .map_err(|_| TransportError::TimedOut)?
+    }
+
     /// Returns `host:port`.
     fn authority(&self) -> String {
-        let (host, port) = (self.base.host_str().unwrap_or_default(), self.base.port_or_known_default());
+        let (host, port) =
+            (self.base.host_str().unwrap_or_default(), self.base.port_or_known_default());
         format!("{host}:{}", port.unwrap_or_default())
     }
 
     fn transport_failure(&self, error: &TransportError, timeout: Duration) -> CliError {
         let authority = self.authority();
         if matches!(error, TransportError::TimedOut) {
-            return CliError::new(Exit::TimedOut, format!("{authority} did not respond within {timeout:?}"));
+            return CliError::new(
+                Exit::TimedOut,
+                format!("{authority} did not respond within {timeout:?}"),
+            );
         }
-        let failure = CliError::new(Exit::Unreachable, format!("cannot reach the API at {authority}: {error}"));
+        let failure = CliError::new(
+            Exit::Unreachable,
+            format!("cannot reach the API at {authority}: {error}"),
+        );
         if error.to_string().contains("certificate") {
-            return failure
-                .hint("set SSL_CERT_FILE to the CA certificate that signed the server's certificate");
+            return failure.hint(
+                "set SSL_CERT_FILE to the CA certificate that signed the server's certificate",
+            );
         }
-        failure
-            .hint("is `trued up` (or `trued serve`) running? use --url or TRUED_URL for another address")
+        failure.hint(
+            "is `trued up` (or `trued serve`) running? use --url or TRUED_URL for another address",
+        )
     }
 }
 
@@ -224,18 +283,23 @@ impl RequestBody {
     }
 
     fn json(body: &impl Serialize, timeout: Duration) -> anyhow::Result<Self> {
-        Ok(Self { content_type: "application/json", body: serde_json::to_vec(body)?.into(), timeout })
+        Ok(Self {
+            content_type: "application/json",
+            body: serde_json::to_vec(body)?.into(),
+            timeout,
+        })
     }
 }
 
 /// Reads the token from `--token-file` or the environment. Returns `None` if there is none, since
 /// local clients may not need one.
-fn token(global: &GlobalArgs) -> anyhow::Result<Option<String>> {
+fn read_token(global: &GlobalArgs) -> anyhow::Result<Option<String>> {
     let (text, source) = match &global.token_file {
         Some(path) => {
             let text = std::fs::read_to_string(path);
-            let read_error =
-                |error| CliError::usage(format!("cannot read the token file {}: {error}", path.display()));
+            let read_error = |error| {
+                CliError::usage(format!("cannot read the token file {}: {error}", path.display()))
+            };
             (text.map_err(read_error)?, path.display().to_string())
         }
         None => (std::env::var(TOKEN_ENV_VAR).unwrap_or_default(), TOKEN_ENV_VAR.to_owned()),
@@ -245,27 +309,43 @@ fn token(global: &GlobalArgs) -> anyhow::Result<Option<String>> {
     if is_printable && (global.token_file.is_none() || !token.is_empty()) {
         return Ok((!token.is_empty()).then(|| token.to_owned()));
     }
-    Err(CliError::usage(format!("{source} does not contain a valid token")).hint("create one with `trued token create`").into())
+    Err(CliError::usage(format!("{source} does not contain a valid token"))
+        .hint("create one with `trued token create`")
+        .into())
 }
 
+/// Reads the API URL that a running `trued up` recorded in its data directory.
 fn url_from_data_directory(data: &Path) -> anyhow::Result<String> {
     let path = UpFile::path(data);
     let Ok(text) = std::fs::read_to_string(&path) else {
         let detail = if data.is_dir() { "" } else { ": no such directory" };
         let hint = match ancestor_data_directory(data) {
-            _ if UpFile::path(Path::new("")).is_file() => "the current directory is a data directory: pass --data .".to_owned(),
-            Some(found) => format!("found a data directory at {}: pass it with --data, or run this command in its parent", found.display()),
-            None => "run this command in the directory that contains `trued-data`, or pass --data or --url; start a fleet with `trued up`"
-                .to_owned(),
+            _ if UpFile::path(Path::new("")).is_file() => {
+                "the current directory is a data directory: pass --data .".to_owned()
+            }
+            Some(found) => format!(
+                "found a data directory at {}: pass it with --data, or run this command in its \
+                 parent",
+                found.display()
+            ),
+            None => {
+                "run this command in the directory that contains `trued-data`, or pass --data or \
+                 --url; start a fleet with `trued up`"
+                    .to_owned()
+            }
         };
-        return Err(CliError::new(Exit::Unreachable, format!("no fleet is running in {}{detail}", data.display()))
-            .hint(hint)
-            .into());
+        return Err(CliError::new(
+            Exit::Unreachable,
+            format!("no fleet is running in {}{detail}", data.display()),
+        )
+        .hint(hint)
+        .into());
     };
     let file: UpFile = serde_json::from_str(&text)
         .map_err(|error| CliError::new(Exit::Failed, format!("{}: {error}", path.display())))?;
     if is_stale_up_file(data) {
-        let message = format!("no fleet is running in {}: its `trued up` was killed", data.display());
+        let message =
+            format!("no fleet is running in {}: its `trued up` was killed", data.display());
         return Err(CliError::new(Exit::Unreachable, message)
             .hint("run `trued up` to resume with the existing data")
             .into());
@@ -285,10 +365,14 @@ fn is_stale_up_file(data: &Path) -> bool {
 fn ancestor_data_directory(data: &Path) -> Option<PathBuf> {
     let cwd = std::env::current_dir().ok().filter(|_| data.is_relative())?;
     let name = data.file_name()?;
-    cwd.ancestors().skip(1).map(|ancestor_data_directory| ancestor_data_directory.join(name)).find(|path| UpFile::path(path).is_file())
+    cwd.ancestors()
+        .skip(1)
+        .map(|ancestor| ancestor.join(name))
+        .find(|path| UpFile::path(path).is_file())
 }
 
-fn failure(problem: ApiError) -> CliError {
+/// Converts an API error response to a command error with the matching exit code.
+fn api_error(problem: ErrorBody) -> CliError {
     let exit = match problem.code.as_str() {
         "bad-request" | "not-found" | "unauthorized" | "forbidden" => Exit::Usage,
         "unsafe" => Exit::Unsafe,
@@ -296,6 +380,75 @@ fn failure(problem: ApiError) -> CliError {
         _ => Exit::Failed,
     };
     CliError { exit, message: problem.message, hint: problem.hint }
+}
+
+/// Timeout for establishing a connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Maximum size of a response body, in bytes.
+const MAX_RESPONSE_BYTES: usize = 1 << 30;
+
+/// Reason why a request got no response.
+#[derive(Debug, thiserror::Error)]
+enum TransportError {
+    /// The server is unreachable or its certificate is not trusted.
+    #[error("{0}")]
+    Connect(String),
+    /// The connection closed before the response was complete.
+    #[error("connection closed: {0}")]
+    Closed(String),
+    /// The request timed out.
+    #[error("request timed out")]
+    TimedOut,
+}
+
+/// Builds a connector for `url`. Root certificates are loaded only for HTTPS.
+fn build_connector(url: &Url) -> anyhow::Result<HttpsConnector<HttpConnector>> {
+    let mut tcp = HttpConnector::new();
+    tcp.enforce_http(false);
+    tcp.set_nodelay(true);
+    let mut roots = RootCertStore::empty();
+    if url.scheme() == "https" {
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    }
+    let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+        .with_safe_default_protocol_versions()?
+        .with_root_certificates(roots)
+        .with_no_client_auth();
+    Ok(HttpsConnector::from((tcp, config)))
+}
+
+/// Sends one request over a new connection and reads the whole response.
+async fn exchange(
+    stream: MaybeHttpsStream<TokioIo<TcpStream>>,
+    request: Request<Body>,
+) -> Result<Response<Bytes>, TransportError> {
+    let closed = |error: &(dyn Error + 'static)| TransportError::Closed(root_cause(error));
+    let (mut sender, connection) =
+        http1::handshake(stream).await.map_err(|error| closed(&error))?;
+    let response_future = async {
+        let response = sender.send_request(request).await.map_err(|error| closed(&error))?;
+        let (parts, body) = response.into_parts();
+        let body =
+            to_bytes(Body::new(body), MAX_RESPONSE_BYTES).await.map_err(|error| closed(&error))?;
+        Ok(Response::from_parts(parts, body))
+    };
+    let mut response_future = pin!(response_future);
+    tokio::select! {
+        // The response may arrive before the request body is fully sent. Dropping the connection
+        // stops the upload, which a pooled client would continue in the background.
+        response = &mut response_future => response,
+        _ = connection => response_future.await,
+    }
+}
+
+/// Returns the message of the error's root cause.
+fn root_cause(error: &(dyn Error + 'static)) -> String {
+    let mut cause = error;
+    while let Some(inner) = cause.source() {
+        cause = inner;
+    }
+    cause.to_string()
 }
 
 #[cfg(test)]

@@ -1,17 +1,22 @@
-//! `trued part`: adds, lists and revokes components.
+//! `trued component`: adds, lists and revokes components.
 
-use super::args::{ComponentRoleArg, ChangeArgs, GlobalArgs, ComponentCommand, ComponentSubcommand};
+use super::args::{
+    ChangeArgs, ComponentCommand, ComponentRoleArg, ComponentSubcommand, GlobalArgs,
+};
 use super::client::ApiClient;
 use super::confirm::confirm_by_name;
-use super::failure::{Exit, CliError};
-use super::{credentials, migrate, output, settings};
-use trued_db::audit::AuditEvent as Audited;
+use super::failure::{CliError, Exit};
+use super::{output, settings};
+use trued_admin::components::check_name;
+use trued_api_types::{
+    AddComponentRequest, ChangeResponse, FleetMembership, RevokeComponentRequest,
+};
+use trued_db::audit::AuditEvent;
 use trued_db::components;
-use trued_api::components::check_name;
-use trued_api::types::{AddComponentRequest, ChangeResponse, FleetMembership, RevokeComponentRequest};
 use trued_model::grant::Role;
+use trued_server::{credentials, database};
 
-/// Runs `trued part`.
+/// Runs `trued component`.
 ///
 /// # Errors
 /// Fails if the API is unreachable or rejects the request.
@@ -21,7 +26,9 @@ pub async fn run(global: &GlobalArgs, args: ComponentCommand) -> anyhow::Result<
             add(global, role, &name, database_url, change).await
         }
         ComponentSubcommand::List => list(global).await,
-        ComponentSubcommand::Revoke { name, yes, change } => revoke(global, &name, yes, change).await,
+        ComponentSubcommand::Revoke { name, yes, change } => {
+            revoke(global, &name, yes, change).await
+        }
     }
 }
 
@@ -38,17 +45,28 @@ async fn add(
         ComponentRoleArg::Router => Role::Router,
     };
     let (component, secret) = credentials::new_component(name, role)?;
-    let database_url = database_url.map(|url| settings::database_url(global, Some(&url))).transpose()?;
-    let enrolled: FleetMembership = if let Some(url) = database_url {
+    let database_url =
+        database_url.map(|url| settings::database_url(global, Some(&url))).transpose()?;
+    let membership: FleetMembership = if let Some(url) = database_url {
         check_name("a component", name).map_err(|problem| CliError::usage(problem.message))?;
-        let (db, fleet) = migrate::open_current(&url).await?;
+        let (db, fleet) = database::open_current(&url).await?;
         if !change.dry_run {
             let detail = serde_json::json!({ "role": role });
             let reason = change.reason.as_deref();
-            let audit_entry = Audited { actor: "local", action: "part.add", subject: name, reason, detail };
+            let audit_entry = AuditEvent {
+                actor: "local",
+                action: "component.add",
+                subject: name,
+                reason,
+                detail,
+            };
             components::enroll(&db.with_audit(&audit_entry), &component).await?;
         }
-        FleetMembership { fleet: fleet.fleet_id, components: components::list(&db).await?, checksum_key: None }
+        FleetMembership {
+            fleet: fleet.fleet_id,
+            components: components::list(&db).await?,
+            checksum_key: None,
+        }
     } else {
         let request = AddComponentRequest {
             name: name.to_owned(),
@@ -57,39 +75,51 @@ async fn add(
             reason: change.reason,
             dry_run: change.dry_run,
         };
-        ApiClient::new(global)?.post(&["parts"], &request).await?
+        ApiClient::new(global)?.post(&["components"], &request).await?
     };
     if change.dry_run {
         output::print_message(global.output, &format!("{role} {name} would be added"))?;
         return Ok(Exit::Done);
     }
-    let credentials = credentials::assemble(enrolled.fleet, component, secret, enrolled.components, None);
+    let credentials =
+        credentials::assemble(membership.fleet, component, secret, membership.components, None);
     output::line(&serde_json::to_string_pretty(&credentials)?);
-    eprintln!("these are the credentials for {role} {name}; keep them secret, they are shown only once");
+    eprintln!(
+        "these are the credentials for {role} {name}; keep them secret, they are shown only once"
+    );
     Ok(Exit::Done)
 }
 
 async fn list(global: &GlobalArgs) -> anyhow::Result<Exit> {
-    let enrolled: FleetMembership = ApiClient::new(global)?.get(&["parts"], &[]).await?;
-    output::print_value(global.output, &enrolled, || {
-        let rows = enrolled
-            .components
-            .iter()
-            .map(|component| vec![component.id.clone(), component.role.to_string(), component.public_key.clone()]);
+    let membership: FleetMembership = ApiClient::new(global)?.get(&["components"], &[]).await?;
+    output::print_value(global.output, &membership, || {
+        let rows = membership.components.iter().map(|component| {
+            vec![component.id.clone(), component.role.to_string(), component.public_key.clone()]
+        });
         output::table(&["NAME", "ROLE", "PUBLIC KEY"], rows)
     })?;
     Ok(Exit::Done)
 }
 
-async fn revoke(global: &GlobalArgs, name: &str, yes: bool, change: ChangeArgs) -> anyhow::Result<Exit> {
+async fn revoke(
+    global: &GlobalArgs,
+    name: &str,
+    yes: bool,
+    change: ChangeArgs,
+) -> anyhow::Result<Exit> {
     let Some(reason) = change.reason.filter(|reason| !reason.trim().is_empty()) else {
         return Err(CliError::missing_reason("revoking a component requires --reason").into());
     };
     if !change.dry_run {
-        confirm_by_name(name, "its key will no longer be trusted, and its name cannot be reused", yes)?;
+        confirm_by_name(
+            name,
+            "its key will no longer be trusted, and its name cannot be reused",
+            yes,
+        )?;
     }
     let request = RevokeComponentRequest { reason, dry_run: change.dry_run };
-    let changed: ChangeResponse = ApiClient::new(global)?.post(&["parts", name, "withdraw"], &request).await?;
+    let changed: ChangeResponse =
+        ApiClient::new(global)?.post(&["components", name, "revoke"], &request).await?;
     output::print_value(global.output, &changed, || changed.message.clone())?;
     Ok(Exit::Done)
 }

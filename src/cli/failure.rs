@@ -1,13 +1,10 @@
 //! Exit codes, and the error type that carries one.
 
-use super::args::slips::with_reason;
 use super::output::escape_control_chars;
-use trued_config::ConfigError;
-use trued_db::{DatabaseError, error};
-use trued_api::ListenError;
-use sqlx::error::DatabaseError as _;
-use sqlx::postgres::PgDatabaseError;
-use sqlx::sqlite::SqliteError;
+use trued_admin::{AdminError, ErrorKind as AdminErrorKind};
+use trued_server::{ErrorKind as ServerErrorKind, ServerError};
+
+pub use trued_server::error::format_chain;
 
 /// Process exit code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,10 +50,9 @@ impl CliError {
         Self::new(Exit::Usage, message)
     }
 
-    /// Creates a usage error for a missing `--reason`. The hint shows the corrected command line.
+    /// Creates a usage error for a missing `--reason`.
     pub fn missing_reason(message: impl Into<String>) -> Self {
-        let line = std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
-        Self::usage(message).hint(format!("try: {}", with_reason(line)))
+        Self::usage(message).hint("add --reason 'TEXT'; it is recorded in the audit log")
     }
 
     /// Adds a hint.
@@ -74,87 +70,61 @@ pub fn exit_code_of(error: &anyhow::Error) -> Exit {
         if let Some(failure) = cause.downcast_ref::<CliError>() {
             return failure.exit;
         }
-        if cause.is::<ConfigError>() || cause.is::<ListenError>() {
-            return Exit::Usage;
+        if let Some(error) = cause.downcast_ref::<AdminError>() {
+            return match error.kind {
+                AdminErrorKind::BadRequest => Exit::Usage,
+                AdminErrorKind::Unsafe => Exit::Unsafe,
+                AdminErrorKind::Unavailable => Exit::Unreachable,
+                AdminErrorKind::NotFound | AdminErrorKind::Refused | AdminErrorKind::Failed => {
+                    Exit::Failed
+                }
+            };
         }
-        match cause.downcast_ref::<DatabaseError>() {
-            Some(DatabaseError::SchemaVersion(_)) => return Exit::Usage,
-            Some(error) if error.is_connection_lost() => return Exit::Unreachable,
-            Some(DatabaseError::Sql { source, .. }) if is_database_unreachable(source) => return Exit::Unreachable,
-            Some(DatabaseError::Sql { source, .. }) if is_unusable_sqlite_file(source) => return Exit::Usage,
-            _ => {}
+        if let Some(kind) = ServerErrorKind::of(cause) {
+            return match kind {
+                ServerErrorKind::Invalid => Exit::Usage,
+                ServerErrorKind::Unreachable => Exit::Unreachable,
+                ServerErrorKind::TimedOut => Exit::TimedOut,
+                ServerErrorKind::Failed => Exit::Failed,
+            };
         }
     }
     Exit::Failed
 }
 
-/// Whether the database server is unreachable or rejects connections.
-fn is_database_unreachable(error: &sqlx::Error) -> bool {
-    match error {
-        sqlx::Error::Io(_) | sqlx::Error::PoolTimedOut | sqlx::Error::Tls(_) => true,
-        sqlx::Error::Database(error) => {
-            error.try_downcast_ref::<PgDatabaseError>().is_some_and(|error| is_connection_error_code(error.code()))
-        }
-        _ => false,
-    }
-}
-
-/// Matches the PostgreSQL error codes for connection failure, failed authentication, missing
-/// database, too many connections, and server startup or shutdown.
-fn is_connection_error_code(code: &str) -> bool {
-    code.starts_with("08")
-        || code.starts_with("28")
-        || code.starts_with("57P")
-        || matches!(code, "3D000" | "53300")
-}
-
-/// Whether the SQLite file cannot be opened, is read-only or is not a database.
-fn is_unusable_sqlite_file(error: &sqlx::Error) -> bool {
-    let sqlx::Error::Database(error) = error else { return false };
-    let Some(error) = error.try_downcast_ref::<SqliteError>() else { return false };
-    // The low byte is the primary result code; the higher bits extend it.
-    let code = error.code().and_then(|code| code.parse::<i32>().ok()).map(|code| code & 0xff);
-    matches!(code, Some(8 | 14 | 26))
-}
-
 /// Prints the error chain on one line, followed by the hint.
 pub fn print(error: &anyhow::Error) {
     eprintln!("trued: {}", escape_control_chars(&format_chain(error)));
-    let hint = error.chain().find_map(|cause| cause.downcast_ref::<CliError>()?.hint.as_ref());
-    if let Some(hint) = hint {
+    if let Some(hint) = error.chain().find_map(hint_of) {
         eprintln!("hint: {}", escape_control_chars(hint));
     }
 }
 
-/// Formats the error chain on one line.
-#[must_use]
-pub fn format_chain(error: &anyhow::Error) -> String {
-    error::format_chain(error.as_ref())
+fn hint_of<'a>(cause: &'a (dyn std::error::Error + 'static)) -> Option<&'a String> {
+    if let Some(error) = cause.downcast_ref::<AdminError>() {
+        return error.hint.as_ref();
+    }
+    if let Some(error) = cause.downcast_ref::<ServerError>() {
+        return error.hint.as_ref();
+    }
+    cause.downcast_ref::<CliError>()?.hint.as_ref()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use anyhow::Context as _;
+    use trued_db::DatabaseError;
 
     #[test]
     fn finds_exit_code_in_error_chain() {
-        let error =
-            Err::<(), _>(CliError::new(Exit::Unreachable, "no response")).context("asking").unwrap_err();
+        let error = Err::<(), _>(CliError::new(Exit::Unreachable, "no response"))
+            .context("asking")
+            .unwrap_err();
         assert_eq!(exit_code_of(&error), Exit::Unreachable);
         assert_eq!(format_chain(&error), "asking: no response");
         assert_eq!(exit_code_of(&anyhow::anyhow!("something")), Exit::Failed);
         let newer = anyhow::Error::from(DatabaseError::SchemaVersion("newer".into()));
         assert_eq!(exit_code_of(&newer), Exit::Usage);
-    }
-
-    #[test]
-    fn distinguishes_connection_errors_from_statement_errors() {
-        for code in ["08006", "28P01", "28000", "3D000", "53300", "57P03"] {
-            assert!(is_connection_error_code(code), "{code}");
-        }
-        for code in ["40001", "42P01", "57014", "53100"] {
-            assert!(!is_connection_error_code(code), "{code}");
-        }
     }
 }

@@ -2,18 +2,22 @@
 
 use super::args::{ChangeArgs, FileserverCommand, FileserverSubcommand, GlobalArgs};
 use super::client::ApiClient;
-use super::failure::{Exit, CliError};
-use super::output::{self, format_timestamp, format_optional_timestamp, format_number, size, yes_no};
-use super::{drain, credentials, migrate, settings};
-use trued_runtime::clock;
-use trued_db::audit::AuditEvent as Audited;
-use trued_db::{fileservers, components};
-use trued_api::components::check_name;
-use trued_api::types::{
-    AddFileserverRequest, ChangeResponse, FleetMembership, FileserverList, FileserverSummary, FileserverDetails, SetIntentRequest, SetUrlRequest,
+use super::failure::{CliError, Exit};
+use super::output::{
+    self, format_number, format_optional_timestamp, format_timestamp, size, yes_no,
 };
+use super::{drain, settings};
+use trued_admin::components::check_name;
+use trued_api_types::{
+    AddFileserverRequest, ChangeResponse, FileserverDetails, FileserverList, FileserverSummary,
+    FleetMembership, SetIntentRequest, SetUrlRequest,
+};
+use trued_db::audit::AuditEvent;
+use trued_db::{components, fileservers};
 use trued_model::fleet::Intent;
 use trued_model::grant::Role;
+use trued_runtime::clock;
+use trued_server::{credentials, database};
 
 /// Runs `trued fileserver`.
 ///
@@ -31,8 +35,12 @@ pub async fn run(global: &GlobalArgs, args: FileserverCommand) -> anyhow::Result
         FileserverSubcommand::Set { name, agent_url, api, change } => {
             set_url(&GlobalArgs { url: api, ..global.clone() }, &name, agent_url, change).await
         }
-        FileserverSubcommand::Serve { name, change } => set_intent(global, &name, Intent::Serve, change).await,
-        FileserverSubcommand::Retire { name, change } => set_intent(global, &name, Intent::Retire, change).await,
+        FileserverSubcommand::Serve { name, change } => {
+            set_intent(global, &name, Intent::Serve, change).await
+        }
+        FileserverSubcommand::Retire { name, change } => {
+            set_intent(global, &name, Intent::Retire, change).await
+        }
         FileserverSubcommand::Quiesce(args) => drain::quiesce(global, args).await,
         FileserverSubcommand::Evacuate(args) => drain::evacuate(global, args).await,
         FileserverSubcommand::Lost(args) => drain::lost(global, args).await,
@@ -44,13 +52,13 @@ pub async fn run(global: &GlobalArgs, args: FileserverCommand) -> anyhow::Result
 async fn list(global: &GlobalArgs) -> anyhow::Result<Exit> {
     let list: FileserverList = ApiClient::new(global)?.get(&["fileservers"], &[]).await?;
     output::print_value(global.output, &list, || {
-        let columns = ["NAME", "RACK", "INTENT", "HEALTH", "COUNTS", "COPIES", "USED", "FREE"];
-        output::table(&columns, list.fileservers.iter().map(cells))
+        let columns = ["NAME", "RACK", "INTENT", "HEALTH", "COUNTED", "REPLICAS", "USED", "FREE"];
+        output::table(&columns, list.fileservers.iter().map(table_row))
     })?;
     Ok(Exit::Done)
 }
 
-fn cells(row: &FileserverSummary) -> Vec<String> {
+fn table_row(row: &FileserverSummary) -> Vec<String> {
     vec![
         row.name.clone(),
         row.rack.clone(),
@@ -64,7 +72,8 @@ fn cells(row: &FileserverSummary) -> Vec<String> {
 }
 
 async fn show(global: &GlobalArgs, name: &str) -> anyhow::Result<Exit> {
-    let fileserver: FileserverDetails = ApiClient::new(global)?.get(&["fileservers", name], &[]).await?;
+    let fileserver: FileserverDetails =
+        ApiClient::new(global)?.get(&["fileservers", name], &[]).await?;
     let now = clock::now();
     output::print_value(global.output, &fileserver, || {
         let mut lines = vec![
@@ -72,9 +81,13 @@ async fn show(global: &GlobalArgs, name: &str) -> anyhow::Result<Exit> {
             format!("rack     {}", fileserver.row.rack),
             format!("agent    {}", fileserver.url),
             format!("intent   {}", fileserver.row.intent),
-            format!("health   {} since {}", fileserver.row.health, format_timestamp(fileserver.health_since, now)),
+            format!(
+                "health   {} since {}",
+                fileserver.row.health,
+                format_timestamp(fileserver.health_since, now)
+            ),
             format!("seen     {}", format_optional_timestamp(fileserver.seen_at, now)),
-            format!("counts   {}", yes_no(fileserver.row.counts_for_replication)),
+            format!("counted  {}", yes_no(fileserver.row.counts_for_replication)),
             format!("replicas {}", format_number(fileserver.row.replicas)),
             format!(
                 "disk     {} used, {} free, of {}",
@@ -100,6 +113,7 @@ async fn show(global: &GlobalArgs, name: &str) -> anyhow::Result<Exit> {
     Ok(Exit::Done)
 }
 
+/// A fileserver to add. `url` is its agent's URL.
 struct NewFileserver {
     name: String,
     rack: String,
@@ -113,18 +127,32 @@ async fn add(
     change: ChangeArgs,
 ) -> anyhow::Result<Exit> {
     let (component, secret) = credentials::new_component(&new.name, Role::Agent)?;
-    let database_url = database_url.map(|url| settings::database_url(global, Some(&url))).transpose()?;
-    let enrolled: FleetMembership = if let Some(url) = database_url {
-        check_name("a fileserver", &new.name).map_err(|problem| CliError::usage(problem.message))?;
-        let (db, fleet) = migrate::open_current(&url).await?;
+    let database_url =
+        database_url.map(|url| settings::database_url(global, Some(&url))).transpose()?;
+    let membership: FleetMembership = if let Some(url) = database_url {
+        check_name("a fileserver", &new.name)
+            .map_err(|problem| CliError::usage(problem.message))?;
+        let (db, fleet) = database::open_current(&url).await?;
         if !change.dry_run {
             let detail = serde_json::json!({ "rack": new.rack, "url": new.url });
             let (reason, subject) = (change.reason.as_deref(), new.name.as_str());
-            let audit_entry = Audited { actor: "local", action: "fileserver.add", subject, reason, detail };
-            fileservers::enroll(&db.with_audit(&audit_entry), &new.name, &new.rack, &new.url, &component).await?;
+            let audit_entry =
+                AuditEvent { actor: "local", action: "fileserver.add", subject, reason, detail };
+            fileservers::enroll(
+                &db.with_audit(&audit_entry),
+                &new.name,
+                &new.rack,
+                &new.url,
+                &component,
+            )
+            .await?;
         }
         let components = components::list(&db).await?;
-        FleetMembership { fleet: fleet.fleet_id, components, checksum_key: Some(fleet.checksum_key) }
+        FleetMembership {
+            fleet: fleet.fleet_id,
+            components,
+            checksum_key: Some(fleet.checksum_key),
+        }
     } else {
         let request = AddFileserverRequest {
             name: new.name.clone(),
@@ -137,25 +165,49 @@ async fn add(
         ApiClient::new(global)?.post(&["fileservers"], &request).await?
     };
     if change.dry_run {
-        output::print_message(global.output, &format!("fileserver {} would be added to rack {}", new.name, new.rack))?;
+        output::print_message(
+            global.output,
+            &format!("fileserver {} would be added to rack {}", new.name, new.rack),
+        )?;
         return Ok(Exit::Done);
     }
-    let credentials = credentials::assemble(enrolled.fleet, component, secret, enrolled.components, enrolled.checksum_key);
+    let credentials = credentials::assemble(
+        membership.fleet,
+        component,
+        secret,
+        membership.components,
+        membership.checksum_key,
+    );
     output::line(&serde_json::to_string_pretty(&credentials)?);
-    eprintln!("these are the agent credentials for {}; keep them secret, they are shown only once", new.name);
+    eprintln!(
+        "these are the agent credentials for {}; keep them secret, they are shown only once",
+        new.name
+    );
     Ok(Exit::Done)
 }
 
-async fn set_url(global: &GlobalArgs, name: &str, url: String, change: ChangeArgs) -> anyhow::Result<Exit> {
+async fn set_url(
+    global: &GlobalArgs,
+    name: &str,
+    url: String,
+    change: ChangeArgs,
+) -> anyhow::Result<Exit> {
     let request = SetUrlRequest { url, reason: change.reason, dry_run: change.dry_run };
-    let changed: ChangeResponse = ApiClient::new(global)?.put(&["fileservers", name, "url"], &request).await?;
+    let changed: ChangeResponse =
+        ApiClient::new(global)?.put(&["fileservers", name, "url"], &request).await?;
     output::print_value(global.output, &changed, || changed.message.clone())?;
     Ok(Exit::Done)
 }
 
-async fn set_intent(global: &GlobalArgs, name: &str, intent: Intent, change: ChangeArgs) -> anyhow::Result<Exit> {
+async fn set_intent(
+    global: &GlobalArgs,
+    name: &str,
+    intent: Intent,
+    change: ChangeArgs,
+) -> anyhow::Result<Exit> {
     let request = SetIntentRequest { intent, reason: change.reason, dry_run: change.dry_run };
-    let changed: ChangeResponse = ApiClient::new(global)?.put(&["fileservers", name, "intent"], &request).await?;
+    let changed: ChangeResponse =
+        ApiClient::new(global)?.put(&["fileservers", name, "intent"], &request).await?;
     output::print_value(global.output, &changed, || changed.message.clone())?;
     Ok(Exit::Done)
 }

@@ -3,9 +3,9 @@
 use super::args::{GlobalArgs, HealthCommand, HealthSubcommand};
 use super::client::ApiClient;
 use super::failure::Exit;
-use super::goal::overrides::parse_end;
 use super::output;
-use trued_api::types::{ChangeResponse, ChangeRequest, MuteRequest};
+use crate::goal::parse_end;
+use trued_api_types::{ChangeRequest, ChangeResponse, MuteRequest};
 
 /// Runs `trued health`.
 ///
@@ -16,7 +16,9 @@ pub async fn run(global: &GlobalArgs, args: HealthCommand) -> anyhow::Result<Exi
     let changed: ChangeResponse = match args.verb {
         HealthSubcommand::Mute { code, until, length, reason, dry_run } => {
             let (until, for_ms) = parse_end(until.as_deref(), length.as_deref())?;
-            client.post(&["health", &code, "mute"], &MuteRequest { until, for_ms, reason, dry_run }).await?
+            client
+                .post(&["health", &code, "mute"], &MuteRequest { until, for_ms, reason, dry_run })
+                .await?
         }
         HealthSubcommand::Unmute { code, change } => {
             let args = ChangeRequest { reason: change.reason, dry_run: change.dry_run };

@@ -5,30 +5,28 @@
 //! import continues while a quorum remains, and missing replicas become findings. Running the
 //! command again resumes the import. An unusable source is rejected without affecting the others.
 
-pub mod shortfall;
-pub mod find;
-pub mod progress;
-pub mod source;
-pub mod stream;
+use std::io::IsTerminal as _;
+use std::path::{Path, PathBuf};
+
+use axum::body::Body;
+use futures::stream::BoxStream;
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use serde::Serialize;
+use trued_admin::upload::source::{self, ImportSource, RefSnapshot};
+use trued_admin::upload::{self, ImportRetryState, Replan, UploadProgress, find, stream};
+use trued_api_types::{
+    ChangeResponse, CompareResponse, FinishImportRequest, ImportPlan, ImportTarget,
+    PlanImportRequest, RepositoryDetails,
+};
+use trued_model::fleet::ObjectFormat;
+use trued_model::humanize::format_count;
+use trued_rpc::{CallError, Importer};
 
 use super::args::{ChangeArgs, GlobalArgs, ImportArgs, OutputFormat};
 use super::client::ApiClient;
-use super::failure::{Exit, CliError, format_chain};
+use super::failure::{CliError, Exit, format_chain};
 use super::output::{self, size};
-use trued_rpc::Importer;
-use trued_api::types::{
-    ChangeResponse, CompareResponse, FinishImportRequest, ImportTarget, ImportPlan, PlanImportRequest, RepositoryDetails,
-};
-use trued_model::fleet::ObjectFormat;
-use trued_model::grant::SignedReceipt;
-use trued_model::wire::{ReplicaIdentity, ImportRequest};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use futures::future::join_all;
-use progress::ImportProgress;
-use serde::Serialize;
-use source::{RefSnapshot, ImportSource};
-use std::path::{Path, PathBuf};
+use crate::remedy;
 
 /// Result of importing one source.
 #[derive(Debug, Clone, Serialize)]
@@ -37,7 +35,7 @@ pub struct ImportOutcome {
     pub source: String,
     /// Repository name. Empty for a path that was skipped.
     pub name: String,
-    /// One of `imported`, `populated` (existed but was empty), `there` (already imported),
+    /// One of `imported`, `populated` (existed but was empty), `exists` (already imported),
     /// `planned` (dry run) or `refused`.
     pub outcome: &'static str,
     /// Repository ID.
@@ -72,7 +70,8 @@ struct ImportSession<'a> {
 pub async fn run(global: &GlobalArgs, args: ImportArgs) -> anyhow::Result<Exit> {
     let find::FoundRepositories { repositories, skipped } = find::search(&args.paths)?;
     if args.name.is_some() && repositories.len() > 1 {
-        let message = format!("--name requires a single repository, but {} were found", repositories.len());
+        let message =
+            format!("--name requires a single repository, but {} were found", repositories.len());
         return Err(CliError::usage(message).into());
     }
     let imports = ImportSession {
@@ -91,8 +90,8 @@ pub async fn run(global: &GlobalArgs, args: ImportArgs) -> anyhow::Result<Exit> 
         .collect();
     let collisions = find::name_collisions(&named);
     let mut outcomes = Vec::new();
-    for (path, why) in skipped {
-        let outcome = rejected_outcome(&path, "", &CliError::new(Exit::Failed, why).into());
+    for (path, reason) in skipped {
+        let outcome = rejected_outcome(&path, "", &CliError::new(Exit::Failed, reason).into());
         if global.output == OutputFormat::Table {
             print_outcome(&outcome);
         }
@@ -121,7 +120,11 @@ pub async fn run(global: &GlobalArgs, args: ImportArgs) -> anyhow::Result<Exit> 
     let failed = outcomes.iter().filter(|entry| entry.outcome == "refused").count();
     // Report the completed imports even if the API became unreachable afterwards.
     if global.output != OutputFormat::Table && (api_error.is_none() || !outcomes.is_empty()) {
-        output::print_value(global.output, &serde_json::json!({ "imports": outcomes }), String::new)?;
+        output::print_value(
+            global.output,
+            &serde_json::json!({ "imports": outcomes }),
+            String::new,
+        )?;
     }
     api_error.map_or(Ok(()), Err)?;
     if failed > 0 {
@@ -146,18 +149,30 @@ pub async fn create(
     let importer = Importer::new()?;
     let content = RefSnapshot::empty(format);
     let (name, dry_run) = (name.to_owned(), change.dry_run);
-    let request = PlanImportRequest { name, object_format: format, replication_factor, bytes: 0, full: Vec::new(), dry_run };
+    let request = PlanImportRequest {
+        name,
+        object_format: format,
+        replication_factor,
+        bytes: 0,
+        full: Vec::new(),
+        dry_run,
+    };
     let mut plan: ImportPlan = client.post(&["imports"], &request).await?;
     if dry_run {
-        output::print_message(global.output, &format!("{} would be created on {}", request.name, format_planned_fileservers(&plan)))?;
+        output::print_message(
+            global.output,
+            &format!("{} would be created on {}", request.name, format_planned_fileservers(&plan)),
+        )?;
         return Ok(Exit::Done);
     }
-    let mut retry_state = shortfall::ImportRetryState::from(request);
+    let mut retry_state = ImportRetryState::from(request);
     let repository = loop {
         let all: Vec<_> = plan.replicas.iter().collect();
-        match finish(&client, &importer, &plan, &content, &all, change.reason.clone()).await {
+        match publish_and_finish(&client, &importer, &plan, &content, &all, change.reason.clone())
+            .await
+        {
             Ok(repository) => break repository,
-            Err(error) => plan = shortfall::replan(&client, &mut retry_state, error).await?,
+            Err(error) => plan = replan(&client, &mut retry_state, error).await?,
         }
     };
     output::print_value(global.output, &repository, || super::repo::render(&repository))?;
@@ -175,7 +190,12 @@ impl ImportSession<'_> {
         Ok(ImportOutcome { warning, ..imported })
     }
 
-    async fn import(&self, path: &Path, name: &str, source: &ImportSource) -> anyhow::Result<ImportOutcome> {
+    async fn import(
+        &self,
+        path: &Path,
+        name: &str,
+        source: &ImportSource,
+    ) -> anyhow::Result<ImportOutcome> {
         let content = source.content().await?;
         match self.compare_existing(path, name, &content).await? {
             ExistingRepository::Absent => {}
@@ -205,12 +225,14 @@ impl ImportSession<'_> {
         if self.args.change.dry_run {
             return Ok(base);
         }
-        let mut retry_state = shortfall::ImportRetryState::from(request);
+        let mut retry_state = ImportRetryState::from(request);
         let progress = ImportProgress::new(name, source.bytes());
         let repository = loop {
             match self.upload_and_publish(source, &content, &plan, &progress).await {
                 Ok(repository) => break repository,
-                Err(error) => plan = shortfall::replan(&self.client, &mut retry_state, error).await?,
+                Err(error) => {
+                    plan = replan(&self.client, &mut retry_state, error).await?;
+                }
             }
         };
         progress.finish();
@@ -240,11 +262,23 @@ impl ImportSession<'_> {
             }
         };
         progress.phase("publishing");
-        finish(&self.client, &self.importer, plan, content, &staged, self.args.change.reason.clone()).await
+        publish_and_finish(
+            &self.client,
+            &self.importer,
+            plan,
+            content,
+            &staged,
+            self.args.change.reason.clone(),
+        )
+        .await
     }
 
     /// Abandons the plan if the source is corrupt. After any other error the import can be resumed.
-    async fn abandon_if_corrupt(&self, plan: &ImportPlan, error: &anyhow::Error) -> anyhow::Result<()> {
+    async fn abandon_if_corrupt(
+        &self,
+        plan: &ImportPlan,
+        error: &anyhow::Error,
+    ) -> anyhow::Result<()> {
         if error.is::<stream::CorruptSourceError>() {
             let path = ["imports", &plan.id.to_string(), "abandon"];
             let _: ChangeResponse = self.client.post(&path, &serde_json::json!({})).await?;
@@ -275,12 +309,16 @@ impl ImportSession<'_> {
             return Ok(base);
         }
         let progress = ImportProgress::new(name, source.bytes());
-        let call = async |body| -> anyhow::Result<ChangeResponse> {
-            let length = content.text.len().to_string();
-            let mut query = vec![("object_format", content.format.to_string()), ("references", length)];
-            query.extend(self.args.change.reason.clone().map(|reason| ("reason", reason)));
-            self.client.stream(&["repositories", name, "populate"], &query, body).await
-        };
+        let call =
+            async |chunks: BoxStream<'static, stream::Chunk>| -> anyhow::Result<ChangeResponse> {
+                let length = content.text.len().to_string();
+                let mut query =
+                    vec![("object_format", content.format.to_string()), ("refs", length)];
+                query.extend(self.args.change.reason.clone().map(|reason| ("reason", reason)));
+                self.client
+                    .stream(&["repositories", name, "populate"], &query, Body::from_stream(chunks))
+                    .await
+            };
         stream::to_one(source, content, &progress, call).await?;
         progress.finish();
         let repository: RepositoryDetails = self.client.get(&["repositories", name], &[]).await?;
@@ -296,7 +334,12 @@ impl ImportSession<'_> {
 
     /// Compares the source with an existing repository of the same name. Identical content is
     /// skipped.
-    async fn compare_existing(&self, path: &Path, name: &str, content: &RefSnapshot) -> anyhow::Result<ExistingRepository> {
+    async fn compare_existing(
+        &self,
+        path: &Path,
+        name: &str,
+        content: &RefSnapshot,
+    ) -> anyhow::Result<ExistingRepository> {
         let query = [("object_format", content.format.to_string())];
         let text = content.text.clone();
         let compared: CompareResponse =
@@ -316,7 +359,7 @@ impl ImportSession<'_> {
         Ok(ExistingRepository::Same(ImportOutcome {
             source: path.display().to_string(),
             name: name.to_owned(),
-            outcome: "there",
+            outcome: "exists",
             id: None,
             replicas: 0,
             replication_factor: 0,
@@ -345,12 +388,20 @@ fn name_collision_error(name: &str, other: &Path) -> CliError {
 }
 
 fn content_mismatch_error(name: &str) -> CliError {
-    CliError::new(Exit::Failed, format!("repository {name:?} already exists with different content"))
+    CliError::new(
+        Exit::Failed,
+        format!("repository {name:?} already exists with different content"),
+    )
 }
 
-fn format_mismatch_error(name: &str, existing_format: ObjectFormat, source_format: ObjectFormat) -> CliError {
+fn format_mismatch_error(
+    name: &str,
+    existing_format: ObjectFormat,
+    source_format: ObjectFormat,
+) -> CliError {
     let message = format!(
-        "repository {name:?} already exists with object format {existing_format}, not {source_format}"
+        "repository {name:?} already exists with object format {existing_format}, not \
+         {source_format}"
     );
     CliError::new(Exit::Failed, message)
 }
@@ -371,20 +422,27 @@ fn rejected_outcome(path: &Path, name: &str, error: &anyhow::Error) -> ImportOut
 
 fn print_outcome(entry: &ImportOutcome) {
     let id = entry.id.map_or(String::new(), |id| format!(" (repository {id})"));
-    let replicas = shortfall::format_created(entry);
+    let replicas = format_created(entry);
     let line = match entry.outcome {
-        "imported" => format!("imported {}{id}: {replicas} on {}{}", entry.name, entry.message, shortfall::format_missing(entry)),
+        "imported" => format!(
+            "imported {}{id}: {replicas} on {}{}",
+            entry.name,
+            entry.message,
+            format_missing(entry)
+        ),
         "populated" => {
             format!(
                 "populated {}{id}, which was empty: {replicas} on {}{}",
                 entry.name,
                 entry.message,
-                shortfall::format_missing(entry)
+                format_missing(entry)
             )
         }
-        "planned" if entry.replicas == 0 => format!("would import {}: {}", entry.name, entry.message),
+        "planned" if entry.replicas == 0 => {
+            format!("would import {}: {}", entry.name, entry.message)
+        }
         "planned" => format!("would import {}: {replicas}, {}", entry.name, entry.message),
-        "there" => format!("skipped {}: {}", entry.name, entry.message),
+        "exists" => format!("skipped {}: {}", entry.name, entry.message),
         _ => {
             eprintln!("rejected {}: {}", entry.source, entry.message);
             return;
@@ -394,7 +452,11 @@ fn print_outcome(entry: &ImportOutcome) {
 }
 
 fn format_planned_fileservers(plan: &ImportPlan) -> String {
-    plan.replicas.iter().map(|replica| format!("{} ({})", replica.to.name, replica.rack)).collect::<Vec<_>>().join(", ")
+    plan.replicas
+        .iter()
+        .map(|replica| format!("{} ({})", replica.to.name, replica.rack))
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 fn format_replica_fileservers(repository: &RepositoryDetails) -> String {
@@ -407,7 +469,7 @@ fn format_replica_fileservers(repository: &RepositoryDetails) -> String {
 }
 
 /// Has the agents publish their staged replicas, and submits their receipts to the API.
-async fn finish(
+async fn publish_and_finish(
     client: &ApiClient,
     importer: &Importer,
     plan: &ImportPlan,
@@ -415,32 +477,160 @@ async fn finish(
     replicas: &[&ImportTarget],
     reason: Option<String>,
 ) -> anyhow::Result<RepositoryDetails> {
-    let request = ImportRequest {
-        identity: ReplicaIdentity {
-            repository: plan.id,
-            name: plan.name.clone(),
-            object_format: content.format,
-            replication_factor: plan.replication_factor,
-            version: 1,
-        },
-        head: content.head.clone(),
-        refs: STANDARD.encode(&content.text),
+    let report = |fileserver: &str, error: &CallError| {
+        eprintln!("{}: {fileserver}: {error}", plan.name);
     };
-    let results =
-        join_all(replicas.iter().map(|replica| importer.finish(&replica.to, &replica.grant, plan.id, &request))).await;
-    let mut receipts: Vec<SignedReceipt> = Vec::new();
-    let mut failed = Vec::new();
-    for (result, replica) in results.into_iter().zip(replicas) {
-        match result {
-            Ok(response) => receipts.push(response.receipt),
-            Err(error) => {
-                eprintln!("{}: {}: {error}", plan.name, replica.to.name);
-                failed.push((replica.to.name.as_str(), error));
-            }
+    let receipts = upload::publish(importer, plan, content, replicas, report).await?;
+    client
+        .post(
+            &["imports", &plan.id.to_string(), "finish"],
+            &FinishImportRequest { receipts, reason },
+        )
+        .await
+}
+
+/// Progress display for one repository.
+#[derive(Debug)]
+pub struct ImportProgress {
+    name: String,
+    bar: ProgressBar,
+    /// Whether to print lines instead of a bar, because stderr is not a terminal.
+    plain: bool,
+}
+
+impl ImportProgress {
+    /// Starts the display. `total` is an estimate in bytes.
+    #[must_use]
+    pub fn new(name: &str, total: i64) -> Self {
+        let plain = !std::io::stderr().is_terminal();
+        let target =
+            if plain { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr() };
+        let bar =
+            ProgressBar::with_draw_target(Some(u64::try_from(total).unwrap_or_default()), target);
+        let style = ProgressStyle::with_template(
+            "{prefix} {bar:24} {bytes}/{total_bytes} {bytes_per_sec} {eta} {msg}",
+        );
+        if let Ok(style) = style {
+            bar.set_style(style);
+        }
+        bar.set_prefix(name.to_owned());
+        if plain {
+            eprintln!("{name}: about {} to copy", size(total));
+        }
+        Self { name: name.to_owned(), bar, plain }
+    }
+
+    /// Clears the bar.
+    pub fn finish(&self) {
+        self.bar.finish_and_clear();
+    }
+}
+
+impl UploadProgress for ImportProgress {
+    fn set_sent(&self, bytes: u64) {
+        if self.bar.length().is_some_and(|length| length < bytes) {
+            self.bar.set_length(bytes);
+        }
+        self.bar.set_position(bytes);
+    }
+
+    fn phase(&self, phase: &str) {
+        self.bar.set_message(phase.to_owned());
+        if self.plain {
+            eprintln!("{}: {phase}", self.name);
         }
     }
-    if u32::try_from(receipts.len()).unwrap_or(u32::MAX) < plan.quorum {
-        return Err(shortfall::ImportQuorumError::new(receipts.len(), plan, &failed).into());
+
+    fn warn(&self, text: &str) {
+        self.bar.suspend(|| eprintln!("{}: {text}", self.name));
     }
-    client.post(&["imports", &plan.id.to_string(), "finish"], &FinishImportRequest { receipts, reason }).await
+}
+
+impl Drop for ImportProgress {
+    fn drop(&mut self) {
+        self.bar.finish_and_clear();
+    }
+}
+
+/// Requests a new plan after a failed upload.
+///
+/// # Errors
+/// Returns the original error if replanning cannot help.
+pub async fn replan(
+    client: &ApiClient,
+    state: &mut ImportRetryState,
+    error: anyhow::Error,
+) -> anyhow::Result<ImportPlan> {
+    let Replan { abandon, failure } = state.after_failure(error)?;
+    if let Some(id) = abandon {
+        let _: ChangeResponse =
+            client.post(&["imports", &id.to_string(), "abandon"], &serde_json::json!({})).await?;
+    }
+    // The original error already explains why no other fileservers are available.
+    client.post(&["imports"], &state.plan).await.map_err(|_| failure.into())
+}
+
+/// Formats the number of created replicas, along with the target if it is higher.
+#[must_use]
+pub fn format_created(outcome: &ImportOutcome) -> String {
+    let (replicas, replication_factor) =
+        (outcome.replicas, usize::try_from(outcome.replication_factor).unwrap_or(usize::MAX));
+    if replicas < replication_factor {
+        return format!(
+            "{replicas} of {}",
+            format_count(i64::from(outcome.replication_factor), "replica")
+        );
+    }
+    format_count(i64::try_from(replicas).unwrap_or(i64::MAX), "replica")
+}
+
+/// Explains why replicas are missing and how to fix it. Returns an empty string if none are.
+#[must_use]
+pub fn format_missing(outcome: &ImportOutcome) -> String {
+    if outcome.replicas >= usize::try_from(outcome.replication_factor).unwrap_or(usize::MAX) {
+        return String::new();
+    }
+    outcome
+        .eligible_fileservers
+        .filter(|eligible| *eligible < outcome.replication_factor)
+        .map_or_else(
+            || format!("; a repair will add the missing replicas: trued why {}", outcome.name),
+            |eligible| {
+                format!(
+                    "; {}",
+                    remedy::under_replication_hint(
+                        &outcome.name,
+                        eligible,
+                        outcome.replication_factor
+                    )
+                )
+            },
+        )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn explains_missing_replicas() {
+        let mut outcome =
+            super::rejected_outcome(std::path::Path::new("/src"), "a", &anyhow::anyhow!("x"));
+        (outcome.replicas, outcome.replication_factor, outcome.eligible_fileservers) =
+            (3, 3, Some(3));
+        assert_eq!(
+            (format_created(&outcome), format_missing(&outcome)),
+            ("3 replicas".to_owned(), String::new())
+        );
+        outcome.replicas = 2;
+        let expected = "; a repair will add the missing replicas: trued why a";
+        assert_eq!(
+            (format_created(&outcome), format_missing(&outcome)),
+            ("2 of 3 replicas".to_owned(), expected.to_owned())
+        );
+        outcome.eligible_fileservers = Some(2);
+        let expected = "; 3 replicas requested but only 2 fileservers can store one: add a fileserver, or \
+             `trued repo set-replicas a 2`";
+        assert_eq!(format_missing(&outcome), expected);
+    }
 }

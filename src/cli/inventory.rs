@@ -1,23 +1,19 @@
 //! `trued inventory`: compares disks with the database, or rebuilds the database from disks.
 //!
-//! The command calls agents with a controller's credentials and opens the database directly,
-//! because the API does not call agents and is unavailable when the database is lost. It never
-//! modifies a disk. It is safe to run on a live fleet, but concurrent changes can make the
-//! comparison out of date.
+//! The command opens the database directly, because the API is unavailable when the database is
+//! lost.
 
-mod reconcile;
-mod import;
-mod verify;
-mod walk;
-
-use super::args::{InventoryArgs, GlobalArgs, InventoryCommand, InventorySubcommand};
-use super::failure::{Exit, CliError};
-use super::{credentials, settings};
+use trued_admin::inventory::InventoryContext;
+use trued_admin::inventory::rebuild::{self, InventoryImportReport, MAX_LISTED_CONFLICTS};
+use trued_admin::inventory::verify::{self, InventoryVerifyReport, MAX_LISTED_DIFFERENCES};
 use trued_config::value::mask_url;
-use trued_db::{Database, SchemaState, fileservers};
-use trued_rpc::AgentClient;
-use trued_model::grant::{Endpoint, Credentials, Role};
-use std::path::PathBuf;
+use trued_model::grant::{Credentials, Role};
+use trued_server::{credentials, database};
+
+use super::args::{GlobalArgs, InventoryArgs, InventoryCommand, InventorySubcommand};
+use super::failure::Exit;
+use super::output::{self, counted};
+use super::settings;
 
 /// Runs `trued inventory`.
 ///
@@ -25,69 +21,37 @@ use std::path::PathBuf;
 /// Fails if the database or an agent cannot be queried.
 pub async fn run(global: &GlobalArgs, command: InventoryCommand) -> anyhow::Result<Exit> {
     match command.verb {
-        InventorySubcommand::Verify { sources: args } => verify::run(global, &args).await,
+        InventorySubcommand::Verify { sources: args } => {
+            let controller = controller_credentials(global, &args)?;
+            let db = database::open_existing(&database_url(global, &args)?).await?;
+            let context = InventoryContext::new(db, controller, false).await?;
+            let report = verify::run(&context, &args.fileservers).await?;
+            output::print_value(global.output, &report, || render_verify(&report))?;
+            context.close().await;
+            Ok(if report.different == 0 { Exit::Done } else { Exit::Open })
+        }
         InventorySubcommand::Import { sources: args, key_from, dry_run } => {
-            import::run(global, &args, key_from.as_deref(), dry_run).await
+            let controller = controller_credentials(global, &args)?;
+            let db = database::open(&database_url(global, &args)?).await?;
+            let context = InventoryContext::new(db, controller.clone(), true).await?;
+            let checksum_key = match key_from {
+                Some(path) => credentials::read(&path, Role::Agent)?.checksum_key,
+                None => controller.checksum_key,
+            };
+            let report = rebuild::run(&context, &args.fileservers, checksum_key, dry_run).await?;
+            output::print_value(global.output, &report, || render_import(&report))?;
+            context.close().await;
+            Ok(Exit::Done)
         }
     }
 }
 
-/// Connections and credentials shared by both subcommands.
-struct InventoryContext {
-    db: Database,
-    controller: Credentials,
-    agents: AgentClient,
-}
-
-impl InventoryContext {
-    /// Reads the credentials and opens the database. With `create_schema`, applies pending
-    /// migrations.
-    async fn open(global: &GlobalArgs, args: &InventoryArgs, create_schema: bool) -> anyhow::Result<Self> {
-        let controller = credentials::read(&credentials_path(global, args), Role::Controller)?;
-        let url = database_url(global, args)?;
-        let db = if create_schema {
-            super::migrate::open(&url).await?
-        } else {
-            super::migrate::open_existing(&url).await?
-        };
-        match db.schema().await? {
-            SchemaState::Current => {}
-            SchemaState::Behind(_) if create_schema => drop(db.migrate().await?),
-            SchemaState::Behind(count) => {
-                return Err(CliError::usage(format!("{count} migrations are pending"))
-                    .hint("apply them with `trued migrate`")
-                    .into());
-            }
-            SchemaState::Incompatible { found, known } | SchemaState::Ahead { found, known } => {
-                return Err(CliError::usage(format!(
-                    "the schema version is {found}, but this trued supports up to {known}"
-                ))
-                .into());
-            }
-        }
-        // Use the database's clock, because agents reject grants signed with a clock that is behind
-        // theirs.
-        let clock = trued_runtime::clock::SyncedClock::default();
-        clock.sync(db.now().await?);
-        let agents = AgentClient::new(&controller)?.with_clock(&clock);
-        Ok(Self { db, controller, agents })
-    }
-
-    /// Returns the named fileservers, or all of them if `names` is empty.
-    async fn fileservers(&self, names: &[String]) -> anyhow::Result<Vec<walk::ScanTarget>> {
-        let all = fileservers::all(&self.db).await?;
-        if let Some(unknown) = names.iter().find(|name| !all.iter().any(|fileserver| fileserver.name == **name)) {
-            return Err(CliError::usage(format!("fileserver {unknown} is not in the database"))
-                .hint("specify an unregistered fileserver as NAME=RACK@URL")
-                .into());
-        }
-        let selected = all.into_iter().filter(|fileserver| names.is_empty() || names.contains(&fileserver.name));
-        Ok(selected.map(|fileserver| walk::ScanTarget { id: fileserver.id, endpoint: Endpoint { name: fileserver.name, url: fileserver.url } }).collect())
-    }
-}
-
-fn credentials_path(global: &GlobalArgs, args: &InventoryArgs) -> PathBuf {
-    args.credentials.clone().unwrap_or_else(|| global.data.join("keys/controller.json"))
+fn controller_credentials(
+    global: &GlobalArgs,
+    args: &InventoryArgs,
+) -> anyhow::Result<Credentials> {
+    let path = args.credentials.clone().unwrap_or_else(|| global.data.join("keys/controller.json"));
+    credentials::read(&path, Role::Controller)
 }
 
 fn database_url(global: &GlobalArgs, args: &InventoryArgs) -> anyhow::Result<String> {
@@ -96,8 +60,64 @@ fn database_url(global: &GlobalArgs, args: &InventoryArgs) -> anyhow::Result<Str
     let default_file = global.data.join("trued.db");
     let url = match (config.database_url.is_empty(), args.credentials.is_none()) {
         (true, true) => format!("sqlite:{}", default_file.display()),
-        _ => settings::require_database_url(config.database_url)?,
+        _ => database::require_url(config.database_url)?,
     };
     tracing::debug!(url = mask_url(&url), "using database");
     Ok(url)
+}
+
+fn render_verify(report: &InventoryVerifyReport) -> String {
+    let mut lines = Vec::new();
+    if !report.differences.is_empty() {
+        let rows = report.differences.iter().map(|entry| {
+            vec![
+                entry.fileserver.clone(),
+                entry.repository.to_string(),
+                entry.name.clone(),
+                entry.kind.to_owned(),
+                entry.detail.clone(),
+            ]
+        });
+        lines.push(output::table(
+            &["FILESERVER", "REPOSITORY", "NAME", "DIFFERENCE", "DETAIL"],
+            rows,
+        ));
+    }
+    lines.push(format!(
+        "{} compared on {}, {} differ",
+        counted(report.compared, "replica"),
+        counted(report.fileservers.len() as u64, "fileserver"),
+        report.different
+    ));
+    if report.different > MAX_LISTED_DIFFERENCES as u64 {
+        lines.push(format!("only the first {MAX_LISTED_DIFFERENCES} are listed"));
+    }
+    lines.join("\n")
+}
+
+fn render_import(report: &InventoryImportReport) -> String {
+    let verb = if report.dry_run { "would be restored" } else { "restored" };
+    let mut lines = vec![
+        format!(
+            "FILESERVERS  {} scanned: {}",
+            report.fileservers.len(),
+            report.fileservers.join(", ")
+        ),
+        format!(
+            "REPOSITORIES {} {verb}, {} already known; IDs up to {} will not be reused",
+            report.repositories, report.known, report.highest
+        ),
+        format!("REPLICAS     {} {verb}, {} of them in sync", report.replicas, report.in_sync),
+    ];
+    if !report.conflicts.is_empty() {
+        let rows = report.conflicts.iter().map(|entry| {
+            vec![entry.repository.to_string(), entry.name.clone(), entry.message.clone()]
+        });
+        lines.push(String::new());
+        lines.push(output::table(&["REPOSITORY", "NAME", "CONFLICT"], rows));
+    }
+    if report.more_conflicts {
+        lines.push(format!("only the first {MAX_LISTED_CONFLICTS} conflicts are listed"));
+    }
+    lines.join("\n")
 }

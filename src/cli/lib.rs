@@ -1,4 +1,4 @@
-//! Command-line interface, and the only place where the components are wired together.
+//! Command-line interface: arguments, output and exit codes.
 //!
 //! Data goes to stdout and everything else to stderr. An error is a single message with an optional
 //! hint. The exit code identifies the kind of error ([`failure::Exit`]).
@@ -6,15 +6,15 @@
 /// Replaces the standard macro, which panics if the write fails. Ctrl-C also kills `tee`, and a log
 /// may be on a full disk; neither may interrupt work or a graceful shutdown.
 macro_rules! eprintln {
-    ($($words:tt)*) => {{
-        let _ = std::io::Write::write_fmt(&mut std::io::stderr(), format_args!("{}\n", format_args!($($words)*)));
+    ($($args:tt)*) => {{
+        let _ = std::io::Write::write_fmt(&mut std::io::stderr(), format_args!("{}\n", format_args!($($args)*)));
     }};
 }
 
 /// Like `eprintln!`, without the trailing newline.
 macro_rules! eprint {
-    ($($words:tt)*) => {{
-        let _ = std::io::Write::write_fmt(&mut std::io::stderr(), format_args!($($words)*));
+    ($($args:tt)*) => {{
+        let _ = std::io::Write::write_fmt(&mut std::io::stderr(), format_args!($($args)*));
     }};
 }
 
@@ -22,12 +22,12 @@ pub mod args;
 pub mod attempts;
 pub mod audit;
 pub mod backlog;
-pub mod bench;
 pub mod client;
-pub mod confirm;
 pub mod command_hint;
+pub mod component;
+pub mod confirm;
+pub mod daemon;
 pub mod drain;
-pub mod credentials;
 pub mod failure;
 pub mod fileserver;
 pub mod goal;
@@ -38,8 +38,6 @@ pub mod limits;
 pub mod manual;
 pub mod migrate;
 pub mod output;
-pub mod component;
-pub mod daemon;
 pub mod remedy;
 pub mod repair;
 pub mod repo;
@@ -51,18 +49,27 @@ pub mod up;
 pub mod watch;
 pub mod why;
 
-use trued_runtime::telemetry;
 use args::{Arguments, Command};
 use failure::Exit;
 use std::process::ExitCode;
+use trued_runtime::telemetry;
 
 /// Parses the command line and runs the command.
 #[must_use]
 pub fn main() -> ExitCode {
-    let arguments = match args::examples::parse(std::env::args_os()) {
+    execute(args::examples::parse(std::env::args_os()), run)
+}
+
+/// Runs `command` on a new async runtime, prints any error and returns the exit code.
+///
+/// If parsing failed, prints the usage error or the requested help instead.
+pub fn execute<A>(
+    arguments: Result<A, clap::Error>,
+    command: impl AsyncFnOnce(A) -> anyhow::Result<Exit>,
+) -> ExitCode {
+    let arguments = match arguments {
         Ok(arguments) => arguments,
         Err(error) => {
-            let error = args::told::told(error, &std::env::args().collect::<Vec<_>>());
             let _ = error.print();
             return ExitCode::from(if error.use_stderr() { Exit::Usage as u8 } else { 0 });
         }
@@ -74,7 +81,7 @@ pub fn main() -> ExitCode {
             return ExitCode::from(Exit::Failed as u8);
         }
     };
-    let outcome = runtime.block_on(run(arguments));
+    let outcome = runtime.block_on(command(arguments));
     // A blocking read of stdin must not keep the process alive.
     runtime.shutdown_background();
     telemetry::traces::flush();
@@ -110,8 +117,9 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<Exit> {
         (true, false) => "info,sqlx=warn",
         (false, false) => "warn,sqlx=error",
     };
-    let traces =
-        service_name.and_then(|name| settings::trace_endpoint(&global).map(|to| telemetry::traces::layer(&to, name)));
+    let traces = service_name.and_then(|name| {
+        settings::trace_endpoint(&global).map(|to| telemetry::traces::layer(&to, name))
+    });
     telemetry::init(global.log_format.into(), filter, human_readable, traces.transpose()?)?;
     let exit = match command {
         Command::Up(up) => Box::pin(up::run(&global, up)).await,
@@ -137,7 +145,6 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<Exit> {
         Command::Config(options) => settings::run(&global, &options).await,
         Command::Completions { shell } => Ok(manual::completions(shell)),
         Command::Man { command, directory } => manual::run(&command, directory.as_deref()),
-        Command::Bench(options) => Box::pin(bench::run(&global, options)).await,
     }?;
     // Long-running commands print only status to stdout, so a failed write does not fail them.
     if service_name.is_none() {

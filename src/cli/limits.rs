@@ -2,11 +2,11 @@
 
 use super::args::{GlobalArgs, LimitSubcommand, LimitsCommand};
 use super::client::ApiClient;
-use super::failure::{Exit, CliError};
+use super::failure::{CliError, Exit};
 use super::output::{self, format_duration};
+use trued_api_types::{ChangeResponse, LimitDetails, LimitList, SetLimitRequest};
+use trued_model::Timestamp;
 use trued_runtime::clock;
-use trued_api::types::{ChangeResponse, LimitList, LimitDetails, SetLimit};
-use trued_model::Millis;
 
 /// Runs `trued limits`.
 ///
@@ -18,9 +18,10 @@ pub async fn run(global: &GlobalArgs, args: LimitsCommand) -> anyhow::Result<Exi
         LimitSubcommand::Set { name, value, change } => (name, Some(value), change),
         LimitSubcommand::Unset { name, change } => (name, None, change),
     };
-    let reason =
-        change.reason.ok_or_else(|| CliError::missing_reason("changing a limit requires --reason"))?;
-    let args = SetLimit { value, reason, dry_run: change.dry_run };
+    let reason = change
+        .reason
+        .ok_or_else(|| CliError::missing_reason("changing a limit requires --reason"))?;
+    let args = SetLimitRequest { value, reason, dry_run: change.dry_run };
     let changed: ChangeResponse = ApiClient::new(global)?.put(&["limits", &name], &args).await?;
     output::print_value(global.output, &changed, || changed.message.clone())?;
     Ok(Exit::Done)
@@ -30,28 +31,30 @@ async fn show(global: &GlobalArgs) -> anyhow::Result<Exit> {
     let list: LimitList = ApiClient::new(global)?.get(&["limits"], &[]).await?;
     let now = clock::now();
     output::print_value(global.output, &list, || {
-        let columns = ["LIMIT", "VALUE", "OWNER", "WRITTEN", "ALLOWED", "SET"];
-        output::table(&columns, list.limits.iter().map(|row| cells(row, now)))
+        let columns = ["LIMIT", "VALUE", "OWNER", "CONFIGURED", "ALLOWED", "OVERRIDE"];
+        output::table(&columns, list.limits.iter().map(|row| table_row(row, now)))
     })?;
     Ok(Exit::Done)
 }
 
-fn cells(row: &LimitDetails, now: Millis) -> Vec<String> {
+fn table_row(row: &LimitDetails, now: Timestamp) -> Vec<String> {
     let actor = row.actor.as_deref().unwrap_or_default();
     let reason = row.reason.as_deref().unwrap_or_default();
-    let set = row.at.map_or(String::new(), |at| format!("{} ago by {actor}: {reason}", format_duration(now - at)));
+    let set = row.at.map_or(String::new(), |at| {
+        format!("{} ago by {actor}: {reason}", format_duration(now - at))
+    });
     vec![
         row.name.clone(),
-        value(row, row.value),
-        row.owner.clone(),
-        value(row, row.configured),
+        format_value(row, row.value),
+        row.owner.to_string(),
+        format_value(row, row.configured),
         row.allowed.clone(),
         set,
     ]
 }
 
 /// Formats a limit, using size units for byte rates.
-fn value(row: &LimitDetails, value: i64) -> String {
+fn format_value(row: &LimitDetails, value: i64) -> String {
     match value {
         0 => "no limit".to_owned(),
         rate if row.name.ends_with(".bytes_per_second") => output::size(rate),

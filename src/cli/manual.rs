@@ -1,7 +1,7 @@
 //! `trued completions` and `trued man`. Both are generated from the command definitions.
 
 use super::args::examples;
-use super::failure::{Exit, CliError};
+use super::failure::{CliError, Exit};
 use super::output;
 use anyhow::Context as _;
 use clap_complete::Shell;
@@ -34,8 +34,13 @@ pub fn run(command_path: &[String], directory: Option<&Path>) -> anyhow::Result<
         let subcommand = command.find_subcommand(word).cloned();
         command = subcommand.ok_or_else(|| {
             let known: Vec<_> = command.get_subcommands().map(clap::Command::get_name).collect();
-            let failure = CliError::usage(format!("`{}` has no command {word}", name.replace('-', " ")));
-            if known.is_empty() { failure } else { failure.hint(format!("available commands: {}", known.join(", "))) }
+            let failure =
+                CliError::usage(format!("`{}` has no command {word}", name.replace('-', " ")));
+            if known.is_empty() {
+                failure
+            } else {
+                failure.hint(format!("available commands: {}", known.join(", ")))
+            }
         })?;
         name = format!("{name}-{word}");
     }

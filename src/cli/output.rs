@@ -5,15 +5,16 @@
 pub mod formats;
 
 use super::args::OutputFormat;
-use trued_model::Millis;
-use trued_model::humanize::pluralize;
-pub use trued_model::humanize::{format_duration, truncate, escape_control_chars, format_number};
 use comfy_table::presets::NOTHING;
 use comfy_table::{ContentArrangement, Table};
 use formats::OrderedJson;
 use serde::Serialize;
 use std::io::{ErrorKind, Write as _};
 use std::sync::OnceLock;
+use trued_model::Timestamp;
+use trued_model::humanize::pluralize;
+pub use trued_model::humanize::{escape_control_chars, format_duration, format_number, truncate};
+pub use trued_model::units::format_rounded_size as size;
 
 /// Maximum characters in a table cell. JSON output is not truncated.
 const MAX_CELL_CHARS: usize = 400;
@@ -41,7 +42,7 @@ pub fn raw_line(text: &str) {
 /// Fails if a write to stdout failed.
 pub fn check_written() -> anyhow::Result<()> {
     match WRITE_ERROR.get() {
-        Some(why) => Err(anyhow::anyhow!("cannot write to standard output: {why}")),
+        Some(error) => Err(anyhow::anyhow!("cannot write to standard output: {error}")),
         None => Ok(()),
     }
 }
@@ -56,13 +57,17 @@ pub fn single_line(text: &str) -> String {
 ///
 /// # Errors
 /// Fails if the value cannot be serialized as JSON, which does not happen in practice.
-pub fn print_value<T: Serialize>(output: OutputFormat, value: &T, table: impl FnOnce() -> String) -> anyhow::Result<()> {
+pub fn print_value<T: Serialize>(
+    output: OutputFormat,
+    value: &T,
+    table: impl FnOnce() -> String,
+) -> anyhow::Result<()> {
     match output {
         OutputFormat::Json => line(&serde_json::to_string_pretty(value)?),
         OutputFormat::Table => line(table().trim_end()),
-        OutputFormat::Wide => line(&wide(&node(value)?)),
-        OutputFormat::Yaml => line(&node(value)?.yaml()),
-        OutputFormat::Csv => line(&node(value)?.csv()),
+        OutputFormat::Wide => line(&wide_table(&to_ordered_json(value)?)),
+        OutputFormat::Yaml => line(&to_ordered_json(value)?.yaml()),
+        OutputFormat::Csv => line(&to_ordered_json(value)?.csv()),
     }
     Ok(())
 }
@@ -75,24 +80,26 @@ pub fn print_message(output: OutputFormat, message: &str) -> anyhow::Result<()> 
     print_value(output, &serde_json::json!({ "message": message }), || message.to_owned())
 }
 
-fn node(value: &impl Serialize) -> anyhow::Result<OrderedJson> {
+fn to_ordered_json(value: &impl Serialize) -> anyhow::Result<OrderedJson> {
     Ok(serde_json::from_str(&serde_json::to_string(value)?)?)
 }
 
 /// Renders every JSON field as a table column, with timestamps formatted.
-fn wide(node: &OrderedJson) -> String {
+fn wide_table(node: &OrderedJson) -> String {
     let (names, rows) = node.rows();
     let is_timestamp = |name: &str| {
         let last = name.rsplit('.').next().unwrap_or_default();
         last.ends_with("_at") || matches!(last, "now" | "since" | "until" | "health_since")
     };
-    let rendered = |name: &String, value: String| match value.parse::<Millis>() {
+    let rendered = |name: &String, value: String| match value.parse::<Timestamp>() {
         Ok(at) if is_timestamp(name) => format_utc(at),
         _ => value,
     };
-    let rows =
-        rows.into_iter().map(|row| names.iter().zip(row).map(|(name, value)| rendered(name, value)).collect());
-    let columns: Vec<String> = names.iter().map(|name| name.to_uppercase().replace('_', " ")).collect();
+    let rows = rows
+        .into_iter()
+        .map(|row| names.iter().zip(row).map(|(name, value)| rendered(name, value)).collect());
+    let columns: Vec<String> =
+        names.iter().map(|name| name.to_uppercase().replace('_', " ")).collect();
     table(&columns.iter().map(String::as_str).collect::<Vec<_>>(), rows)
 }
 
@@ -110,33 +117,25 @@ pub fn table(columns: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> S
 
 /// Formats a timestamp in UTC, with its age.
 #[must_use]
-pub fn format_timestamp(at: Millis, now: Millis) -> String {
+pub fn format_timestamp(at: Timestamp, now: Timestamp) -> String {
     format!("{} ({} ago)", format_utc(at), format_duration(now - at))
 }
 
-fn format_utc(at: Millis) -> String {
+/// Formats a future timestamp in UTC, with the time that remains until then.
+#[must_use]
+pub fn format_deadline(at: Timestamp, now: Timestamp) -> String {
+    format!("{} (in {})", format_utc(at), format_duration(at - now))
+}
+
+fn format_utc(at: Timestamp) -> String {
     let time = chrono::DateTime::from_timestamp_millis(at).unwrap_or_default();
     time.format("%Y-%m-%d %H:%M:%SZ").to_string()
 }
 
 /// Formats a timestamp in UTC with its age, or a dash for `None`.
 #[must_use]
-pub fn format_optional_timestamp(at: Option<Millis>, now: Millis) -> String {
+pub fn format_optional_timestamp(at: Option<Timestamp>, now: Timestamp) -> String {
     at.map_or_else(|| "-".to_owned(), |at| format_timestamp(at, now))
-}
-
-/// Formats a byte count with a binary unit.
-#[must_use]
-#[allow(clippy::cast_precision_loss, reason = "only a few significant digits are shown")]
-pub fn size(bytes: i64) -> String {
-    let units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
-    let mut value = bytes.max(0) as f64;
-    let mut unit = 0;
-    while value >= 1024.0 && unit + 1 < units.len() {
-        value /= 1024.0;
-        unit += 1;
-    }
-    if unit == 0 { format!("{bytes} B") } else { format!("{value:.1} {}", units[unit]) }
 }
 
 /// Formats an estimate in seconds with its range, such as `~1h23m (1h06m to 1h50m)`. The range may
@@ -157,7 +156,11 @@ pub const fn yes_no(yes: bool) -> &'static str {
 /// Formats a count with its noun, such as `1 row` or `1,200 rows`.
 #[must_use]
 pub fn counted(count: u64, noun: &str) -> String {
-    format!("{} {}", format_number(i64::try_from(count).unwrap_or(i64::MAX)), pluralize(count == 1, noun))
+    format!(
+        "{} {}",
+        format_number(i64::try_from(count).unwrap_or(i64::MAX)),
+        pluralize(count == 1, noun)
+    )
 }
 
 /// Wraps text at spaces to a maximum width and indents continuation lines. A longer word gets its
@@ -165,7 +168,8 @@ pub fn counted(count: u64, noun: &str) -> String {
 #[must_use]
 pub fn wrap_text(text: &str, width: usize, indent: &str) -> String {
     let words = text.trim_start();
-    let (mut result, mut line) = (String::new(), text.strip_suffix(words).unwrap_or_default().to_owned());
+    let (mut result, mut line) =
+        (String::new(), text.strip_suffix(words).unwrap_or_default().to_owned());
     for word in words.split_whitespace() {
         let has_content = !line.trim_start().is_empty();
         if has_content && line.chars().count() + 1 + word.chars().count() > width {
@@ -196,7 +200,10 @@ mod tests {
     #[test]
     fn wraps_at_spaces_without_truncating() {
         assert_eq!(wrap_text("  one two three four", 9, "    "), "  one two\n    three\n    four");
-        assert_eq!(wrap_text("  a-word-of-many-letters b", 9, "  "), "  a-word-of-many-letters\n  b");
+        assert_eq!(
+            wrap_text("  a-word-of-many-letters b", 9, "  "),
+            "  a-word-of-many-letters\n  b"
+        );
         assert_eq!(
             [counted(1, "row"), counted(0, "row"), counted(1_200, "row")],
             ["1 row", "0 rows", "1,200 rows"]
@@ -206,11 +213,19 @@ mod tests {
     #[test]
     fn formats_ages_sizes_and_numbers() {
         assert_eq!(
-            [format_duration(5_000), format_duration(65_000), format_duration(7_860_000), format_duration(90_000_000)],
+            [
+                format_duration(5_000),
+                format_duration(65_000),
+                format_duration(7_860_000),
+                format_duration(90_000_000)
+            ],
             ["5s", "1m05s", "2h11m", "1d01h"]
         );
         assert_eq!([size(12), size(2048), size(10 << 30)], ["12 B", "2.0 KiB", "10.0 GiB"]);
-        assert_eq!([format_number(3412), format_number(12), format_number(1_234_567)], ["3,412", "12", "1,234,567"]);
+        assert_eq!(
+            [format_number(3412), format_number(12), format_number(1_234_567)],
+            ["3,412", "12", "1,234,567"]
+        );
         assert_eq!(truncate("abcdef", 4), "abc…");
     }
 
@@ -227,15 +242,22 @@ mod tests {
 
     #[test]
     fn sanitizes_and_truncates_untrusted_cells() {
-        assert_eq!(escape_control_chars("a\u{1b}[2J\u{9b}31m\u{7f}\nb"), "a\\u001b[2J\\u009b31m\\u007f\nb");
-        assert_eq!(table(&["A"], [vec!["x\nSTUCK".to_owned()]]).lines().count(), 2, "a row must stay on one line");
+        assert_eq!(
+            escape_control_chars("a\u{1b}[2J\u{9b}31m\u{7f}\nb"),
+            "a\\u001b[2J\\u009b31m\\u007f\nb"
+        );
+        assert_eq!(
+            table(&["A"], [vec!["x\nSTUCK".to_owned()]]).lines().count(),
+            2,
+            "a row must stay on one line"
+        );
         assert!(table(&["A"], [vec!["x".repeat(1 << 20)]]).len() < 1_500);
     }
 
     #[test]
     fn wide_table_shows_all_fields_and_formats_timestamps() {
         let response = serde_json::json!({ "all": [{ "name": "a", "opened_at": 60_000 }] });
-        let text = wide(&node(&response).unwrap());
+        let text = wide_table(&to_ordered_json(&response).unwrap());
         let words: Vec<_> = text.split_whitespace().collect();
         assert_eq!(words, ["NAME", "OPENED", "AT", "a", "1970-01-01", "00:01:00Z"]);
     }

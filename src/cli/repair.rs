@@ -4,12 +4,12 @@ use super::args::{GlobalArgs, RepairCommand, RepairSubcommand};
 use super::client::ApiClient;
 use super::failure::Exit;
 use super::output::{self, format_duration};
-use super::daemon::files::repair_files;
-use trued_api::types::{RepairList, RepairDetails};
-use trued_model::humanize::format_count;
-use trued_planner::{Repair, library};
+use super::settings::repair_files;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
+use trued_api_types::{LimitSource, RepairDetails, RepairList};
+use trued_model::humanize::format_count;
+use trued_planner::{Repair, library};
 
 /// Runs `trued repair`.
 ///
@@ -26,32 +26,40 @@ pub async fn run(global: &GlobalArgs, args: RepairCommand) -> anyhow::Result<Exi
 async fn list(global: &GlobalArgs) -> anyhow::Result<Exit> {
     let list: RepairList = ApiClient::new(global)?.get(&["repairs"], &[]).await?;
     output::print_value(global.output, &list, || {
-        let columns =
-            ["REPAIR", "SUBJECT", "STEP", "IN FLIGHT", "PER FILESERVER", "PER RACK", "PER MINUTE", "SUMMARY"];
-        output::table(&columns, list.repairs.iter().map(cells))
+        let columns = [
+            "REPAIR",
+            "SUBJECT",
+            "STEP",
+            "IN FLIGHT",
+            "PER FILESERVER",
+            "PER RACK",
+            "PER MINUTE",
+            "SUMMARY",
+        ];
+        output::table(&columns, list.repairs.iter().map(table_row))
     })?;
     Ok(Exit::Done)
 }
 
-fn cells(row: &RepairDetails) -> Vec<String> {
+fn table_row(row: &RepairDetails) -> Vec<String> {
     vec![
         row.name.clone(),
         row.subject.clone(),
         row.step.clone(),
-        format!("{} of {}", row.in_flight, limit(row, "in_flight")),
-        limit(row, "per_fileserver"),
-        limit(row, "per_rack"),
-        limit(row, "starts_per_minute"),
+        format!("{} of {}", row.in_flight, format_limit(row, "in_flight")),
+        format_limit(row, "per_fileserver"),
+        format_limit(row, "per_rack"),
+        format_limit(row, "starts_per_minute"),
         row.summary.clone(),
     ]
 }
 
 /// Formats an effective limit, with `*` if it was overridden at run time.
-fn limit(row: &RepairDetails, key: &str) -> String {
+fn format_limit(row: &RepairDetails, key: &str) -> String {
     let name = format!("{}.{key}", row.name);
     let result = row.limits.iter().find(|limit| limit.name == name);
     result.map_or_else(String::new, |limit| {
-        let mark = if limit.owner == "run time" { "*" } else { "" };
+        let mark = if limit.owner == LimitSource::RunTime { "*" } else { "" };
         format!("{}{mark}", limit.value)
     })
 }
@@ -66,8 +74,18 @@ fn render(row: &RepairDetails) -> String {
     let mut text = format!("REPAIR      {}: {}\n", row.name, row.summary);
     let step = if row.exec.is_empty() { row.step.clone() } else { row.exec.join(" ") };
     let _ = writeln!(text, "ACTION      {step} on a {}; {} in flight", row.subject, row.in_flight);
-    let _ = writeln!(text, "DEADLINE    {} plus {} per GiB", format_duration(row.deadline_ms), format_duration(row.per_gib_ms));
-    let _ = writeln!(text, "RETRY       after {} to {}", format_duration(row.first_ms), format_duration(row.max_ms));
+    let _ = writeln!(
+        text,
+        "DEADLINE    {} plus {} per GiB",
+        format_duration(row.deadline_ms),
+        format_duration(row.per_gib_ms)
+    );
+    let _ = writeln!(
+        text,
+        "RETRY       after {} to {}",
+        format_duration(row.first_ms),
+        format_duration(row.max_ms)
+    );
     let (lock, stuck) = (row.lock_after, row.stuck_after);
     let _ = writeln!(
         text,
@@ -88,10 +106,11 @@ fn render(row: &RepairDetails) -> String {
 /// Validates each file separately, so that all errors are reported in one run.
 fn check(global: &GlobalArgs, files: Vec<PathBuf>) -> anyhow::Result<Exit> {
     let files = if files.is_empty() { repair_files(global)? } else { files };
-    let results: Vec<_> = files.iter().map(|file| (file.display().to_string(), parse_file(file))).collect();
+    let results: Vec<_> =
+        files.iter().map(|file| (file.display().to_string(), parse_file(file))).collect();
     let json: Vec<_> = results
         .iter()
-        .map(|(file, result)| serde_json::json!({ "file": file, "good": result.is_ok(), "problem": result.as_ref().err() }))
+        .map(|(file, result)| serde_json::json!({ "file": file, "valid": result.is_ok(), "problem": result.as_ref().err() }))
         .collect();
     output::print_value(global.output, &serde_json::json!({ "files": json }), || {
         let line = |(file, result): &(String, Result<Repair, String>)| match result {
@@ -100,8 +119,8 @@ fn check(global: &GlobalArgs, files: Vec<PathBuf>) -> anyhow::Result<Exit> {
         };
         results.iter().map(line).collect::<Vec<_>>().join("\n")
     })?;
-    let good = results.iter().all(|(_, result)| result.is_ok());
-    Ok(if good { Exit::Done } else { Exit::Failed })
+    let valid = results.iter().all(|(_, result)| result.is_ok());
+    Ok(if valid { Exit::Done } else { Exit::Failed })
 }
 
 fn parse_file(file: &Path) -> Result<Repair, String> {
@@ -118,13 +137,16 @@ mod tests {
     fn check_reports_location_and_suggestion() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("verify.toml");
-        let good = include_str!("../../repairs/verify.toml");
-        std::fs::write(&file, good).unwrap();
+        let valid = include_str!("../../repairs/verify.toml");
+        std::fs::write(&file, valid).unwrap();
         assert_eq!(parse_file(&file).unwrap().name, "verify");
-        std::fs::write(&file, good.replace("per_rack", "per_rak")).unwrap();
+        std::fs::write(&file, valid.replace("per_rack", "per_rak")).unwrap();
         let message = parse_file(&file).unwrap_err();
-        assert!(message.contains("verify.toml:") && message.contains("did you mean per_rack?"), "{message}");
-        std::fs::write(&file, good.replace("\"verify\"", "\"verfy\"")).unwrap();
+        assert!(
+            message.contains("verify.toml:") && message.contains("did you mean per_rack?"),
+            "{message}"
+        );
+        std::fs::write(&file, valid.replace("\"verify\"", "\"verfy\"")).unwrap();
         let message = parse_file(&file).unwrap_err();
         assert!(message.contains("did you mean verify?"), "{message}");
     }

@@ -1,16 +1,26 @@
 //! `trued repo`: lists, shows and updates repositories. Importing is in a separate module.
 
+use std::io::Write as _;
+
+use trued_api_types::{
+    AdoptReplicaRequest, ChangeResponse, QuarantinedReplicaDetails, RemoveRepositoryRequest,
+    RenameRepositoryRequest, RepositoryDetails, RepositoryList, RepositorySummary, SetHeadRequest,
+    SetReplicationFactorRequest, UndeleteRepositoryRequest,
+};
+use trued_model::Timestamp;
+use trued_model::fleet::quorum;
+use trued_model::humanize::format_count;
+use trued_runtime::clock;
+
 use super::args::{ChangeArgs, GlobalArgs, RepoCommand, RepoSubcommand};
 use super::client::ApiClient;
 use super::failure::Exit;
 use super::import;
-use super::output::{self, format_timestamp, format_optional_timestamp, size, yes_no};
-use trued_runtime::clock;
-use trued_api::types::{ChangeResponse, RepositoryList, RepositorySummary, RepositoryDetails, SetHeadRequest, SetReplicationFactorRequest};
-use trued_model::humanize::format_count;
-use trued_model::fleet::quorum;
+use super::output::{self, format_optional_timestamp, format_timestamp, size, yes_no};
+use crate::confirm::confirm_by_name;
+use crate::failure::CliError;
+use crate::output::counted;
 
-mod lifecycle;
 mod scrub;
 
 /// Repositories per API request.
@@ -26,27 +36,38 @@ pub async fn run(global: &GlobalArgs, args: RepoCommand) -> anyhow::Result<Exit>
         RepoSubcommand::Create { name, replicas, object_format, change } => {
             import::create(global, &name, object_format, replicas, &change).await
         }
-        RepoSubcommand::List { under_replicated, removed, limit } => list(global, under_replicated, removed, limit).await,
-        RepoSubcommand::Remove { name, yes, change } => lifecycle::remove(global, &name, yes, change).await,
+        RepoSubcommand::List { under_replicated, removed, limit } => {
+            list(global, under_replicated, removed, limit).await
+        }
+        RepoSubcommand::Remove { name, yes, change } => remove(global, &name, yes, change).await,
         RepoSubcommand::Adopt { name, from, yes, change } => {
-            lifecycle::adopt(global, &name, from, yes, change).await
+            adopt(global, &name, from, yes, change).await
         }
         RepoSubcommand::Undelete { name, new_name, change } => {
-            lifecycle::undelete(global, &name, new_name, change).await
+            undelete(global, &name, new_name, change).await
         }
         RepoSubcommand::Rename { name, new_name, change } => {
-            lifecycle::rename(global, &name, new_name, change).await
+            rename(global, &name, new_name, change).await
         }
         RepoSubcommand::Show { name } => show(global, &name).await,
         RepoSubcommand::Scrub { name, wait, timeout, change } => {
             scrub::run(global, &name, wait, timeout.as_deref(), change).await
         }
-        RepoSubcommand::SetHead { name, branch, change } => set_head(global, &name, branch, change).await,
-        RepoSubcommand::SetReplicas { name, replicas: replication_factor, change } => set_replicas(global, &name, replication_factor, change).await,
+        RepoSubcommand::SetHead { name, branch, change } => {
+            set_head(global, &name, branch, change).await
+        }
+        RepoSubcommand::SetReplicas { name, replicas: replication_factor, change } => {
+            set_replicas(global, &name, replication_factor, change).await
+        }
     }
 }
 
-async fn list(global: &GlobalArgs, under_replicated: bool, removed: bool, limit: usize) -> anyhow::Result<Exit> {
+async fn list(
+    global: &GlobalArgs,
+    under_replicated: bool,
+    removed: bool,
+    limit: usize,
+) -> anyhow::Result<Exit> {
     let client = ApiClient::new(global)?;
     let mut all = RepositoryList { repositories: Vec::new(), next: Some(String::new()) };
     while let Some(after) = all.next.take_if(|_| all.repositories.len() < limit) {
@@ -54,7 +75,7 @@ async fn list(global: &GlobalArgs, under_replicated: bool, removed: bool, limit:
         let query = [
             ("after", after),
             ("limit", page.to_string()),
-            ("behind", under_replicated.to_string()),
+            ("under_replicated", under_replicated.to_string()),
             ("removed", removed.to_string()),
         ];
         let page: RepositoryList = client.get(&["repositories"], &query).await?;
@@ -63,10 +84,10 @@ async fn list(global: &GlobalArgs, under_replicated: bool, removed: bool, limit:
     }
     output::print_value(global.output, &all, || {
         if removed {
-            return lifecycle::table(&all.repositories);
+            return removed_table(&all.repositories);
         }
-        let columns = ["ID", "NAME", "WANTED", "COUNTABLE", "GOOD", "VERSION", "SIZE"];
-        output::table(&columns, all.repositories.iter().map(cells))
+        let columns = ["ID", "NAME", "TARGET", "COUNTABLE", "HEALTHY", "VERSION", "SIZE"];
+        output::table(&columns, all.repositories.iter().map(table_row))
     })?;
     if all.next.is_some() {
         eprintln!("more repositories exist; raise --limit to show them");
@@ -74,7 +95,7 @@ async fn list(global: &GlobalArgs, under_replicated: bool, removed: bool, limit:
     Ok(if under_replicated && !all.repositories.is_empty() { Exit::Open } else { Exit::Done })
 }
 
-fn cells(row: &RepositorySummary) -> Vec<String> {
+fn table_row(row: &RepositorySummary) -> Vec<String> {
     vec![
         row.id.to_string(),
         row.name.clone(),
@@ -87,7 +108,8 @@ fn cells(row: &RepositorySummary) -> Vec<String> {
 }
 
 async fn show(global: &GlobalArgs, name: &str) -> anyhow::Result<Exit> {
-    let repository: RepositoryDetails = ApiClient::new(global)?.get(&["repositories", name], &[]).await?;
+    let repository: RepositoryDetails =
+        ApiClient::new(global)?.get(&["repositories", name], &[]).await?;
     output::print_value(global.output, &repository, || render(&repository))?;
     Ok(Exit::Done)
 }
@@ -99,7 +121,7 @@ pub fn render(repository: &RepositoryDetails) -> String {
     let rows = repository.replicas.iter().map(|replica| {
         vec![
             match &replica.excluded_reason {
-                Some(why) => format!("{} ({why})", replica.fileserver),
+                Some(reason) => format!("{} ({reason})", replica.fileserver),
                 None => replica.fileserver.clone(),
             },
             replica.rack.clone(),
@@ -107,38 +129,188 @@ pub fn render(repository: &RepositoryDetails) -> String {
             yes_no(replica.in_sync).to_owned(),
             replica.checksum.clone().unwrap_or_else(|| "-".into()),
             format_optional_timestamp(replica.verified_at, now),
-            scrub::status(replica, now),
+            scrub::format_status(replica, now),
             replica.path.clone(),
         ]
     });
-    let columns = ["FILESERVER", "RACK", "STATE", "IN SYNC", "CHECKSUM", "VERIFIED", "SCRUBBED", "PATH"];
+    let columns =
+        ["FILESERVER", "RACK", "STATE", "IN SYNC", "CHECKSUM", "VERIFIED", "SCRUBBED", "PATH"];
     format!(
         "{} (repository {}{})\n{}target {}; {}, write quorum {}; version {}; checksum {}\n{}\n{}{}",
         repository.name,
         repository.id,
-        repository.removed_at.map_or_else(String::new, |at| format!(", removed {}", format_timestamp(at, now))),
+        repository
+            .removed_at
+            .map_or_else(String::new, |at| format!(", removed {}", format_timestamp(at, now))),
         repository.clone_url.as_ref().map_or_else(String::new, |url| format!("{url}\n")),
-        format_count(repository.replication_factor, "copy"),
-        format_count(repository.voter_count, "seat"),
+        format_count(repository.replication_factor, "replica"),
+        format_count(repository.voter_count, "voter"),
         quorum(repository.voter_count),
         repository.version,
         repository.checksum.as_deref().unwrap_or("-"),
-        repository.push_wait_reason.as_ref().map_or_else(String::new, |why| format!("pushes are blocked: {why}\n")),
+        repository
+            .push_wait_reason
+            .as_ref()
+            .map_or_else(String::new, |reason| format!("pushes are blocked: {reason}\n")),
         output::table(&columns, rows),
-        lifecycle::quarantine_table(&repository.quarantined, now),
+        quarantine_table(&repository.quarantined, now),
     )
 }
 
-async fn set_head(global: &GlobalArgs, name: &str, branch: String, change: ChangeArgs) -> anyhow::Result<Exit> {
+async fn set_head(
+    global: &GlobalArgs,
+    name: &str,
+    branch: String,
+    change: ChangeArgs,
+) -> anyhow::Result<Exit> {
     let request = SetHeadRequest { branch, reason: change.reason, dry_run: change.dry_run };
-    let changed: ChangeResponse = ApiClient::new(global)?.put(&["repositories", name, "head"], &request).await?;
+    let changed: ChangeResponse =
+        ApiClient::new(global)?.put(&["repositories", name, "head"], &request).await?;
     output::print_value(global.output, &changed, || changed.message.clone())?;
     Ok(Exit::Done)
 }
 
-async fn set_replicas(global: &GlobalArgs, name: &str, replication_factor: u32, change: ChangeArgs) -> anyhow::Result<Exit> {
-    let request = SetReplicationFactorRequest { replication_factor, reason: change.reason, dry_run: change.dry_run };
-    let changed: ChangeResponse = ApiClient::new(global)?.put(&["repositories", name, "wanted"], &request).await?;
+async fn set_replicas(
+    global: &GlobalArgs,
+    name: &str,
+    replication_factor: u32,
+    change: ChangeArgs,
+) -> anyhow::Result<Exit> {
+    let request = SetReplicationFactorRequest {
+        replication_factor,
+        reason: change.reason,
+        dry_run: change.dry_run,
+    };
+    let changed: ChangeResponse = ApiClient::new(global)?
+        .put(&["repositories", name, "replication-factor"], &request)
+        .await?;
     output::print_value(global.output, &changed, || changed.message.clone())?;
     Ok(Exit::Done)
+}
+
+async fn remove(
+    global: &GlobalArgs,
+    name: &str,
+    yes: bool,
+    change: ChangeArgs,
+) -> anyhow::Result<Exit> {
+    let Some(reason) = change.reason.filter(|reason| !reason.trim().is_empty()) else {
+        return Err(CliError::missing_reason("removing a repository requires --reason").into());
+    };
+    let client = ApiClient::new(global)?;
+    if !yes && !change.dry_run {
+        let repository: RepositoryDetails = client.get(&["repositories", name], &[]).await?;
+        confirm_removal(&repository.name, repository.replicas.len())?;
+    }
+    let request = RemoveRepositoryRequest { reason, dry_run: change.dry_run };
+    let changed: ChangeResponse = client.post(&["repositories", name, "remove"], &request).await?;
+    print_response(global, &changed)
+}
+
+/// Prompts the user to confirm by typing the repository name.
+fn confirm_removal(name: &str, replicas: usize) -> anyhow::Result<()> {
+    eprint!(
+        "This removes {name} and its {}. Type the name to continue: ",
+        counted(replicas as u64, "replica")
+    );
+    std::io::stderr().flush()?;
+    let mut typed = String::new();
+    std::io::stdin().read_line(&mut typed)?;
+    if typed.trim() == name {
+        return Ok(());
+    }
+    Err(CliError::new(
+        Exit::Unsafe,
+        format!("the input does not match {name}; nothing was removed"),
+    )
+    .hint("pass --yes to skip the confirmation")
+    .into())
+}
+
+async fn adopt(
+    global: &GlobalArgs,
+    name: &str,
+    from: String,
+    yes: bool,
+    change: ChangeArgs,
+) -> anyhow::Result<Exit> {
+    let Some(reason) = change.reason.filter(|reason| !reason.trim().is_empty()) else {
+        return Err(CliError::missing_reason("adopting a replica requires --reason").into());
+    };
+    if !change.dry_run {
+        let consequence = format!(
+            "the replica on {from} becomes authoritative, regardless of pushes to other replicas"
+        );
+        confirm_by_name(name, &consequence, yes)?;
+    }
+    let request = AdoptReplicaRequest { from, reason, dry_run: change.dry_run };
+    let changed: ChangeResponse =
+        ApiClient::new(global)?.post(&["repositories", name, "adopt"], &request).await?;
+    print_response(global, &changed)
+}
+
+async fn undelete(
+    global: &GlobalArgs,
+    name: &str,
+    new_name: Option<String>,
+    change: ChangeArgs,
+) -> anyhow::Result<Exit> {
+    let request = UndeleteRepositoryRequest {
+        name: new_name,
+        reason: change.reason,
+        dry_run: change.dry_run,
+    };
+    let changed: ChangeResponse =
+        ApiClient::new(global)?.post(&["repositories", name, "undelete"], &request).await?;
+    print_response(global, &changed)
+}
+
+async fn rename(
+    global: &GlobalArgs,
+    name: &str,
+    new_name: String,
+    change: ChangeArgs,
+) -> anyhow::Result<Exit> {
+    let request =
+        RenameRepositoryRequest { name: new_name, reason: change.reason, dry_run: change.dry_run };
+    let changed: ChangeResponse =
+        ApiClient::new(global)?.put(&["repositories", name, "name"], &request).await?;
+    print_response(global, &changed)
+}
+
+fn print_response(global: &GlobalArgs, changed: &ChangeResponse) -> anyhow::Result<Exit> {
+    output::print_value(global.output, changed, || changed.message.clone())?;
+    Ok(Exit::Done)
+}
+
+/// Renders removed repositories as a table.
+fn removed_table(rows: &[RepositorySummary]) -> String {
+    let now = clock::now();
+    let cells = rows.iter().map(|row| {
+        vec![
+            row.id.to_string(),
+            row.name.clone(),
+            format_optional_timestamp(row.removed_at, now),
+            size(row.bytes),
+        ]
+    });
+    output::table(&["ID", "NAME", "REMOVED", "SIZE"], cells)
+}
+
+/// Renders quarantined replicas as a table, or an empty string if there are none.
+fn quarantine_table(replicas: &[QuarantinedReplicaDetails], now: Timestamp) -> String {
+    if replicas.is_empty() {
+        return String::new();
+    }
+    let rows = replicas.iter().map(|replica| {
+        vec![
+            replica.fileserver.clone(),
+            format_timestamp(replica.since, now),
+            size(replica.bytes),
+            replica.path.clone(),
+            replica.reason.clone(),
+        ]
+    });
+    let columns = ["QUARANTINED ON", "SINCE", "SIZE", "PATH", "REASON"];
+    format!("\n{}", output::table(&columns, rows))
 }

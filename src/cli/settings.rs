@@ -1,19 +1,28 @@
 //! `trued config`, and configuration loading for all commands.
+//!
+//! `trued config check --connect` connects as startup does, so it reports the same errors. The
+//! database is not modified. One Redis key is written with a one-minute expiry, because only a
+//! write shows that Redis accepts writes.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Once};
+
+use trued_config::{Config, ConfigLayers};
+use trued_db::address;
+use trued_goals::Goal;
+use trued_goals::file::stem;
+use trued_goals::overrides::{invalid_override_errors, unknown_goal_errors};
+use trued_goals::session::GoalEvaluator;
+use trued_model::rng::Rng;
+use trued_planner::{RepairSet, library};
+use trued_server::settings::{goal_override, read};
+use trued_server::{ProcessConfig, credentials, database, wiring};
 
 use super::args::{ConfigCommand, ConfigSubcommand, GlobalArgs};
-use super::failure::{Exit, CliError};
+use super::failure::{CliError, Exit};
 use super::output;
-use trued_config::value::mask_url;
-use trued_config::{Config, ConfigError, ConfiguredGoalOverride, ConfigLayers};
-use trued_goals::overrides::GoalOverride;
-use std::path::{Path, PathBuf};
-use std::sync::Once;
-
-pub mod goals;
-mod connectivity;
-
-/// Path of the system-wide configuration file.
-const SYSTEM_CONFIG_PATH: &str = "/etc/trued/trued.toml";
+use crate::goal::files;
 
 /// Ensures that warnings are logged once, although some commands load the configuration repeatedly.
 static WARNINGS_LOGGED: Once = Once::new();
@@ -23,36 +32,21 @@ static WARNINGS_LOGGED: Once = Once::new();
 /// # Errors
 /// Returns the first configuration error.
 pub fn layers(global: &GlobalArgs) -> anyhow::Result<ConfigLayers> {
-    let layers = read(global)?;
+    let layers = read(global.config.as_deref())?;
     WARNINGS_LOGGED.call_once(|| {
         layers.unknown_variables().for_each(|(_, warning)| tracing::warn!("{warning}"));
-        layers.weekday_warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
     });
     Ok(layers)
-}
-
-/// Returns the keys whose values have changed since `since` was loaded.
-///
-/// # Errors
-/// Fails if the current configuration is invalid.
-pub fn changed_keys(global: &GlobalArgs, since: &ConfigLayers) -> Result<Vec<String>, ConfigError> {
-    let now = read(global)?.with_flags_of(since);
-    Config::from_layers(&now)?;
-    Ok(since.changed_keys(&now))
 }
 
 /// Returns the trace collector URL for telemetry setup. Returns `None` for an invalid
 /// configuration, which the command reports later.
 #[must_use]
 pub fn trace_endpoint(global: &GlobalArgs) -> Option<String> {
-    read(global).ok().map(|layers| layers.text("telemetry.otlp")).filter(|endpoint| !endpoint.is_empty())
-}
-
-fn read(global: &GlobalArgs) -> Result<ConfigLayers, ConfigError> {
-    // Skip variables that are not UTF-8, since they cannot be configuration keys.
-    let environment = std::env::vars_os()
-        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-    ConfigLayers::load(Path::new(SYSTEM_CONFIG_PATH), global.config.as_deref(), environment)
+    read(global.config.as_deref())
+        .ok()
+        .map(|layers| layers.text("telemetry.otlp"))
+        .filter(|endpoint| !endpoint.is_empty())
 }
 
 /// Loads the configuration and applies the flags that were given.
@@ -73,41 +67,48 @@ pub fn with_flags(
     Ok((layers, config))
 }
 
+/// Loads the configuration of a long-running command.
+///
+/// # Errors
+/// Returns the first configuration error.
+pub fn for_process(
+    global: &GlobalArgs,
+    flags: &[(&str, &str, Option<String>)],
+) -> anyhow::Result<ProcessConfig> {
+    let (layers, config) = with_flags(global, flags)?;
+    Ok(ProcessConfig { config, layers, file: global.config.clone() })
+}
+
+/// Loads the configured repairs.
+///
+/// # Errors
+/// Fails if the configuration or a file is invalid.
+pub fn repairs(global: &GlobalArgs) -> anyhow::Result<RepairSet> {
+    let (layers, config) = with_flags(global, &[])?;
+    trued_server::files::locate(&layers, &config).repairs()
+}
+
+/// Lists the configured repair files. The list is empty if the built-in repairs are used.
+///
+/// # Errors
+/// Fails if the configuration is invalid or the directory cannot be read.
+pub fn repair_files(global: &GlobalArgs) -> anyhow::Result<Vec<PathBuf>> {
+    let (layers, config) = with_flags(global, &[])?;
+    Ok(trued_server::files::locate(&layers, &config)
+        .repairs
+        .map(|path| library::list_files(&path))
+        .transpose()?
+        .unwrap_or_default())
+}
+
 /// Returns the database URL from the flag or the configuration.
 ///
 /// # Errors
 /// Fails if no database is configured.
 pub fn database_url(global: &GlobalArgs, flag: Option<&str>) -> anyhow::Result<String> {
-    let (_, config) = with_flags(global, &[("--database-url", "database.url", flag.map(ToOwned::to_owned))])?;
-    require_database_url(config.database_url)
-}
-
-/// Returns `url` if it is not empty.
-///
-/// # Errors
-/// Fails if no database is configured.
-pub fn require_database_url(url: String) -> anyhow::Result<String> {
-    if url.is_empty() {
-        return Err(CliError::usage("no database is configured")
-            .hint("set --database-url, TRUED_DATABASE__URL, or database.url in the configuration")
-            .into());
-    }
-    Ok(url)
-}
-
-/// Locates a directory of built-in files. If the default path does not exist, searches the
-/// executable's ancestors and then `/usr/share/trued`.
-#[must_use]
-pub fn locate_builtin_directory(layers: &ConfigLayers, key: &str, configured: &Path) -> PathBuf {
-    if !layers.is_default(key) || configured.is_dir() {
-        return configured.to_owned();
-    }
-    let executable = std::env::current_exe().unwrap_or_default();
-    let candidates = executable.ancestors().skip(1).take(4).map(|ancestor| ancestor.join(configured));
-    candidates
-        .chain([Path::new("/usr/share/trued").join(configured)])
-        .find(|path| path.is_dir())
-        .unwrap_or_else(|| configured.to_owned())
+    let (_, config) =
+        with_flags(global, &[("--database-url", "database.url", flag.map(ToOwned::to_owned))])?;
+    database::require_url(config.database_url)
 }
 
 /// Runs `trued config check` or `trued config show`.
@@ -119,14 +120,11 @@ pub async fn run(global: &GlobalArgs, args: &ConfigCommand) -> anyhow::Result<Ex
     let config = Config::from_layers(&layers)?;
     match &args.verb {
         ConfigSubcommand::Check { connect } => {
-            if !layers.weekday_warnings().is_empty() {
-                return Err(CliError::usage(layers.weekday_warnings().join("; ")).into());
-            }
-            goals::check(global, &config)?;
-            let set_count = layers.display_values().iter().filter(|(key, ..)| !layers.is_default(key.name)).count();
+            check(global, &config)?;
+            let set_count = layers.explicit_values().count();
             let mut message = format!("the configuration is valid; {set_count} keys are set");
             if *connect {
-                let connectivity = Box::pin(connectivity::check_all(&config)).await?;
+                let connectivity = Box::pin(check_connectivity(&config)).await?;
                 message = format!("{message}; {connectivity}");
             }
             output::print_message(global.output, &message)?;
@@ -136,18 +134,8 @@ pub async fn run(global: &GlobalArgs, args: &ConfigCommand) -> anyhow::Result<Ex
     Ok(Exit::Done)
 }
 
-/// Converts a goal override from the configuration to a [`GoalOverride`].
-#[must_use]
-pub fn setting(configured: ConfiguredGoalOverride) -> GoalOverride {
-    GoalOverride { goal: configured.goal, name: configured.name, value: configured.value, origin: configured.origin }
-}
-
 fn show(global: &GlobalArgs, layers: &ConfigLayers, origins: bool) -> anyhow::Result<()> {
-    let keys = layers.display_values().into_iter().map(|(key, value, origin)| (key.name.to_owned(), value, origin));
-    let databases = layers
-        .databases()
-        .map(|(name, url, origin)| (format!("databases.{name}.url"), mask_url(url), origin.clone()));
-    let entries: Vec<_> = keys.chain(databases).chain(layers.webhook_display_values()).collect();
+    let entries = layers.display_values();
     let json: serde_json::Map<_, _> = entries
         .iter()
         .map(|(name, value, origin)| {
@@ -166,4 +154,145 @@ fn show(global: &GlobalArgs, layers: &ConfigLayers, origins: bool) -> anyhow::Re
         });
         lines.collect::<Vec<_>>().join("\n")
     })
+}
+
+/// Placeholder fleet ID for Redis key names, so that no fleet reads the test key.
+const PLACEHOLDER_FLEET_ID: &str = "check";
+
+/// Connects to the database and Redis, and describes their status.
+///
+/// # Errors
+/// Returns the error of the first check that fails.
+pub async fn check_connectivity(config: &Config) -> anyhow::Result<String> {
+    let mut results = Vec::new();
+    if config.database_url.is_empty() {
+        results.push("no database is configured");
+    } else {
+        database::open_ready(&config.database_url).await?.close().await;
+        results.push("the database is reachable and its schema is up to date");
+    }
+    let rng = Arc::new(Rng::new(credentials::random_seed()?));
+    if let Some(redis) = wiring::redis_transport(config, PLACEHOLDER_FLEET_ID, &rng)? {
+        Box::pin(redis.check_writable()).await.map_err(|problem| {
+            CliError::new(Exit::Unreachable, format!("Redis: {problem}")).hint(
+                "check redis.url; components start without Redis, but repairs begin slightly later",
+            )
+        })?;
+        results.push("Redis accepts writes");
+    }
+    Ok(results.join("; "))
+}
+
+/// Selects goal variants when no database is configured. `trued up` uses SQLite by default.
+const FALLBACK_DATABASE_URL: &str = "sqlite:trued.db";
+
+/// Rejects overrides that do not match the goal files. Does not connect to a database.
+///
+/// `config check` rejects invalid overrides. Startup only logs them, and `status` reports
+/// `OVERRIDE_INVALID` until they are fixed. Goal files can change or disappear at run time, and
+/// that must not prevent a controller from restarting.
+///
+/// # Errors
+/// The error lists the line, key and allowed values of each invalid override.
+pub fn check(global: &GlobalArgs, config: &Config) -> anyhow::Result<()> {
+    let settings: Vec<_> = config.goals.overrides.iter().cloned().map(goal_override).collect();
+    if settings.is_empty() {
+        return Ok(());
+    }
+    let directory = files::directory(global)?;
+    let files = match files::list(&directory) {
+        Ok(files) => files,
+        // An agent host may share the fleet's configuration without having goal files.
+        Err(error) => {
+            tracing::warn!("{error}: [goal.NAME] overrides were not validated");
+            return Ok(());
+        }
+    };
+    let names: Vec<_> = files.iter().filter_map(|file| Some(stem(file)?.0)).collect();
+    let unknown = unknown_goal_errors(&settings, &names);
+    if !unknown.is_empty() {
+        let hint = format!("goals are loaded from {}", directory.display());
+        return Err(CliError::usage(unknown.join("; ")).hint(hint).into());
+    }
+    let goals = parse_goals(&files, &offline_evaluator(config)?);
+    match invalid_override_errors(&settings, |name| goals.get(name)).as_slice() {
+        [] => Ok(()),
+        errors => Err(CliError::usage(errors.join("; ")).into()),
+    }
+}
+
+/// Builds the goal evaluator without connecting to a database.
+fn offline_evaluator(config: &Config) -> anyhow::Result<GoalEvaluator> {
+    let url = Some(config.database_url.as_str())
+        .filter(|url| !url.is_empty())
+        .unwrap_or(FALLBACK_DATABASE_URL);
+    let others = config.databases.iter();
+    let fleet = GoalEvaluator::new(&address::split_hosts(url).swap_remove(0));
+    let all = others.fold(fleet, |source, (name, url)| source?.with_database(name, url));
+    Ok(all.map_err(|problem| CliError::usage(problem.message))?)
+}
+
+/// Parses the goals that would be active, keyed by name. Invalid files are left to `goal check`.
+fn parse_goals(files: &[PathBuf], source: &GoalEvaluator) -> BTreeMap<String, Goal> {
+    let mut goals = BTreeMap::new();
+    for file in files {
+        let Some((name, variant)) = stem(file) else { continue };
+        let matches_engine = variant.is_none_or(|engine| engine == source.engine());
+        if !matches_engine || (variant.is_none() && goals.contains_key(name)) {
+            continue;
+        }
+        let Ok(text) = std::fs::read_to_string(file) else { continue };
+        if let Ok(goal) = Goal::parse(file, &text, source.engine_of(&text)) {
+            goals.insert(name.to_owned(), goal);
+        }
+    }
+    goals
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use trued_goals::overrides::GoalOverride;
+
+    #[test]
+    fn invalid_override_reports_line_and_allowed_values() {
+        let directory = tempfile::tempdir().unwrap();
+        let text = "-- goal: x\n-- summary: X.\n-- subject: key\n-- repair: mend\n-- param: age = 7d\n\
+             --\nSELECT 'a' AS key WHERE :age > 0\n";
+        std::fs::write(directory.path().join("x.sqlite.sql"), text).unwrap();
+        std::fs::write(directory.path().join("x.sql"), text.replace("age", "other")).unwrap();
+        std::fs::write(directory.path().join("broken.sql"), "SELECT").unwrap();
+        let files = files::list(directory.path()).unwrap();
+        let goals = parse_goals(&files, &GoalEvaluator::new(FALLBACK_DATABASE_URL).unwrap());
+        let set = |goal: &str, name: &str, value: &str| GoalOverride {
+            goal: goal.into(),
+            name: name.into(),
+            value: value.into(),
+            origin: "trued.toml:3".into(),
+        };
+        let valid = [
+            set("x", "param.age", "1d"),
+            set("x", "mode", "observe"),
+            set("broken", "param.y", "1"),
+        ];
+        let errors = |set: &[GoalOverride]| invalid_override_errors(set, |name| goals.get(name));
+        assert_eq!(errors(&valid), Vec::<String>::new());
+        let invalid = [
+            set("x", "param.aeg", "1d"),
+            set("x", "param.age", "soon"),
+            set("x", "breaker", "much"),
+        ];
+        let messages = errors(&invalid);
+        assert_eq!(messages.len(), 3, "{messages:?}");
+        assert!(
+            messages.iter().all(|message| message.starts_with("trued.toml:3: goal.x.")),
+            "{messages:?}"
+        );
+        assert!(
+            messages[0]
+                .contains("did you mean \"param.age\"? (keys: mode, schedule, breaker, param.age)"),
+            "{messages:?}"
+        );
+        assert!(messages[1].contains("\"soon\" does not match the type"), "{messages:?}");
+    }
 }

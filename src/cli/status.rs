@@ -1,24 +1,27 @@
 //! `trued status`: a fleet summary that fits in 80 columns and 24 lines.
 
-use super::args::{StatusArgs, GlobalArgs};
+use std::fmt::Write as _;
+
+use trued_api_types::{
+    BacklogForecast, BackpressureStatus, CircuitBreakerStatus, ComponentStatus, DrainSummary,
+    FileserverSummary, FleetStatus, GoalForecast, GoalSummary, HealthCode, MutedCode, mutes,
+    needs_attention,
+};
+use trued_model::Timestamp;
+use trued_model::fleet::Health;
+use trued_model::goal::GoalState;
+use trued_model::grant::Role;
+use trued_model::humanize::format_list;
+use trued_runtime::clock;
+
+use super::args::{GlobalArgs, StatusArgs};
 use super::client::ApiClient;
 use super::command_hint::command;
 use super::failure::Exit;
-use super::output::{self, format_duration, format_estimate, counted, truncate, format_number, wrap_text};
-use super::watch::watch;
-use trued_runtime::clock;
-use trued_api::health_checks::muted;
-use trued_api::types::{
-    BacklogForecast, CircuitBreakerStatus, GoalForecast, GoalSummary, HealthCode, MutedCode, BackpressureStatus, FleetStatus, needs_attention,
+use super::output::{
+    self, counted, format_duration, format_estimate, format_number, truncate, wrap_text,
 };
-use trued_model::Millis;
-use trued_model::goal::GoalState;
-use std::fmt::Write as _;
-
-mod fleet;
-mod layout;
-
-use layout::DetailList;
+use super::watch::watch;
 
 /// Width of the smallest supported terminal.
 const WIDTH: usize = 80;
@@ -27,7 +30,8 @@ const HEIGHT: usize = 23;
 
 /// Health codes that are printed in detail because no other line covers them: dependencies,
 /// configuration and pushes.
-const DETAILED_CODES: [&str; 5] = ["SQL_AWAY", "REDIS_AWAY", "REPAIR_INVALID", "SETTING_UNFIT", "PUSHES_FAILING"];
+const DETAILED_CODES: [&str; 5] =
+    ["DATABASE_DOWN", "REDIS_DOWN", "REPAIR_INVALID", "OVERRIDE_INVALID", "PUSHES_FAILING"];
 
 /// Runs `trued status`.
 ///
@@ -39,7 +43,8 @@ pub async fn run(global: &GlobalArgs, args: &StatusArgs) -> anyhow::Result<Exit>
     let format_command = |arguments: &str| command(global, arguments);
     let text = |status: &FleetStatus| render(status, clock::now(), args.all, &format_command);
     if args.watch.watch {
-        return watch(global, &args.watch, fetch, |status| text(status).trim_end().to_owned()).await;
+        return watch(global, &args.watch, fetch, |status| text(status).trim_end().to_owned())
+            .await;
     }
     let status = fetch().await?;
     output::print_value(global.output, &status, || text(&status))?;
@@ -61,24 +66,38 @@ fn exit_code(status: &FleetStatus) -> Exit {
 
 /// Whether the goal is unmet and its warning can be muted but is not.
 fn has_mutable_warning(status: &FleetStatus, goal: &GoalSummary) -> bool {
-    let warning = muted::goal_mute_name(&goal.name);
+    let warning = mutes::goal_mute_name(&goal.name);
     let is_muted = status.health.muted.iter().any(|mute| mute.code == warning);
-    goal.state == GoalState::Unmet && !is_muted && muted::unmutable_code(&warning).is_none()
+    goal.state == GoalState::Unmet && !is_muted && mutes::unmutable_code(&warning).is_none()
 }
 
 /// Whether goal states are out of date because evaluations cannot be recorded.
 fn is_database_down(status: &FleetStatus) -> bool {
-    status.health.codes.iter().any(|code| code == "SQL_AWAY")
+    status.health.codes.iter().any(|code| code == "DATABASE_DOWN")
 }
 
 /// Renders the status. `format_command` builds a full command line that can be pasted into a shell.
-fn render(status: &FleetStatus, now: Millis, all: bool, format_command: &dyn Fn(&str) -> String) -> String {
-    let lines = [Some(health(status, now)), Some(goals(status)), Some(backlog(status)), backlog_forecast(status)];
-    let lines = lines.into_iter().flatten().chain([fleet::fileservers(status)]);
-    let mut text: String = lines.map(|item| line(&item)).collect();
-    text.extend(fleet::components(status, now).into_iter().map(|lines| lines + "\n"));
-    let mut lists = details(status, now, format_command);
-    let omitted = if all { 0 } else { layout::fit(&mut lists, HEIGHT.saturating_sub(text.lines().count())) };
+fn render(
+    status: &FleetStatus,
+    now: Timestamp,
+    all: bool,
+    format_command: &dyn Fn(&str) -> String,
+) -> String {
+    let lines = [
+        Some(health_line(status, now)),
+        Some(goals_line(status)),
+        Some(backlog_line(status)),
+        forecast_line(status),
+    ];
+    let lines = lines.into_iter().flatten().chain([fileservers_line(status)]);
+    let mut text: String = lines.map(|item| truncate_line(&item)).collect();
+    text.extend(component_lines(status, now).into_iter().map(|lines| lines + "\n"));
+    let mut lists = detail_lists(status, now, format_command);
+    let omitted = if all {
+        0
+    } else {
+        trim_to_height(&mut lists, HEIGHT.saturating_sub(text.lines().count()))
+    };
     text.extend(lists.concat());
     if omitted > 0 {
         let _ = writeln!(text, "  → {} # {omitted} more", format_command("status --all"));
@@ -87,51 +106,76 @@ fn render(status: &FleetStatus, now: Millis, all: bool, format_command: &dyn Fn(
 }
 
 /// Truncates text to one terminal line.
-fn line(text: &str) -> String {
+fn truncate_line(text: &str) -> String {
     truncate(text.trim_end(), WIDTH) + "\n"
 }
 
 /// Wraps text without truncation, with a label in the first column.
-fn labelled(label: &str, text: &str) -> String {
+fn wrap_with_label(label: &str, text: &str) -> String {
     const COLUMN: &str = "            ";
     let lines = wrap_text(&format!("{COLUMN}{text}"), WIDTH, COLUMN);
     format!("{label}{}\n", lines.get(label.len()..).unwrap_or_default())
 }
 
 /// Builds the detail lists that follow the summary lines.
-fn details(status: &FleetStatus, now: Millis, format_command: &dyn Fn(&str) -> String) -> Vec<DetailList> {
-    let needs_attention = |goal: &&GoalSummary| goal.state != GoalState::Met || goal.error.is_some() || needs_attention(goal);
-    let mut goals: Vec<_> = status.goals.iter().filter(needs_attention).collect();
-    goals.sort_by_key(|goal| (goal.file_error.is_none(), goal.error.is_none(), goal.state == GoalState::Met));
+fn detail_lists(
+    status: &FleetStatus,
+    now: Timestamp,
+    format_command: &dyn Fn(&str) -> String,
+) -> Vec<DetailList> {
+    let is_listed = |goal: &&GoalSummary| {
+        goal.state != GoalState::Met || goal.error.is_some() || needs_attention(goal)
+    };
+    let mut goals: Vec<_> = status.goals.iter().filter(is_listed).collect();
+    goals.sort_by_key(|goal| {
+        (goal.file_error.is_none(), goal.error.is_none(), goal.state == GoalState::Met)
+    });
     let mut breakers: Vec<_> = status.breakers.iter().collect();
     breakers.sort_by_key(|breaker| !breaker.tripped);
-    let breakers = status.backpressure.iter().map(format_backpressure).chain(breakers.into_iter().map(blocked));
+    let breakers = status
+        .backpressure
+        .iter()
+        .map(format_backpressure)
+        .chain(breakers.into_iter().map(format_breaker));
     let codes = |selected: &'static [&str]| {
         status.health.details.iter().filter(|item| selected.contains(&item.code.as_str()))
     };
     let format_code = |item: &HealthCode| {
-        wrap_text(&format!("  {}: {}", item.code, item.message), WIDTH, "    ") + "\n" + &format_hint(item)
+        wrap_text(&format!("  {}: {}", item.code, item.message), WIDTH, "    ")
+            + "\n"
+            + &format_hint(item)
     };
     vec![
-        goals.into_iter().map(|item| goal(status, item, now)).collect(),
-        tips(status, format_command),
-        status.fileservers.iter().filter_map(fleet::format_unreachable).map(|item| line(&item)).collect(),
-        status.drains.iter().filter_map(fleet::format_drain_eta).map(|item| line(&item)).collect(),
+        goals.into_iter().map(|item| format_goal(status, item, now)).collect(),
+        suggested_commands(status, format_command),
+        status
+            .fileservers
+            .iter()
+            .filter_map(format_unreachable)
+            .map(|item| truncate_line(&item))
+            .collect(),
+        status
+            .drains
+            .iter()
+            .filter_map(format_drain_eta)
+            .map(|item| truncate_line(&item))
+            .collect(),
         codes(&DETAILED_CODES).map(format_code).collect(),
-        breakers.map(|item| labelled("BRAKE", &item)).collect(),
-        codes(&["GOAL_BRAKED"]).map(format_hint).collect(),
-        status.health.muted.iter().map(|mute| line(&muted(mute, now))).collect(),
-        status.notes.iter().map(|note| labelled("NOTE", note)).collect(),
-        stuck(status.backlog.stuck).into_iter().collect(),
+        breakers.map(|item| wrap_with_label("BREAKER", &item)).collect(),
+        codes(&["BREAKER_OPEN"]).map(format_hint).collect(),
+        status.health.muted.iter().map(|mute| truncate_line(&format_mute(mute, now))).collect(),
+        status.notes.iter().map(|note| wrap_with_label("NOTE", note)).collect(),
+        format_stuck(status.backlog.stuck).into_iter().collect(),
     ]
 }
 
 /// Formats the state, file error and pause of a goal that needs attention.
-fn goal(status: &FleetStatus, goal: &GoalSummary, now: Millis) -> String {
+fn format_goal(status: &FleetStatus, goal: &GoalSummary, now: Timestamp) -> String {
     // A forecast does not apply while the goal is paused.
     let forecast = status.forecasts.iter().find(|item| item.goal == goal.name && !goal.is_paused());
     let forecast_text = forecast.map(format_forecast).unwrap_or_default();
-    let mut text = wrap_text(&format!("{}{forecast_text}", format_goal_state(goal)), WIDTH, "    ") + "\n";
+    let mut text =
+        wrap_text(&format!("{}{forecast_text}", format_goal_state(goal)), WIDTH, "    ") + "\n";
     if let Some(error) = &goal.file_error {
         // Do not truncate: the location and code are the useful parts.
         let description = if goal.no_version {
@@ -139,31 +183,45 @@ fn goal(status: &FleetStatus, goal: &GoalSummary, now: Millis) -> String {
         } else {
             "invalid file; using the previous version"
         };
-        let _ = writeln!(text, "{}", wrap_text(&format!("    {description}: {error}"), WIDTH, "      "));
+        let _ = writeln!(
+            text,
+            "{}",
+            wrap_text(&format!("    {description}: {error}"), WIDTH, "      ")
+        );
     }
     if let Some(pause) = &goal.paused {
-        let until = pause.until.map_or(String::new(), |until| format!(" for {}", format_duration(until - now)));
+        let until = pause
+            .until
+            .map_or(String::new(), |until| format!(" for {}", format_duration(until - now)));
         let description = if pause.no_effect { "no repair to block; paused" } else { "PAUSED" };
-        text += &line(&format!("    {description}{until} by {}: {}", pause.by, pause.reason));
+        text +=
+            &truncate_line(&format!("    {description}{until} by {}: {}", pause.by, pause.reason));
     }
     text
 }
 
-fn stuck(count: i64) -> Option<String> {
+fn format_stuck(count: i64) -> Option<String> {
     let need = if count == 1 { "needs" } else { "need" };
-    (count > 0).then(|| line(&format!("STUCK       {count} {need} an operator → trued backlog --state stuck")))
+    (count > 0).then(|| {
+        truncate_line(&format!(
+            "STUCK       {count} {need} an operator → trued backlog --state stuck"
+        ))
+    })
 }
 
 /// Suggests commands that show more detail. Each names the first applicable goal, so that it can be
 /// pasted.
-fn tips(status: &FleetStatus, format_command: &dyn Fn(&str) -> String) -> DetailList {
+fn suggested_commands(status: &FleetStatus, format_command: &dyn Fn(&str) -> String) -> DetailList {
     let first = |predicate: fn(&FleetStatus, &GoalSummary) -> bool| {
         status.goals.iter().find(|goal| predicate(status, goal)).map(|goal| goal.name.as_str())
     };
-    let found = first(|_, goal| goal.findings > 0).map(|name| format_command(&format!("goal run {name}")));
-    let warning =
-        first(has_mutable_warning).map(|name| format_command(&format!("health mute GOAL_UNMET:{name} --for 2h --reason TEXT")));
-    let failed = first(|_, goal| goal.error.is_some()).map(|name| format_command(&format!("goal show {name}")));
+    let found =
+        first(|_, goal| goal.findings > 0).map(|name| format_command(&format!("goal run {name}")));
+    let warning = first(has_mutable_warning).map(|name| {
+        format_command(&format!("health mute GOAL_UNMET:{name} --for 2h --reason TEXT"))
+    });
+    let failed = first(|_, goal| goal.error.is_some())
+        .map(|name| format_command(&format!("goal show {name}")));
     // Findings of goals without a repair are not in the backlog.
     let repairs = (found.is_some() && status.backlog.total > 0).then(|| format_command("backlog"));
     let all = [
@@ -172,27 +230,34 @@ fn tips(status: &FleetStatus, format_command: &dyn Fn(&str) -> String) -> Detail
         (warning, "mute the warning"),
         (failed, "show the full error"),
     ];
-    all.into_iter().filter_map(|(command, description)| Some(tip(&command?, description))).collect()
+    all.into_iter()
+        .filter_map(|(command, description)| Some(format_suggestion(&command?, description)))
+        .collect()
 }
 
 /// Formats a command with its purpose as a shell comment. If both do not fit on one line, the
 /// purpose moves to the next.
-fn tip(command: &str, description: &str) -> String {
+fn format_suggestion(command: &str, description: &str) -> String {
     let line = format!("  → {command} # {description}\n");
-    if line.trim_end().chars().count() <= WIDTH { line } else { format!("  → {command}\n    {description}\n") }
+    if line.trim_end().chars().count() <= WIDTH {
+        line
+    } else {
+        format!("  → {command}\n    {description}\n")
+    }
 }
 
 fn format_hint(item: &HealthCode) -> String {
     wrap_text(&format!("  → {}", item.hint), WIDTH, "    ") + "\n"
 }
 
-fn format_backpressure(pressure: &BackpressureStatus) -> String {
-    let BackpressureStatus { name, rate_percent: rate, round_trip_ms, .. } = pressure;
-    let latency = round_trip_ms.map_or_else(String::new, |ms| format!(": database latency is {ms} ms"));
+fn format_backpressure(backpressure: &BackpressureStatus) -> String {
+    let BackpressureStatus { name, rate_percent: rate, round_trip_ms, .. } = backpressure;
+    let latency =
+        round_trip_ms.map_or_else(String::new, |ms| format!(": database latency is {ms} ms"));
     format!("{name} throttles dispatch and evaluation to {rate} %{latency}")
 }
 
-fn blocked(breaker: &CircuitBreakerStatus) -> String {
+fn format_breaker(breaker: &CircuitBreakerStatus) -> String {
     let CircuitBreakerStatus { name, reason, held: blocked, .. } = breaker;
     if breaker.tripped {
         return format!("{name} blocks {}: {reason}", format_number(*blocked));
@@ -201,25 +266,33 @@ fn blocked(breaker: &CircuitBreakerStatus) -> String {
 }
 
 /// Formats a mute. The code's message is omitted, since the operator who muted it already knows it.
-fn muted(MutedCode { code, by, reason, until, .. }: &MutedCode, now: Millis) -> String {
+fn format_mute(MutedCode { code, by, reason, until, .. }: &MutedCode, now: Timestamp) -> String {
     format!("MUTED       {code} for {} by {by}: {reason}", format_duration(until - now))
 }
 
-fn health(status: &FleetStatus, now: Millis) -> String {
+fn health_line(status: &FleetStatus, now: Timestamp) -> String {
     let last = status.goals.iter().filter_map(|goal| goal.evaluated_at).max();
-    let evaluated =
-        last.map_or("never evaluated".to_owned(), |at| format!("evaluated {} ago", format_duration(now - at)));
+    let evaluated = last.map_or("never evaluated".to_owned(), |at| {
+        format!("evaluated {} ago", format_duration(now - at))
+    });
     format!("HEALTH      {}   {evaluated}   {}", status.health.level, status.health.codes.join(" "))
 }
 
-fn goals(status: &FleetStatus) -> String {
+fn goals_line(status: &FleetStatus) -> String {
     let goals = &status.goals;
     let count_in_state = |state| goals.iter().filter(|goal| goal.state == state).count();
     if is_database_down(status) {
         let met = count_in_state(GoalState::Met);
-        return format!("GOALS       NOT KNOWN now   {met} of {} met at the last evaluation", goals.len());
+        return format!(
+            "GOALS       UNKNOWN   {met} of {} met at the last evaluation",
+            goals.len()
+        );
     }
-    let mut line = format!("GOALS       {} met   {} unmet", count_in_state(GoalState::Met), count_in_state(GoalState::Unmet));
+    let mut line = format!(
+        "GOALS       {} met   {} unmet",
+        count_in_state(GoalState::Met),
+        count_in_state(GoalState::Unmet)
+    );
     if count_in_state(GoalState::Unknown) > 0 {
         let _ = write!(line, "   {} UNKNOWN", count_in_state(GoalState::Unknown));
     }
@@ -239,13 +312,15 @@ fn format_goal_state(goal: &GoalSummary) -> String {
         let bound = if goal.is_lower_bound { "at least " } else { "" };
         let _ = write!(line, ", {bound}{}", counted(goal.findings.unsigned_abs(), "finding"));
     }
-    if let Some(error) = goal.error.as_ref().filter(|error| goal.file_error.as_ref() != Some(*error)) {
+    if let Some(error) =
+        goal.error.as_ref().filter(|error| goal.file_error.as_ref() != Some(*error))
+    {
         let _ = write!(line, ": {error}");
     }
     line
 }
 
-fn backlog(status: &FleetStatus) -> String {
+fn backlog_line(status: &FleetStatus) -> String {
     let backlog = &status.backlog;
     let mut line = format!("BACKLOG     {}", format_number(backlog.total));
     if let Some(oldest) = backlog.oldest_seconds {
@@ -265,19 +340,136 @@ fn backlog(status: &FleetStatus) -> String {
 }
 
 /// Formats the backlog's completion rate and the estimated time until it is empty.
-fn backlog_forecast(status: &FleetStatus) -> Option<String> {
-    let backlog_forecast = BacklogForecast::of(&status.forecasts)?;
-    let empty = |likely| format!("   empty in {}", format_estimate(likely, backlog_forecast.least, backlog_forecast.most));
+fn forecast_line(status: &FleetStatus) -> Option<String> {
+    let forecast = BacklogForecast::of(&status.forecasts)?;
+    let empty =
+        |likely| format!("   empty in {}", format_estimate(likely, forecast.least, forecast.most));
     let is_paused = status.goals.iter().any(|goal| goal.is_paused() && goal.findings > 0);
-    let end = backlog_forecast.likely.filter(|_| !is_paused).map_or_else(String::new, empty);
-    Some(format!("            done {}{end}", backlog_forecast.rate()))
+    let end = forecast.likely.filter(|_| !is_paused).map_or_else(String::new, empty);
+    Some(format!("            done {}{end}", forecast.rate()))
 }
 
 /// Formats a forecast, such as `, met in ~1h23m; limited by per_fileserver on fs-07`.
 fn format_forecast(item: &GoalForecast) -> String {
-    let end = item.seconds.map_or_else(String::new, |seconds| format!(", met in ~{}", format_duration(seconds * 1_000)));
-    let bottleneck = item.bottleneck.as_ref().map_or_else(String::new, |limit| format!("; limited by {limit}"));
+    let end = item.seconds.map_or_else(String::new, |seconds| {
+        format!(", met in ~{}", format_duration(seconds * 1_000))
+    });
+    let bottleneck =
+        item.bottleneck.as_ref().map_or_else(String::new, |limit| format!("; limited by {limit}"));
     format!("{end}{bottleneck}")
+}
+
+/// Maximum number of unreachable components listed by name.
+const MAX_LISTED_COMPONENTS: usize = 5;
+
+/// Formats fileserver counts by health, followed by evacuations.
+fn fileservers_line(status: &FleetStatus) -> String {
+    let count_of =
+        |health| status.fileservers.iter().filter(|server| server.health == health).count();
+    let mut line = format!("FILESERVERS {} online", count_of(Health::Online));
+    for health in [Health::Suspect, Health::Offline] {
+        if count_of(health) > 0 {
+            let _ = write!(line, "   {} {health}", count_of(health));
+        }
+    }
+    for drain in &status.drains {
+        let activity = if drain.lost { "lost" } else { "evacuating" };
+        let _ = write!(line, "   {activity} {} ({}", drain.name, format_drain_progress(drain));
+    }
+    line
+}
+
+/// Formats a fileserver that is not online. Returns `None` if it is online.
+fn format_unreachable(server: &FileserverSummary) -> Option<String> {
+    let counts = if server.counts_for_replication { "still counts" } else { "does not count" };
+    let replicas = counted(server.replicas.unsigned_abs(), "replica");
+    (server.health != Health::Online)
+        .then(|| format!("  {} is {}, {replicas}, {counts}", server.name, server.health))
+}
+
+/// Formats the responding controller, component counts and unreachable components. Returns nothing
+/// if each role has at most one component and all are reachable.
+fn component_lines(status: &FleetStatus, now: Timestamp) -> Vec<String> {
+    let count_of = |role| {
+        status.components.iter().filter(|component| component.role == role).map(|_| 1).sum::<u64>()
+    };
+    let roles = [Role::Controller, Role::Worker, Role::Router];
+    let unreachable: Vec<_> = status.components.iter().filter(|component| component.down).collect();
+    if unreachable.is_empty() && roles.iter().all(|role| count_of(*role) < 2) {
+        return Vec::new();
+    }
+    let responder = status
+        .components
+        .iter()
+        .find(|component| component.is_self)
+        .map(|component| format!("served by {}", component.name));
+    let counts = roles.iter().map(|role| counted(count_of(*role), role.as_str()));
+    let line = responder.into_iter().chain(counts).collect::<Vec<_>>().join("   ");
+    let mut lines = vec![truncate(&format!("COMPONENTS  {line}"), WIDTH)];
+    if !unreachable.is_empty() {
+        let descriptions: Vec<_> =
+            unreachable.into_iter().map(|component| format_last_seen(component, now)).collect();
+        lines.push(wrap_text(
+            &format!("  unreachable: {}", format_list(&descriptions, MAX_LISTED_COMPONENTS)),
+            WIDTH,
+            "    ",
+        ));
+    }
+    lines
+}
+
+/// Formats an unreachable component, such as `worker w-2 for 12m00s`.
+fn format_last_seen(component: &ComponentStatus, now: Timestamp) -> String {
+    let since = component.seen_at.map_or_else(
+        || "since it was added".to_owned(),
+        |at| format!("for {}", format_duration(now - at)),
+    );
+    format!("{} {} {since}", component.role, component.name)
+}
+
+/// Formats evacuation progress: `61 %, ~40m)`, `1 process)` or `empty)`.
+fn format_drain_progress(drain: &DrainSummary) -> String {
+    if drain.left == 0 {
+        return match drain.processes {
+            0 => "empty)".to_owned(),
+            1 => "1 process)".to_owned(),
+            more => format!("{more} processes)"),
+        };
+    }
+    let eta = drain
+        .seconds_left
+        .map_or_else(String::new, |seconds| format!(", ~{}", format_duration(seconds * 1_000)));
+    format!("{} %{eta})", drain.percent)
+}
+
+/// Formats the estimated end of an evacuation. Returns `None` if there is no estimate or the
+/// fileserver is empty.
+fn format_drain_eta(drain: &DrainSummary) -> Option<String> {
+    let likely = drain.seconds_left.filter(|_| drain.left > 0)?;
+    let when = format_estimate(likely, drain.min_seconds_left, drain.max_seconds_left);
+    Some(format!("  {} will be empty in {when}", drain.name))
+}
+
+/// Details of one kind, most important first. Each entry consists of whole lines and is never
+/// split.
+type DetailList = Vec<String>;
+
+/// Drops entries until the lists fit in `lines`, reserving one line for a notice if any are
+/// dropped. Returns the number dropped.
+///
+/// The summary lines must stay visible even when many things fail. The longest list is trimmed
+/// first, so that forty unreachable fileservers do not hide one circuit breaker.
+fn trim_to_height(lists: &mut [DetailList], lines: usize) -> usize {
+    let height = |list: &DetailList| list.iter().map(|entry| entry.lines().count()).sum::<usize>();
+    let mut dropped = 0;
+    while lists.iter().map(height).sum::<usize>() + usize::from(dropped > 0) > lines {
+        let longest = lists.iter_mut().max_by_key(|list| (list.len() > 1, height(list)));
+        if longest.and_then(Vec::pop).is_none() {
+            break;
+        }
+        dropped += 1;
+    }
+    dropped
 }
 
 #[cfg(test)]

@@ -1,11 +1,10 @@
 //! Renders a finding with its evidence, wait reason and attempt history.
 
-use super::output::{format_duration, counted, single_line, format_timestamp};
-use super::remedy::waits_for;
-use trued_db::report::{AttemptRow, BacklogRow, ClosedFindingRow};
-use trued_api::types::FindingDetails;
-use trued_model::Millis;
+use super::output::{counted, format_duration, format_timestamp, single_line};
+use super::remedy::status_with_hint;
 use std::fmt::Write as _;
+use trued_api_types::{AttemptRow, BacklogRow, ClosedFindingRow, FindingDetails};
+use trued_model::Timestamp;
 
 /// Renders a finding's timeline as text.
 #[must_use]
@@ -38,35 +37,45 @@ pub fn render(timeline: &FindingDetails) -> String {
 /// Describes what a finding's repair is doing or waiting for, and until when. Returns `None` if it
 /// has not been planned yet.
 #[must_use]
-pub fn wait_description(row: &BacklogRow, now: Millis) -> Option<String> {
-    let (wait_description, retry_in) = (waits_for(row), row.next_at - now);
-    let when = if retry_in > 0 { format!(" (next check in {})", format_duration(retry_in)) } else { String::new() };
-    (!wait_description.is_empty()).then(|| format!("{wait_description}{when}"))
+pub fn wait_description(row: &BacklogRow, now: Timestamp) -> Option<String> {
+    let (status, retry_in) = (status_with_hint(row), row.next_at - now);
+    let when = if retry_in > 0 {
+        format!(" (next check in {})", format_duration(retry_in))
+    } else {
+        String::new()
+    };
+    (!status.is_empty()).then(|| format!("{status}{when}"))
 }
 
-fn render_open(row: &BacklogRow, now: Millis) -> String {
-    let mut text = format!("FINDING     {} of goal {}: {}\n", row.id, row.goal, single_line(&row.about()));
+fn render_open(row: &BacklogRow, now: Timestamp) -> String {
+    let mut text = format!(
+        "FINDING     {} of goal {}: {}\n",
+        row.id,
+        row.goal,
+        single_line(&row.subject_name())
+    );
     let _ = writeln!(text, "REASON      {}", single_line(row.reason.as_deref().unwrap_or("-")));
     let _ = writeln!(text, "OPENED      {}", format_timestamp(row.opened_at, now));
     let repair = row.repair.as_ref().map(|repair| format!("{repair}, {}", row.state));
     let repair = repair.unwrap_or_else(|| "none (report only)".to_owned());
     let _ = writeln!(text, "REPAIR      {repair}, priority {}", row.priority);
     if let Some(wait_description) = wait_description(row, now) {
-        let _ = writeln!(text, "WAITS FOR   {}", single_line(&wait_description));
+        let _ = writeln!(text, "WAITING FOR {}", single_line(&wait_description));
     }
     let _ = writeln!(text, "RETRIES     {} failed, {} without effect", row.tries, row.ineffective);
     text
 }
 
-fn render_closed(row: &ClosedFindingRow, now: Millis) -> String {
-    let mut text = format!("FINDING     {} of goal {}: {}\n", row.id, row.goal, single_line(&row.subject));
+fn render_closed(row: &ClosedFindingRow, now: Timestamp) -> String {
+    let mut text =
+        format!("FINDING     {} of goal {}: {}\n", row.id, row.goal, single_line(&row.subject));
     let _ = writeln!(text, "REASON      {}", single_line(row.reason.as_deref().unwrap_or("-")));
     let _ = writeln!(text, "OPENED      {}", format_timestamp(row.opened_at, now));
     let _ = writeln!(text, "CLOSED      {}", format_timestamp(row.closed_at, now));
     text
 }
 
-fn format_attempt(row: &AttemptRow, now: Millis) -> String {
+fn format_attempt(row: &AttemptRow, now: Timestamp) -> String {
     let at = row.finished_at.or(row.started_at).unwrap_or(row.queued_at);
     let endpoints = match (&row.source, &row.destination) {
         (Some(source), Some(destination)) => format!(" {source} → {destination}"),
@@ -74,7 +83,13 @@ fn format_attempt(row: &AttemptRow, now: Millis) -> String {
         _ => String::new(),
     };
     let message = single_line(row.message.as_deref().unwrap_or_default());
-    format!("#{} {} {}{endpoints}, {} ago: {message}", row.number, row.repair, row.state, format_duration(now - at))
+    format!(
+        "#{} {} {}{endpoints}, {} ago: {message}",
+        row.number,
+        row.repair,
+        row.state,
+        format_duration(now - at)
+    )
 }
 
 #[cfg(test)]
@@ -94,7 +109,8 @@ mod tests {
             state: FindingState::Stuck,
             priority: 100,
             reason: Some("not in sync".into()),
-            wait_reason: Some("stuck: 12 attempts succeeded, and the goal still returns it".into()),
+            wait_reason: Some("stuck: 12 attempts succeeded, but the goal still returns it".into()),
+            occupied_fileservers: None,
             opened_at: 0,
             tries: 1,
             ineffective: 12,
@@ -116,11 +132,16 @@ mod tests {
             queued_at: 0,
             started_at: Some(0),
             finished_at: Some(30_000),
-            message: Some("2 references changed".into()),
+            message: Some("2 refs changed".into()),
         };
         let evidence = serde_json::json!({ "version": 4 });
-        let timeline =
-            FindingDetails { now: 60_000, open: Some(row), closed: None, evidence, attempts: vec![attempt] };
-        insta::assert_snapshot!(render(&timeline), @"\n        FINDING     7 of goal replicas-match: a/b@fs-2\n        REASON      not in sync\n        OPENED      1970-01-01 00:00:00Z (1m00s ago)\n        REPAIR      resync, stuck, priority 100\n        WAITS FOR   stuck: 12 attempts succeeded, and the goal still returns it\n        RETRIES     1 failed, 12 without effect\n        EVIDENCE\n          version = 4\n        ATTEMPTS    1 attempt, latest first\n          #13 resync succeeded fs-1 → fs-2, 30s ago: 2 references changed\n        ");
+        let timeline = FindingDetails {
+            now: 60_000,
+            open: Some(row),
+            closed: None,
+            evidence,
+            attempts: vec![attempt],
+        };
+        insta::assert_snapshot!(render(&timeline), @"\n        FINDING     7 of goal replicas-match: a/b@fs-2\n        REASON      not in sync\n        OPENED      1970-01-01 00:00:00Z (1m00s ago)\n        REPAIR      resync, stuck, priority 100\n        WAITING FOR stuck: 12 attempts succeeded, but the goal still returns it\n        RETRIES     1 failed, 12 without effect\n        EVIDENCE\n          version = 4\n        ATTEMPTS    1 attempt, latest first\n          #13 resync succeeded fs-1 → fs-2, 30s ago: 2 refs changed\n        ");
     }
 }

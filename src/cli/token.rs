@@ -2,15 +2,19 @@
 
 use super::args::{GlobalArgs, TokenCommand, TokenSubcommand};
 use super::client::ApiClient;
-use super::failure::{Exit, CliError};
-use super::output::{self, format_timestamp, format_optional_timestamp};
-use super::{migrate, settings};
+use super::failure::{CliError, Exit};
+use super::output::{self, format_optional_timestamp, format_timestamp};
+use super::settings;
+use trued_admin::tokens::issue_token;
+use trued_api_types::{
+    ChangeResponse, CreateTokenRequest, CreateTokenResponse, RevokeTokenRequest, TokenDetails,
+    TokenList,
+};
 use trued_config::value;
 use trued_db::audit::{self, AuditEvent};
-use trued_api::types::{ChangeResponse, CreateTokenRequest, RevokeTokenRequest, TokenList, CreateTokenResponse, TokenDetails};
-use trued_api::tokens::issue_token;
-use trued_model::Millis;
+use trued_model::Timestamp;
 use trued_model::operator::Operator;
+use trued_server::database;
 
 /// Runs `trued token`.
 ///
@@ -19,25 +23,40 @@ use trued_model::operator::Operator;
 pub async fn run(global: &GlobalArgs, args: TokenCommand) -> anyhow::Result<Exit> {
     match args.verb {
         TokenSubcommand::Create { name, role, length, database_url, change } => {
-            let lasts_ms = length.map(|text| value::duration(&text)).transpose().map_err(CliError::usage)?;
-            let args = CreateTokenRequest { name, role, ttl_ms: lasts_ms, reason: change.reason, dry_run: change.dry_run };
+            let ttl_ms =
+                length.map(|text| value::duration(&text)).transpose().map_err(CliError::usage)?;
+            let args = CreateTokenRequest {
+                name,
+                role,
+                ttl_ms,
+                reason: change.reason,
+                dry_run: change.dry_run,
+            };
             create(global, &args, database_url.as_deref()).await
         }
         TokenSubcommand::List => list(global).await,
         TokenSubcommand::Revoke { name, change } => {
-            let reason =
-                change.reason.ok_or_else(|| CliError::missing_reason("revoking a token requires --reason"))?;
+            let reason = change
+                .reason
+                .ok_or_else(|| CliError::missing_reason("revoking a token requires --reason"))?;
             let args = RevokeTokenRequest { reason, dry_run: change.dry_run };
-            let changed: ChangeResponse = ApiClient::new(global)?.post(&["tokens", &name, "revoke"], &args).await?;
+            let changed: ChangeResponse =
+                ApiClient::new(global)?.post(&["tokens", &name, "revoke"], &args).await?;
             output::print_value(global.output, &changed, || changed.message.clone())?;
             Ok(Exit::Done)
         }
     }
 }
 
-async fn create(global: &GlobalArgs, request: &CreateTokenRequest, database_url: Option<&str>) -> anyhow::Result<Exit> {
+async fn create(
+    global: &GlobalArgs,
+    request: &CreateTokenRequest,
+    database_url: Option<&str>,
+) -> anyhow::Result<Exit> {
     let created: CreateTokenResponse = match database_url {
-        Some(url) => create_in_database(&settings::database_url(global, Some(url))?, request).await?,
+        Some(url) => {
+            create_in_database(&settings::database_url(global, Some(url))?, request).await?
+        }
         None => ApiClient::new(global)?.post(&["tokens"], request).await?,
     };
     let Some(token) = &created.token else {
@@ -45,20 +64,32 @@ async fn create(global: &GlobalArgs, request: &CreateTokenRequest, database_url:
         return Ok(Exit::Done);
     };
     output::print_value(global.output, &created, || token.clone())?;
-    eprintln!("created token {} with role {}; keep it secret, it is shown only once", created.name, created.role);
+    eprintln!(
+        "created token {} with role {}; keep it secret, it is shown only once",
+        created.name, created.role
+    );
     Ok(Exit::Done)
 }
 
 /// Creates a token directly in the database, to bootstrap API access. Write access to the database
 /// is sufficient authorization.
-async fn create_in_database(url: &str, request: &CreateTokenRequest) -> anyhow::Result<CreateTokenResponse> {
-    let (db, _) = migrate::open_current(url).await?;
+async fn create_in_database(
+    url: &str,
+    request: &CreateTokenRequest,
+) -> anyhow::Result<CreateTokenResponse> {
+    let (db, _) = database::open_current(url).await?;
     let operator = Operator::local();
-    let created = issue_token(&db, &operator, request).await.map_err(|problem| CliError::usage(problem.message))?;
+    let created = issue_token(&db, &operator, request)
+        .await
+        .map_err(|problem| CliError::usage(problem.message))?;
     if created.token.is_some() {
         let detail = serde_json::json!({ "role": request.role, "expires_at": created.expires_at });
         let (subject, reason) = (request.name.as_str(), request.reason.as_deref());
-        audit::append(&db, &AuditEvent { actor: &operator.name, action: "token.create", subject, reason, detail }).await?;
+        audit::append(
+            &db,
+            &AuditEvent { actor: &operator.name, action: "token.create", subject, reason, detail },
+        )
+        .await?;
     }
     Ok(created)
 }
@@ -76,13 +107,13 @@ async fn list(global: &GlobalArgs) -> anyhow::Result<Exit> {
         }
     }
     output::print_value(global.output, &all, || {
-        let columns = ["NAME", "ROLE", "MADE", "BY", "GOOD", "LAST USED"];
-        output::table(&columns, all.tokens.iter().map(|row| cells(row, all.now)))
+        let columns = ["NAME", "ROLE", "CREATED", "BY", "VALID", "LAST USED"];
+        output::table(&columns, all.tokens.iter().map(|row| table_row(row, all.now)))
     })?;
     Ok(Exit::Done)
 }
 
-fn cells(row: &TokenDetails, now: Millis) -> Vec<String> {
+fn table_row(row: &TokenDetails, now: Timestamp) -> Vec<String> {
     let validity = match (row.revoked_at, row.expires_at) {
         (Some(at), _) => format!("revoked {}", format_timestamp(at, now)),
         (None, Some(at)) if at <= now => format!("expired {}", format_timestamp(at, now)),
@@ -90,5 +121,12 @@ fn cells(row: &TokenDetails, now: Millis) -> Vec<String> {
         (None, None) => "until revoked".to_owned(),
     };
     let (name, role, by) = (row.name.clone(), row.role.clone(), row.created_by.clone());
-    vec![name, role, format_timestamp(row.created_at, now), by, validity, format_optional_timestamp(row.used_at, now)]
+    vec![
+        name,
+        role,
+        format_timestamp(row.created_at, now),
+        by,
+        validity,
+        format_optional_timestamp(row.used_at, now),
+    ]
 }

@@ -1,458 +1,56 @@
-//! Definitions of all configuration keys.
+//! Key names and defaults, read from the reference configuration.
 
-mod near;
-mod definition;
+use std::sync::LazyLock;
 
-use super::value::ValueKind;
-pub use near::{find, suggestion};
-pub use definition::ConfigKey;
-use definition::{key, secret};
+use toml::de::{DeTable, DeValue};
 
-/// Every key, in the order of `config/trued.toml`.
-pub const KEYS: &[ConfigKey] = &[
-    secret(
-        "database.url",
-        ValueKind::DatabaseUrl,
-        "",
-        "Fleet database: sqlite:PATH or postgres://USER:PASSWORD@HOST/NAME. If empty, `trued up` uses a file in its data directory. With several servers, as in postgres://USER@ONE:5432,TWO:5432/NAME, the writable one is used. For TLS, append ?sslmode=verify-full&sslrootcert=FILE.",
-    ),
-    key(
-        "database.password_file",
-        ValueKind::Text,
-        "",
-        "File with the password for database.url, read at startup and after an authentication failure. If unset or the file is empty, the password in the URL is used.",
-    ),
-    secret(
-        "database.goals_url",
-        ValueKind::DatabaseUrl,
-        "",
-        "URL of the same PostgreSQL database with a read-only role, for goal queries. If empty, goals use the role that `trued migrate` creates, whose password is stored in the database.",
-    ),
-    key(
-        "http.listen",
-        ValueKind::Address,
-        "127.0.0.1:7080",
-        "API listen address. A non-loopback address requires http.certificate, and remote clients need a token (`trued token create`).",
-    ),
-    key(
-        "http.certificate",
-        ValueKind::Text,
-        "",
-        "PEM file with the API's TLS certificate and intermediate certificates. Clients must then use TLS 1.2 or 1.3. Reloaded within seconds of a change. If empty, the API serves plain HTTP on loopback only.",
-    ),
-    key("http.certificate_key", ValueKind::Text, "", "PEM file with the private key of http.certificate. May be the same file."),
-    key(
-        "http.loopback",
-        ValueKind::Loopback,
-        "admin",
-        "Access for local API requests without a token. admin: grant the admin role, since local users can also read the database. token: require a token. Use token if other users can log in to this host or a local proxy forwards remote requests.",
-    ),
-    key(
-        "http.drain",
-        ValueKind::Duration,
-        "2s",
-        "How long the API keeps serving while reporting not ready during shutdown, so that load balancers can remove it.",
-    ),
-    key("goals.directory", ValueKind::Text, "goals", "Directory of goal files."),
-    key(
-        "goals.schedule",
-        ValueKind::Schedule,
-        "0 */2 * * * *",
-        "Default evaluation schedule for goals, as a cron expression with seconds, in UTC. Creating a replica takes longer than two minutes, so more frequent evaluation gains little.",
-    ),
-    key(
-        "goals.poll",
-        ValueKind::Duration,
-        "5s",
-        "Interval between checks for edited goal and repair files. An edit appears in `status` within this time.",
-    ),
-    key(
-        "goals.parallel",
-        ValueKind::Count { min: 1, max: 64 },
-        "4",
-        "Goals that one controller evaluates concurrently. Each uses its own database session.",
-    ),
-    key("repairs.directory", ValueKind::Text, "repairs", "Directory of repair files."),
-    key(
-        "fleet.grace",
-        ValueKind::Duration,
-        "30m",
-        "How long a fileserver may be offline, summed over flaps, before its replicas stop counting and are re-replicated. The default exceeds a reboot with a disk check.",
-    ),
-    key(
-        "fleet.rack_grace",
-        ValueKind::Duration,
-        "60m",
-        "Grace period when a whole rack of at least two fileservers goes down, before its replicas are re-replicated. Switch and power failures are usually temporary.",
-    ),
-    key(
-        "fleet.fill_limit",
-        ValueKind::Count { min: 10, max: 100 },
-        "90",
-        "Maximum disk utilization, in percent, for placing new replicas. The remainder is reserved for pushes to existing replicas.",
-    ),
-    key("observe.period", ValueKind::Duration, "10s", "Interval between status requests to each agent."),
-    key(
-        "observe.timeout",
-        ValueKind::Duration,
-        "1s",
-        "Timeout for a status request. Failed requests are retried after one second, so the defaults detect a dead agent within 13 s.",
-    ),
-    key("dispatch.period", ValueKind::Duration, "1s", "Interval between dispatch rounds, which create attempts for findings."),
-    key(
-        "dispatch.in_flight",
-        ValueKind::Count { min: 1, max: 10_000 },
-        "2000",
-        "Maximum queued and running attempts in the fleet. Further findings stay in the backlog, which shows why they wait.",
-    ),
-    key(
-        "worker.concurrency",
-        ValueKind::Count { min: 1, max: 256 },
-        "16",
-        "Concurrent attempts per worker. Agents do the work, so a worker mostly waits. A quarter of the slots is never used for scrubs or repacks, which can take hours.",
-    ),
-    key(
-        "worker.lease",
-        ValueKind::Lease,
-        "60s",
-        "Duration of a worker's lease on an attempt, at most 10 minutes. Renewed after a third of this time.",
-    ),
-    key(
-        "worker.shutdown_grace",
-        ValueKind::Duration,
-        "30s",
-        "How long a stopping worker waits for its attempts before handing them back. `trued up` is interactive and waits 5 s unless this is set.",
-    ),
-    key(
-        "worker.listen",
-        ValueKind::OptionalAddress,
-        "",
-        "Loopback address for a worker's /livez, /readyz and /metrics endpoints. Empty disables them.",
-    ),
-    key(
-        "worker.exec",
-        ValueKind::Boolean,
-        "true",
-        "Whether this worker runs exec repairs (operator-supplied programs). A program must be listed in the worker's own repair files and be writable only by root or the worker's user. If false, other workers run these attempts.",
-    ),
-    key(
-        "queue.sweep",
-        ValueKind::Duration,
-        "1s",
-        "Interval between database polls for queued attempts whose notification was lost.",
-    ),
-    secret(
-        "queue.redis",
-        ValueKind::RedisUrl,
-        "",
-        "Redis 6.2 or later, or Valkey, for notifications between processes: redis://HOST:PORT, or rediss:// for TLS. If empty, separate workers find attempts and controllers find out-of-sync replicas by polling the database, a few seconds later.",
-    ),
-    key(
-        "queue.redis_password_file",
-        ValueKind::Text,
-        "",
-        "File with the Redis password, read on each connection. If unset or the file is empty, the password in the URL is used.",
-    ),
-    key(
-        "queue.window",
-        ValueKind::Count { min: 1, max: 100_000 },
-        "2000",
-        "Maximum notifications stored in Redis. Older ones are dropped, and polling finds their attempts. The default matches dispatch.in_flight.",
-    ),
-    key(
-        "pressure.round_trip",
-        ValueKind::Duration,
-        "100ms",
-        "Database round-trip time above which backpressure applies: the dispatch and evaluation rate is halved repeatedly and then recovers in steps. The default is ten times the latency of a loaded database in a neighbouring rack.",
-    ),
-    key(
-        "pressure.lag",
-        ValueKind::Duration,
-        "30s",
-        "Standby replication lag above which backpressure applies. 0s disables the check.",
-    ),
-    key(
-        "audit.slice",
-        ValueKind::Count { min: 0, max: 10_000_000 },
-        "100000",
-        "IDs that the background scan adds to the candidates per batch, to catch faults that the candidate set misses. 0 disables the scan. A batch of 100,000 adds about a second to each goal that uses candidates, and covers 38 million in half a day.",
-    ),
-    key(
-        "audit.period",
-        ValueKind::Duration,
-        "2m",
-        "How long each background scan batch stays active. Must be at least the longest evaluation interval of the goals that use candidates, so that each goal sees every batch.",
-    ),
-    key(
-        "retention.findings",
-        ValueKind::Duration,
-        "90d",
-        "Retention of closed findings. The default keeps a quarter of a year of each repository's history.",
-    ),
-    key(
-        "retention.attempts",
-        ValueKind::Duration,
-        "90d",
-        "Retention of finished attempts and their findings. At least two hours are always kept, because limits depend on the last hour.",
-    ),
-    key(
-        "retention.routine",
-        ValueKind::Duration,
-        "3d",
-        "Retention of successful verify, scrub and repack attempts and the findings that they closed. These are most of a large fleet's history, and each replica's row also records its last check. At least two hours are always kept.",
-    ),
-    key(
-        "retention.evaluations",
-        ValueKind::Duration,
-        "30d",
-        "Retention of evaluations. Twenty goals evaluated every two minutes produce 430,000 rows in 30 days.",
-    ),
-    key(
-        "retention.pushes",
-        ValueKind::Duration,
-        "7d",
-        "Retention of closed pushes and their commands, which show who changed which refs. Each push is one row.",
-    ),
-    key(
-        "retention.audit",
-        ValueKind::Duration,
-        "400d",
-        "Retention of the audit log. The default is a year, plus a month to review it.",
-    ),
-    key(
-        "push.protected",
-        ValueKind::Text,
-        "",
-        "Refs that client pushes may not change, as full names separated by spaces. A trailing * matches a prefix, as in refs/heads/release/*. Enforced once, in the router. If empty, no ref is protected.",
-    ),
-    key(
-        "push.policy",
-        ValueKind::Text,
-        "",
-        "Pre-receive hook, run once per push: the absolute path of a program, or an http:// URL. It receives the pusher, repository, options and commands as JSON. Exit status 0 or 2xx accepts the push; otherwise its last output line is the reason for rejection (docs/routers.md). Empty disables the hook.",
-    ),
-    key("push.policy_timeout", ValueKind::Duration, "5s", "Timeout for the pre-receive hook. A timeout rejects the push."),
-    key(
-        "push.policy_objects",
-        ValueKind::Boolean,
-        "false",
-        "Whether the pre-receive hook reads the pushed objects. If so, it runs once enough replicas have the objects, and receives a Git URL for reading them from one replica (docs/routers.md).",
-    ),
-    key(
-        "push.largest",
-        ValueKind::Size,
-        "10GiB",
-        "Maximum pack size of a push; 0 means no limit other than disk space. The pack is never held in memory, but every replica must store, verify and sync it.",
-    ),
-    key(
-        "push.references",
-        ValueKind::Count { min: 1, max: 1_000_000 },
-        "100000",
-        "Maximum ref updates per push. Preparing 50,000 new refs takes a replica 16 s and blocks other pushes to the repository.",
-    ),
-    key(
-        "push.line",
-        ValueKind::Duration,
-        "30s",
-        "How long a push waits for earlier pushes to the same repository before it is rejected.",
-    ),
-    key(
-        "push.lease",
-        ValueKind::Lease,
-        "20s",
-        "Duration of a router's lease on an open push, at most 10 minutes. After it expires, any router or worker may recover the push. Renewed after a third of this time.",
-    ),
-    key(
-        "push.stall",
-        ValueKind::Duration,
-        "10s",
-        "How long a replica may accept no pack data before the push continues without it.",
-    ),
-    key(
-        "router.listen",
-        ValueKind::Address,
-        "127.0.0.1:7070",
-        "Listen address for Git clients. Git sends credentials unencrypted over plain HTTP, so set router.certificate, use a TLS-terminating proxy, or listen on a trusted network.",
-    ),
-    key(
-        "router.certificate",
-        ValueKind::Text,
-        "",
-        "PEM file with the router's TLS certificate and intermediate certificates. Clients must then use TLS 1.2 or 1.3. Reloaded within seconds of a change. If empty, the router serves plain HTTP.",
-    ),
-    key(
-        "router.certificate_key",
-        ValueKind::Text,
-        "",
-        "PEM file with the private key of router.certificate. May be the same file.",
-    ),
-    key(
-        "router.pages",
-        ValueKind::OptionalAddress,
-        "",
-        "Loopback address for a router's /livez, /readyz and /metrics endpoints. Empty disables them.",
-    ),
-    key(
-        "router.url",
-        ValueKind::HttpUrl,
-        "",
-        "Public base URL of the routers, such as https://git.example, shown by `repo show`. If empty, no clone URL is shown except under `trued up`.",
-    ),
-    key(
-        "router.rack",
-        ValueKind::Text,
-        "",
-        "Rack that this router is in. Reads prefer a healthy replica in the same rack. If empty, no rack is preferred.",
-    ),
-    key(
-        "router.requests",
-        ValueKind::Count { min: 1, max: 65_536 },
-        "512",
-        "Maximum concurrent requests per router. Further requests are rejected immediately with a retry hint. Each request can buffer 128 KiB of its response, so this also limits memory.",
-    ),
-    key(
-        "router.deadline",
-        ValueKind::Duration,
-        "15s",
-        "Maximum time to the first byte of a read, across all retries. The default exceeds the time that a read can queue at an agent.",
-    ),
-    key(
-        "router.patience",
-        ValueKind::Duration,
-        "4s",
-        "Maximum time to the first byte from one replica while others remain to be tried. Git responds in milliseconds, or in a second with a million refs.",
-    ),
-    key(
-        "router.overload",
-        ValueKind::Count { min: 1, max: 10_000 },
-        "32",
-        "Load average at which a fileserver is used for reads only if no other replica is available.",
-    ),
-    key(
-        "router.sql_away",
-        ValueKind::Duration,
-        "5m",
-        "How long reads are served from the route cache while the database is down. Renames, removals and access changes in the database are not seen in that time. 0s disables this. Pushes always need the database.",
-    ),
-    key(
-        "router.remembered",
-        ValueKind::Count { min: 0, max: 10_000_000 },
-        "50000",
-        "Number of repositories in a router's route cache. Each entry takes about a kilobyte.",
-    ),
-    key(
-        "router.filters",
-        ValueKind::Filters,
-        "blob:none blob:limit tree object:type combine",
-        "Allowed partial clone filters, separated by spaces. The default omits sparse:oid, which walks every tree. Empty disables partial clones.",
-    ),
-    key(
-        "router.hide_refs",
-        ValueKind::Text,
-        "",
-        "Refs hidden from Git clients, as in git's transfer.hideRefs: prefixes separated by spaces, such as refs/pull. A leading ! exposes a prefix again, and the last match wins. Hidden refs are not advertised, and pushes to them are rejected. The API can still update them.",
-    ),
-    key(
-        "router.send_timeout",
-        ValueKind::Duration,
-        "5m",
-        "How long a client may accept no response data before the router disconnects it. A slow client that keeps reading has no time limit. Agents end a read that stalls for an hour, regardless of this setting.",
-    ),
-    key(
-        "router.anonymous_reads",
-        ValueKind::Boolean,
-        "false",
-        "Whether anonymous clients may read every repository. `trued up` allows it on loopback unless this is set.",
-    ),
-    key(
-        "router.anonymous_writes",
-        ValueKind::Boolean,
-        "false",
-        "Whether anonymous clients may read and push to every repository. Intended for single-user machines. `trued up` allows it on loopback unless this is set.",
-    ),
-    key(
-        "router.creates",
-        ValueKind::Count { min: 0, max: 64 },
-        "0",
-        "Replication factor for repositories created automatically by the first authorized push to a new name. 0 disables automatic creation; use `trued repo create`.",
-    ),
-    key(
-        "router.token_file",
-        ValueKind::Text,
-        "",
-        "Token file with one line per token: NAME, sha256:DIGEST of the token, read or write, and repository patterns. Reloaded when it changes. Empty disables token authentication.",
-    ),
-    key(
-        "router.authorizer",
-        ValueKind::HttpUrl,
-        "",
-        "URL of an external service that authorizes reads and pushes: 2xx allows, 401 and 403 deny. Only http:// is supported, so use loopback or a trusted network. Empty disables it.",
-    ),
-    key(
-        "router.authorizer_cache",
-        ValueKind::Duration,
-        "10s",
-        "How long authorizer responses are cached. A clone makes two or three requests. Revoked access remains usable for this long. 0s disables the cache.",
-    ),
-    key(
-        "router.shutdown_grace",
-        ValueKind::Duration,
-        "30s",
-        "How long running clones may continue during a router's shutdown.",
-    ),
-    key(
-        "agent.capacity",
-        ValueKind::Size,
-        "0",
-        "Capacity in bytes that an agent reports; 0 means the whole disk. Useful when several agents share a disk.",
-    ),
-    key(
-        "agent.bytes_per_second",
-        ValueKind::Size,
-        "0",
-        "Total bytes per second for incoming and outgoing replica transfers on one fileserver, regardless of per-repair limits; 0 means no limit. Two thirds of its bandwidth leaves enough for clones and pushes.",
-    ),
-    key(
-        "agent.pack_verify_rate",
-        ValueKind::Size,
-        "8MiB",
-        "Bytes per second that an agent may read to verify the pack checksums of replicas that recently served a clone or fetch. 0 disables the check.",
-    ),
-    key(
-        "agent.reads",
-        ValueKind::Count { min: 1, max: 10_000 },
-        "256",
-        "Concurrent client reads per agent. Further reads wait and are then rejected as busy. Fetches for repairs have a separate limit of the same size.",
-    ),
-    key(
-        "agent.push_packs",
-        ValueKind::Count { min: 1, max: 10_000 },
-        "64",
-        "Concurrent pack uploads for pushes per agent. Further uploads wait ten seconds and are then rejected as busy.",
-    ),
-    key(
-        "agent.pushes",
-        ValueKind::Count { min: 1, max: 100_000 },
-        "1024",
-        "Maximum pushes in progress per agent. Each holds its objects and its command list.",
-    ),
-    key(
-        "agent.push_wait",
-        ValueKind::Duration,
-        "10m",
-        "How long an agent keeps the objects of an abandoned push. The default exceeds the time that a push can wait in the write queue.",
-    ),
-    key(
-        "agent.fsck",
-        ValueKind::Text,
-        "",
-        "Overrides for the fsck checks on pushed objects, as comma-separated fault=severity pairs. Severities are ignore, warn and error; `git help fsck` lists the faults. Empty: git's strict checks, except harmless legacy faults such as zeroPaddedFilemode and badTimezone. Use the same value on every agent. Imports, repairs and scrubs never reject these faults.",
-    ),
-    key("agent.sweep", ValueKind::Duration, "10s", "Minimum interval between an agent's inventory scans."),
-    key(
-        "telemetry.otlp",
-        ValueKind::Collector,
-        "",
-        "OTLP/HTTP trace collector, such as http://127.0.0.1:4318. Only plain HTTP is supported, so use a local collector to forward traces. Requires a build with `cargo build --features otlp`. Empty disables trace export.",
-    ),
-];
+/// The reference configuration, which sets every key to its default.
+pub const REFERENCE: &str = include_str!("../../config/trued.toml");
+
+/// Keys whose values may contain a password.
+pub const SECRET_KEYS: [&str; 3] = ["database.url", "database.goals_url", "redis.url"];
+
+/// Full name and default of every key, in the order of the reference configuration.
+pub static DEFAULTS: LazyLock<Vec<(String, String)>> = LazyLock::new(|| {
+    // A test verifies that the reference configuration has no syntax errors.
+    let (sections, _) = DeTable::parse_recoverable(REFERENCE);
+    let mut keys = Vec::new();
+    for (section, table) in sections.get_ref() {
+        for (key, value) in table.get_ref().as_table().into_iter().flatten() {
+            let name = format!("{}.{}", section.get_ref(), key.get_ref());
+            keys.push((key.span().start, name, scalar(value.get_ref()).unwrap_or_default()));
+        }
+    }
+    keys.sort();
+    keys.into_iter().map(|(_, name, default)| (name, default)).collect()
+});
+
+/// Returns the default of a key such as `http.listen`, or `None` if the key does not exist.
+pub fn default(key: &str) -> Option<&'static str> {
+    DEFAULTS.iter().find(|(name, _)| name == key).map(|(_, default)| default.as_str())
+}
+
+/// Converts a string, integer or Boolean to text, the form that variables and flags also have.
+pub fn scalar(value: &DeValue<'_>) -> Option<String> {
+    match value {
+        DeValue::String(text) => Some(text.to_string()),
+        DeValue::Integer(number) => Some(number.to_string()),
+        DeValue::Boolean(boolean) => Some(boolean.to_string()),
+        _ => None,
+    }
+}
+
+/// Lists the keys in the section of `unknown`, or all sections if that section does not exist.
+pub fn valid_names(unknown: &str) -> String {
+    fn section(name: &str) -> &str {
+        name.split_once('.').map_or(name, |(section, _)| section)
+    }
+    let names = DEFAULTS.iter().map(|(name, _)| name.as_str());
+    let siblings: Vec<_> = names.clone().filter(|name| section(name) == section(unknown)).collect();
+    if !siblings.is_empty() {
+        return format!("valid keys: {}", siblings.join(", "));
+    }
+    let mut sections: Vec<_> = names.map(section).collect();
+    sections.dedup();
+    format!("valid sections: {}", sections.join(", "))
+}

@@ -1,17 +1,17 @@
 //! Configuration from files, the environment and flags, in increasing order of precedence.
 //!
-//! Each key is defined once in [`keys::LIMIT_KEYS`] with its type, default and description.
-//! `config/trued.toml` documents the same list, and a test keeps the two in sync. An unknown key is
-//! an error that gives the file, the line and the closest key. Loading reads only files.
+//! `config/trued.toml` is embedded and supplies each key's name, default and description. The serde
+//! structs in [`sections`] supply its type. To add a key, add it to both. An unknown key is an
+//! error that gives the file, the line and the valid keys. Loading reads only files.
 
-pub mod keys;
+mod de;
+mod keys;
 pub mod layers;
 pub mod sections;
 pub mod value;
-pub mod variables;
 
-pub use layers::{ConfigError, ConfiguredGoalOverride, ConfigLayers, ConfigOrigin, WebhookConfig};
+pub use layers::{ConfigError, ConfigLayers, ConfigOrigin, ConfiguredGoalOverride, WebhookConfig};
 pub use sections::{
-    AgentConfig, Config, DispatchConfig, FleetConfig, GoalsConfig, HttpConfig, ObserveConfig, PushConfig,
-    QueueConfig, RouterConfig, WorkerConfig,
+    AgentConfig, Config, DispatchConfig, FleetConfig, GoalsConfig, HeartbeatConfig, HttpConfig,
+    PushConfig, QueueConfig, RedisConfig, RouterConfig, WorkerConfig,
 };

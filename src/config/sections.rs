@@ -1,316 +1,358 @@
 //! Typed configuration, with one struct per section, built once at startup.
+//!
+//! `config/trued.toml` describes each key. Sizes are in bytes.
 
-mod http;
-mod push;
-mod router;
+#![expect(missing_docs, reason = "config/trued.toml documents the fields")]
 
-pub use http::HttpConfig;
-pub use push::PushConfig;
-pub use router::RouterConfig;
-
-use super::layers::{ConfigError, ConfiguredGoalOverride, ConfigLayers, WebhookConfig};
-use super::value;
-use trued_model::Millis;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use serde::Deserialize;
+use toml::{Table, Value};
+use trued_model::DurationMs;
+use trued_model::hidden_refs::HiddenRefs;
+use trued_model::wire::read::CloneFilter;
+
+use crate::layers::{ConfigError, ConfigLayers, ConfiguredGoalOverride, WebhookConfig};
+use crate::{de, value};
+
 /// The complete, validated configuration.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Config {
-    /// URL of the fleet's database. Empty if unset.
+    /// Includes the password from the password file.
+    #[serde(rename = "database.url", deserialize_with = "de::database_url")]
     pub database_url: String,
-    /// File with the database password, which may be rotated.
+    #[serde(rename = "database.password_file", deserialize_with = "de::optional_path")]
     pub database_password_file: Option<PathBuf>,
-    /// URL of the fleet's database with a dedicated role for goals. Empty if unset.
+    #[serde(rename = "database.goals_url", deserialize_with = "de::database_url")]
     pub goals_url: String,
-    /// URLs of other databases that goals can query, by name.
+    #[serde(rename = "telemetry.otlp", deserialize_with = "de::collector")]
+    pub otlp_endpoint: String,
+    /// URLs of the `[databases.NAME]` sections, by name.
+    #[serde(skip)]
     pub databases: BTreeMap<String, String>,
-    /// API settings.
     pub http: HttpConfig,
-    /// Goal and repair settings.
     pub goals: GoalsConfig,
-    /// Fleet-wide policy.
     pub fleet: FleetConfig,
-    /// Agent status polling.
-    pub heartbeat: ObserveConfig,
-    /// Dispatch settings.
+    pub heartbeat: HeartbeatConfig,
     pub dispatch: DispatchConfig,
-    /// Worker settings.
     pub worker: WorkerConfig,
-    /// Queue settings.
     pub queue: QueueConfig,
-    /// Backpressure thresholds.
+    pub redis: RedisConfig,
     pub backpressure: BackpressureConfig,
-    /// Background scan settings.
     pub background_scan: BackgroundScanConfig,
-    /// History retention.
     pub retention: RetentionConfig,
-    /// Push settings.
     pub push: PushConfig,
-    /// Router settings.
     pub router: RouterConfig,
-    /// Agent settings.
     pub agent: AgentConfig,
-    /// Webhooks that receive events.
+    /// The `[webhooks.NAME]` sections.
+    #[serde(skip)]
     pub webhooks: Vec<WebhookConfig>,
 }
 
+impl Config {
+    /// Converts the layered values to typed settings.
+    ///
+    /// # Errors
+    /// Fails if the database password file cannot be read or a webhook is incomplete.
+    pub fn from_layers(layers: &ConfigLayers) -> Result<Self, ConfigError> {
+        let values = layers.effective_values().map(|(key, text)| (key, text.into()));
+        let mut config = Self::from_values(values).map_err(|reason| ConfigError::Value {
+            origin: "configuration".into(),
+            key: "defaults".into(),
+            reason,
+        })?;
+        if let Some(path) = config.database_password_file.clone() {
+            let text = std::fs::read_to_string(&path)
+                .map_err(|error| ConfigError::Unreadable { path, reason: error.to_string() })?;
+            // A service manager supplies an empty file when no password is set.
+            let password = text.trim_end_matches(['\r', '\n']);
+            if !password.is_empty() {
+                config.database_url = value::with_password(&config.database_url, password);
+            }
+        }
+        config.databases =
+            layers.databases().map(|(name, url, _)| (name.to_owned(), url.to_owned())).collect();
+        config.goals.overrides = layers.goal_overrides();
+        config.webhooks = layers.webhooks()?;
+        Ok(config)
+    }
+
+    /// Deserializes values that are named `section.key`. A later value replaces an earlier one.
+    pub(crate) fn from_values<'a>(
+        values: impl Iterator<Item = (&'a str, Value)>,
+    ) -> Result<Self, String> {
+        let mut root = Table::new();
+        let mut sections = BTreeMap::<&str, Table>::new();
+        for (name, value) in values {
+            // The keys of a section without its own struct keep their full names.
+            let (table, field) = match name.split_once('.') {
+                Some(("database" | "telemetry", _)) | None => (&mut root, name),
+                Some(("repairs", _)) => (sections.entry("goals").or_default(), name),
+                Some(("route_cache", _)) => (sections.entry("router").or_default(), name),
+                Some((section, key)) => (sections.entry(section).or_default(), key),
+            };
+            table.insert(field.to_owned(), value);
+        }
+        root.extend(sections.into_iter().map(|(name, table)| (name.to_owned(), table.into())));
+        Self::deserialize(root).map_err(|error| error.message().to_owned())
+    }
+}
+
+/// The `http.*` keys.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct HttpConfig {
+    #[serde(deserialize_with = "de::address")]
+    pub listen: SocketAddr,
+    #[serde(deserialize_with = "de::optional_path")]
+    pub certificate: Option<PathBuf>,
+    #[serde(deserialize_with = "de::optional_path")]
+    pub certificate_key: Option<PathBuf>,
+    /// Whether local requests without a token get the admin role.
+    #[serde(rename = "loopback", deserialize_with = "de::is_admin")]
+    pub trusts_loopback: bool,
+    #[serde(deserialize_with = "de::duration")]
+    pub shutdown_delay: Duration,
+}
+
 /// The `goals.*` and `repairs.*` keys.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct GoalsConfig {
-    /// Directory of goal files.
+    #[serde(deserialize_with = "de::text")]
     pub directory: PathBuf,
-    /// Directory of repair files.
+    #[serde(rename = "repairs.directory", deserialize_with = "de::text")]
     pub repairs: PathBuf,
-    /// Default evaluation schedule.
+    #[serde(deserialize_with = "de::schedule")]
     pub schedule: cron::Schedule,
-    /// Interval between checks for edited files.
+    #[serde(deserialize_with = "de::duration")]
     pub poll_interval: Duration,
-    /// Number of goals evaluated concurrently.
+    #[serde(deserialize_with = "de::count::<_, _, 1, 64>")]
     pub concurrency: usize,
-    /// Goal overrides from the configuration.
+    /// The `[goal.NAME]` sections.
+    #[serde(skip)]
     pub overrides: Vec<ConfiguredGoalOverride>,
 }
 
 /// The `fleet.*` keys.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct FleetConfig {
-    /// Offline time after which replicas stop counting.
-    pub grace: Millis,
-    /// Grace period when a whole rack is down.
-    pub rack_grace: Millis,
-    /// Maximum disk utilization for placing new replicas, in percent.
+    #[serde(deserialize_with = "de::millis")]
+    pub grace: DurationMs,
+    #[serde(deserialize_with = "de::millis")]
+    pub rack_grace: DurationMs,
+    #[serde(deserialize_with = "de::count::<_, _, 10, 100>")]
     pub max_utilization: i64,
 }
 
-/// The `observe.*` keys.
-#[derive(Debug, Clone, Copy)]
-pub struct ObserveConfig {
-    /// Interval between status requests.
+/// The `heartbeat.*` keys.
+#[derive(Debug, Clone, Copy, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct HeartbeatConfig {
+    #[serde(deserialize_with = "de::duration")]
     pub interval: Duration,
-    /// Timeout for a status request.
+    #[serde(deserialize_with = "de::duration")]
     pub timeout: Duration,
 }
 
 /// The `dispatch.*` keys.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct DispatchConfig {
-    /// Interval between dispatch rounds.
+    #[serde(deserialize_with = "de::duration")]
     pub interval: Duration,
-    /// Maximum queued and running attempts in the fleet.
+    #[serde(deserialize_with = "de::count::<_, _, 1, 10_000>")]
     pub in_flight: u32,
 }
 
 /// The `worker.*` keys.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct WorkerConfig {
-    /// Maximum concurrent attempts.
+    #[serde(deserialize_with = "de::count::<_, _, 1, 256>")]
     pub concurrency: usize,
-    /// Duration of a lease on an attempt.
-    pub lease: Millis,
-    /// How long attempts may continue during shutdown.
+    #[serde(deserialize_with = "de::lease_millis")]
+    pub lease: DurationMs,
+    #[serde(deserialize_with = "de::duration")]
     pub shutdown_grace: Duration,
-    /// Address of the health and metrics endpoints.
+    #[serde(deserialize_with = "de::optional_address")]
     pub metrics_listen: Option<SocketAddr>,
-    /// Whether exec repairs run on this worker.
+    #[serde(deserialize_with = "de::boolean")]
     pub exec: bool,
 }
 
 /// The `queue.*` keys.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Copy, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct QueueConfig {
-    /// Interval between database polls when no notification arrives.
+    #[serde(deserialize_with = "de::duration")]
     pub poll_interval: Duration,
-    /// Redis URL. Empty if Redis is not used.
-    pub redis_url: String,
-    /// File with the Redis password.
-    pub redis_password_file: Option<PathBuf>,
-    /// Maximum notifications stored in Redis.
-    pub redis_max_notifications: usize,
 }
 
-/// The `pressure.*` keys.
-#[derive(Debug, Clone, Copy)]
+/// The `redis.*` keys.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RedisConfig {
+    #[serde(deserialize_with = "de::redis_url")]
+    pub url: String,
+    #[serde(deserialize_with = "de::optional_path")]
+    pub password_file: Option<PathBuf>,
+    #[serde(deserialize_with = "de::count::<_, _, 1, 100_000>")]
+    pub max_notifications: usize,
+}
+
+/// The `backpressure.*` keys.
+#[derive(Debug, Clone, Copy, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct BackpressureConfig {
-    /// Database round-trip time above which backpressure applies.
+    #[serde(deserialize_with = "de::duration")]
     pub max_latency: Duration,
-    /// Replication lag above which backpressure applies. Zero disables the check.
+    #[serde(deserialize_with = "de::duration")]
     pub max_replication_lag: Duration,
 }
 
-/// The `audit.*` keys, which configure the background scan.
-#[derive(Debug, Clone, Copy)]
+/// The `background_scan.*` keys.
+#[derive(Debug, Clone, Copy, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct BackgroundScanConfig {
-    /// IDs per batch. 0 disables the scan.
+    #[serde(deserialize_with = "de::count::<_, _, 0, 10_000_000>")]
     pub batch_size: u32,
-    /// How long each batch stays active.
+    #[serde(deserialize_with = "de::duration")]
     pub interval: Duration,
 }
 
 /// The `retention.*` keys.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct RetentionConfig {
-    /// Retention of closed findings.
+    #[serde(deserialize_with = "de::duration")]
     pub findings: Duration,
-    /// Retention of finished attempts.
+    #[serde(deserialize_with = "de::duration")]
     pub attempts: Duration,
-    /// Retention of successful checks and maintenance attempts, and of the findings that they
-    /// closed.
+    #[serde(deserialize_with = "de::duration")]
     pub maintenance: Duration,
-    /// Retention of evaluations.
+    #[serde(deserialize_with = "de::duration")]
     pub evaluations: Duration,
-    /// Retention of closed pushes.
+    #[serde(deserialize_with = "de::duration")]
     pub pushes: Duration,
-    /// Retention of the audit log.
+    #[serde(deserialize_with = "de::duration")]
     pub audit: Duration,
 }
 
+/// The `push.*` keys.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PushConfig {
+    #[serde(deserialize_with = "de::words")]
+    pub protected: Vec<String>,
+    #[serde(deserialize_with = "de::text")]
+    pub policy: String,
+    #[serde(deserialize_with = "de::duration")]
+    pub policy_timeout: Duration,
+    #[serde(deserialize_with = "de::boolean")]
+    pub policy_objects: bool,
+    #[serde(deserialize_with = "de::size")]
+    pub max_pack_size: i64,
+    #[serde(deserialize_with = "de::count::<_, _, 1, 1_000_000>")]
+    pub max_ref_updates: usize,
+    #[serde(deserialize_with = "de::duration")]
+    pub queue_timeout: Duration,
+    #[serde(deserialize_with = "de::lease")]
+    pub lease: Duration,
+    #[serde(deserialize_with = "de::duration")]
+    pub stall_timeout: Duration,
+}
+
+/// The `router.*` and `route_cache.*` keys.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RouterConfig {
+    #[serde(deserialize_with = "de::address")]
+    pub listen: SocketAddr,
+    #[serde(deserialize_with = "de::optional_path")]
+    pub certificate: Option<PathBuf>,
+    #[serde(deserialize_with = "de::optional_path")]
+    pub certificate_key: Option<PathBuf>,
+    #[serde(deserialize_with = "de::optional_address")]
+    pub metrics_listen: Option<SocketAddr>,
+    #[serde(deserialize_with = "de::base_url")]
+    pub url: String,
+    #[serde(deserialize_with = "de::text")]
+    pub rack: String,
+    #[serde(deserialize_with = "de::count::<_, _, 1, 65_536>")]
+    pub max_concurrent_requests: usize,
+    #[serde(deserialize_with = "de::duration")]
+    pub deadline: Duration,
+    #[serde(deserialize_with = "de::duration")]
+    pub per_try_timeout: Duration,
+    #[serde(deserialize_with = "de::count::<_, _, 1, 10_000>")]
+    pub max_load_average: u32,
+    #[serde(rename = "route_cache.max_stale", deserialize_with = "de::duration")]
+    pub route_cache_max_stale: Duration,
+    #[serde(
+        rename = "route_cache.capacity",
+        deserialize_with = "de::count::<_, _, 0, 10_000_000>"
+    )]
+    pub route_cache_capacity: usize,
+    #[serde(deserialize_with = "de::filters")]
+    pub filters: Vec<CloneFilter>,
+    #[serde(rename = "hide_refs", deserialize_with = "de::hidden_refs")]
+    pub hidden_refs: HiddenRefs,
+    #[serde(deserialize_with = "de::duration")]
+    pub send_timeout: Duration,
+    #[serde(deserialize_with = "de::boolean")]
+    pub anonymous_reads: bool,
+    #[serde(deserialize_with = "de::boolean")]
+    pub anonymous_writes: bool,
+    #[serde(deserialize_with = "de::count::<_, _, 0, 64>")]
+    pub auto_create_replicas: u32,
+    #[serde(deserialize_with = "de::optional_path")]
+    pub token_file: Option<PathBuf>,
+    #[serde(deserialize_with = "de::http_url")]
+    pub authorizer: String,
+    #[serde(deserialize_with = "de::duration")]
+    pub authorizer_cache: Duration,
+    #[serde(deserialize_with = "de::duration")]
+    pub shutdown_grace: Duration,
+}
+
+impl RouterConfig {
+    /// Returns the base URL of a router that is bound to the given address.
+    #[must_use]
+    pub fn base_url(&self, bound_address: SocketAddr) -> String {
+        let scheme = if self.certificate.is_some() { "https" } else { "http" };
+        format!("{scheme}://{bound_address}")
+    }
+}
+
 /// The `agent.*` keys.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct AgentConfig {
-    /// Reported capacity in bytes, or `None` for the whole disk.
+    /// `None` means the whole disk.
+    #[serde(deserialize_with = "de::nonzero_size")]
     pub capacity: Option<i64>,
-    /// Total bytes per second for incoming and outgoing replica transfers. 0 means no limit.
+    #[serde(deserialize_with = "de::size")]
     pub bytes_per_second: i64,
-    /// Maximum concurrent git reads.
+    #[serde(deserialize_with = "de::count::<_, _, 1, 10_000>")]
     pub max_concurrent_reads: usize,
-    /// Maximum concurrent pack uploads for pushes.
+    #[serde(deserialize_with = "de::count::<_, _, 1, 10_000>")]
     pub max_concurrent_uploads: usize,
-    /// Maximum pushes in progress.
+    #[serde(deserialize_with = "de::count::<_, _, 1, 100_000>")]
     pub max_open_pushes: usize,
-    /// How long an abandoned push is kept.
+    #[serde(deserialize_with = "de::duration")]
     pub push_idle_timeout: Duration,
-    /// Bytes per second for background verification of pack checksums; 0 disables it.
+    #[serde(deserialize_with = "de::size")]
     pub pack_verify_rate: i64,
-    /// Severity overrides for fsck checks on pushed objects. Empty for the defaults.
+    #[serde(deserialize_with = "de::text")]
     pub fsck: String,
-    /// Minimum interval between inventory scans.
+    #[serde(deserialize_with = "de::duration")]
     pub scan_interval: Duration,
-}
-
-impl Config {
-    /// Parses the layered values into typed settings.
-    ///
-    /// # Errors
-    /// Fails if a value is invalid for its key, although the layers have already checked this.
-    pub fn from_layers(layers: &ConfigLayers) -> Result<Self, ConfigError> {
-        let reader = ConfigReader { layers };
-        let capacity = reader.parse_with("agent.capacity", value::size)?;
-        Ok(Self {
-            database_url: reader.database_url()?,
-            database_password_file: reader.file("database.password_file"),
-            goals_url: layers.text("database.goals_url"),
-            databases: layers.databases().map(|(name, url, _)| (name.to_owned(), url.to_owned())).collect(),
-            http: reader.http()?,
-            goals: GoalsConfig {
-                directory: layers.text("goals.directory").into(),
-                repairs: layers.text("repairs.directory").into(),
-                schedule: reader.parse_with("goals.schedule", value::schedule)?,
-                poll_interval: reader.duration("goals.poll")?,
-                concurrency: reader.count("goals.parallel")? as usize,
-                overrides: layers.goal_overrides(),
-            },
-            fleet: FleetConfig {
-                grace: reader.parse_with("fleet.grace", value::duration)?,
-                rack_grace: reader.parse_with("fleet.rack_grace", value::duration)?,
-                max_utilization: i64::from(reader.count("fleet.fill_limit")?),
-            },
-            heartbeat: ObserveConfig {
-                interval: reader.duration("observe.period")?,
-                timeout: reader.duration("observe.timeout")?,
-            },
-            dispatch: DispatchConfig {
-                interval: reader.duration("dispatch.period")?,
-                in_flight: reader.count("dispatch.in_flight")?,
-            },
-            worker: WorkerConfig {
-                concurrency: reader.count("worker.concurrency")? as usize,
-                lease: reader.parse_with("worker.lease", value::duration)?,
-                shutdown_grace: reader.duration("worker.shutdown_grace")?,
-                metrics_listen: reader.parse_optional("worker.listen", value::address)?,
-                exec: reader.parse_with("worker.exec", value::boolean)?,
-            },
-            queue: QueueConfig {
-                poll_interval: reader.duration("queue.sweep")?,
-                redis_url: layers.text("queue.redis"),
-                redis_password_file: reader.file("queue.redis_password_file"),
-                redis_max_notifications: reader.count("queue.window")? as usize,
-            },
-            backpressure: BackpressureConfig {
-                max_latency: reader.duration("pressure.round_trip")?,
-                max_replication_lag: reader.duration("pressure.lag")?,
-            },
-            background_scan: BackgroundScanConfig { batch_size: reader.count("audit.slice")?, interval: reader.duration("audit.period")? },
-            retention: RetentionConfig {
-                findings: reader.duration("retention.findings")?,
-                attempts: reader.duration("retention.attempts")?,
-                maintenance: reader.duration("retention.routine")?,
-                evaluations: reader.duration("retention.evaluations")?,
-                pushes: reader.duration("retention.pushes")?,
-                audit: reader.duration("retention.audit")?,
-            },
-            push: reader.push()?,
-            router: reader.router()?,
-            agent: AgentConfig {
-                capacity: (capacity > 0).then_some(capacity),
-                bytes_per_second: reader.parse_with("agent.bytes_per_second", value::size)?,
-                max_concurrent_reads: reader.count("agent.reads")? as usize,
-                max_concurrent_uploads: reader.count("agent.push_packs")? as usize,
-                max_open_pushes: reader.count("agent.pushes")? as usize,
-                pack_verify_rate: reader.parse_with("agent.pack_verify_rate", value::size)?,
-                push_idle_timeout: reader.duration("agent.push_wait")?,
-                fsck: layers.text("agent.fsck"),
-                scan_interval: reader.duration("agent.sweep")?,
-            },
-            webhooks: layers.webhooks()?,
-        })
-    }
-}
-
-struct ConfigReader<'a> {
-    layers: &'a ConfigLayers,
-}
-
-impl ConfigReader<'_> {
-    fn parse_with<T>(&self, key: &str, parse: impl Fn(&str) -> Result<T, String>) -> Result<T, ConfigError> {
-        parse(&self.layers.text(key)).map_err(|why| ConfigError::Value {
-            origin: "configuration".into(),
-            key: key.to_owned(),
-            why,
-        })
-    }
-
-    fn duration(&self, key: &str) -> Result<Duration, ConfigError> {
-        let ms = self.parse_with(key, value::duration)?;
-        Ok(Duration::from_millis(u64::try_from(ms).unwrap_or_default()))
-    }
-
-    /// Parses a value, or returns `None` if it is empty.
-    fn parse_optional<T>(&self, key: &str, parse: impl Fn(&str) -> Result<T, String>) -> Result<Option<T>, ConfigError> {
-        if self.layers.text(key).is_empty() { Ok(None) } else { self.parse_with(key, parse).map(Some) }
-    }
-
-    /// Returns the database URL with the password from the password file.
-    fn database_url(&self) -> Result<String, ConfigError> {
-        let url = self.layers.text("database.url");
-        let Some(path) = self.file("database.password_file") else { return Ok(url) };
-        let text = std::fs::read_to_string(&path)
-            .map_err(|error| ConfigError::Unreadable { path, why: error.to_string() })?;
-        // A service manager supplies an empty file when no password is set.
-        let password = text.trim_end_matches(['\r', '\n']);
-        Ok(if password.is_empty() { url } else { value::with_password(&url, password) })
-    }
-
-    /// Returns a path, or `None` if the value is empty.
-    fn file(&self, key: &str) -> Option<PathBuf> {
-        Some(self.layers.text(key)).filter(|path| !path.is_empty()).map(PathBuf::from)
-    }
-
-    fn count(&self, key: &str) -> Result<u32, ConfigError> {
-        self.parse_with(key, |text| value::count(text, 0, u32::MAX))
-    }
 }
 
 #[cfg(test)]

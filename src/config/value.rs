@@ -1,137 +1,27 @@
-//! Parsers for configuration values: durations, sizes, counts, addresses and schedules.
+//! Parsers for configuration values: durations, sizes, counts, addresses, schedules and URLs. Also
+//! sets and masks the password in a URL.
 
-use trued_model::humanize::fraction_hint;
-use trued_model::token::UnknownWord;
-use trued_model::wire::read::CloneFilter;
-use trued_model::{MAX_LEASE_DURATION, Millis};
 use std::net::SocketAddr;
-
-/// Type of a configuration value.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ValueKind {
-    /// Any string.
-    Text,
-    /// A duration, such as `20s` or `1h30m`.
-    Duration,
-    /// A duration of at most the maximum lease.
-    Lease,
-    /// A size in bytes, such as `10GiB`.
-    Size,
-    /// An integer within a range.
-    Count {
-        /// Inclusive minimum.
-        min: u32,
-        /// Inclusive maximum.
-        max: u32,
-    },
-    /// `true` or `false`.
-    Boolean,
-    /// Access for local requests without a token: `admin` or `token`.
-    Loopback,
-    /// `IP:PORT`. Host names are not accepted.
-    Address,
-    /// `IP:PORT`; may be empty.
-    OptionalAddress,
-    /// `sqlite:PATH` or `postgres://…`; may be empty.
-    DatabaseUrl,
-    /// `redis://…` or `rediss://…`; may be empty.
-    RedisUrl,
-    /// A cron expression with seconds.
-    Schedule,
-    /// `http://…` or `https://…`; may be empty.
-    HttpUrl,
-    /// `http://HOST:PORT` of a trace collector; may be empty, and must be without the `otlp`
-    /// feature.
-    Collector,
-    /// Partial clone filter kinds, separated by spaces; may be empty.
-    Filters,
-}
-
-impl ValueKind {
-    /// Validates a value.
-    ///
-    /// # Errors
-    /// Returns a message that describes the allowed values.
-    pub fn check(self, text: &str) -> Result<(), String> {
-        match self {
-            Self::Text => Ok(()),
-            Self::Duration => duration(text).map(|_| ()),
-            Self::Lease => lease(text),
-            Self::Size => size(text).map(|_| ()),
-            Self::Count { min, max } => count(text, min, max).map(|_| ()),
-            Self::Boolean => boolean(text).map(|_| ()),
-            Self::Loopback if matches!(text, "admin" | "token") => Ok(()),
-            Self::Loopback => Err(format!("{text:?} is neither admin nor token")),
-            Self::Address => address(text).map(|_| ()),
-            Self::OptionalAddress if text.is_empty() => Ok(()),
-            Self::OptionalAddress => address(text).map(|_| ()),
-            Self::DatabaseUrl => database_url(text),
-            Self::RedisUrl => redis_url(text),
-            Self::Schedule => schedule(text).map(|_| ()),
-            Self::HttpUrl => http_url(text),
-            Self::Collector => collector(text),
-            Self::Filters => filters(text).map(|_| ()),
-        }
-    }
-
-    /// Describes the allowed values.
-    #[must_use]
-    pub const fn allowed(self) -> &'static str {
-        match self {
-            Self::Text => "a string",
-            Self::Duration => "a duration such as 500ms, 20s, 30m, 2h, 7d",
-            Self::Lease => "a duration such as 20s, at most 10m",
-            Self::Size => "a size such as 0, 512MiB, 10GiB",
-            Self::Count { .. } => "a whole number",
-            Self::Boolean => "true or false",
-            Self::Loopback => "admin or token",
-            Self::Address | Self::OptionalAddress => "an address such as 127.0.0.1:7080",
-            Self::DatabaseUrl => "sqlite:PATH or postgres://…",
-            Self::RedisUrl => "redis://HOST:PORT or rediss://HOST:PORT",
-            Self::Schedule => "a cron expression with seconds, such as 0 */2 * * * *",
-            Self::HttpUrl => "http://HOST:PORT/PATH",
-            Self::Collector => "http://HOST:PORT",
-            Self::Filters => "filter kinds, such as blob:none tree",
-        }
-    }
-}
+use trued_model::keyword::UnknownKeyword;
+use trued_model::units;
+use trued_model::wire::read::CloneFilter;
+use trued_model::{DurationMs, MAX_LEASE_DURATION};
 
 /// Parses a duration such as `500ms`, `20s`, `1h30m` or `7d` into milliseconds.
 ///
 /// # Errors
 /// Fails on invalid syntax or overflow.
-pub fn duration(text: &str) -> Result<Millis, String> {
-    let invalid =
-        || format!("{text:?} is not a duration such as 500ms, 20s, 30m, 2h, 7d{}", fraction_hint(text));
-    let mut total: Millis = 0;
-    let mut rest = text.trim();
-    if rest.is_empty() {
-        return Err(invalid());
-    }
-    while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit()).ok_or_else(invalid)?;
-        let number: Millis = rest[..digits].parse().map_err(|_| invalid())?;
-        let after = &rest[digits..];
-        let letters = after.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(after.len());
-        let unit: Millis = match &after[..letters] {
-            "ms" => 1,
-            "s" => 1_000,
-            "m" => 60_000,
-            "h" => 3_600_000,
-            "d" => 86_400_000,
-            _ => return Err(invalid()),
-        };
-        total = number.checked_mul(unit).and_then(|part| total.checked_add(part)).ok_or_else(invalid)?;
-        rest = &after[letters..];
-    }
-    Ok(total)
+pub fn duration(text: &str) -> Result<DurationMs, String> {
+    units::parse_duration(text).map_err(|error| error.to_string())
 }
 
-fn lease(text: &str) -> Result<(), String> {
-    if duration(text)? > MAX_LEASE_DURATION {
+/// Parses a duration of at most [`MAX_LEASE_DURATION`].
+pub(crate) fn lease(text: &str) -> Result<DurationMs, String> {
+    let lease = duration(text)?;
+    if lease > MAX_LEASE_DURATION {
         return Err(format!("{text:?} is longer than {} minutes", MAX_LEASE_DURATION / 60_000));
     }
-    Ok(())
+    Ok(lease)
 }
 
 /// Parses a size such as `1048576`, `512MiB` or `10GiB` into bytes.
@@ -139,23 +29,7 @@ fn lease(text: &str) -> Result<(), String> {
 /// # Errors
 /// Fails on invalid syntax or overflow.
 pub fn size(text: &str) -> Result<i64, String> {
-    let invalid = || format!("{text:?} is not a size such as 0, 512MiB, 10GiB{}", fraction_hint(text));
-    let text_trimmed = text.trim();
-    let digits = text_trimmed.find(|c: char| !c.is_ascii_digit()).unwrap_or(text_trimmed.len());
-    let number: i64 = text_trimmed[..digits].parse().map_err(|_| invalid())?;
-    let unit: i64 = match text_trimmed[digits..].trim() {
-        "" | "B" => 1,
-        "kB" => 1_000,
-        "MB" => 1_000_000,
-        "GB" => 1_000_000_000,
-        "TB" => 1_000_000_000_000,
-        "KiB" => 1 << 10,
-        "MiB" => 1 << 20,
-        "GiB" => 1 << 30,
-        "TiB" => 1 << 40,
-        _ => return Err(invalid()),
-    };
-    number.checked_mul(unit).ok_or_else(invalid)
+    units::parse_size(text).map_err(|error| error.to_string())
 }
 
 /// Parses `true` or `false`.
@@ -197,11 +71,15 @@ pub fn schedule(text: &str) -> Result<cron::Schedule, String> {
             text.trim()
         ));
     }
-    trued_model::cron::parse(text)
-        .map_err(|why| format!("{text:?} is not a cron expression with seconds, such as \"0 */2 * * * *\": {why}"))
+    trued_model::cron::parse(text).map_err(|reason| {
+        format!(
+            "{text:?} is not a cron expression with seconds, such as \"0 */2 * * * *\": {reason}"
+        )
+    })
 }
 
-fn http_url(text: &str) -> Result<(), String> {
+/// Validates an HTTP or HTTPS URL. An empty string is valid.
+pub(crate) fn http_url(text: &str) -> Result<(), String> {
     let known = ["http://", "https://"].iter().any(|start| text.starts_with(start));
     if text.is_empty() || known && !text.contains(char::is_whitespace) {
         return Ok(());
@@ -209,12 +87,15 @@ fn http_url(text: &str) -> Result<(), String> {
     Err(format!("{text:?} is not a URL such as http://127.0.0.1:8080/path"))
 }
 
-fn collector(text: &str) -> Result<(), String> {
+/// Validates the URL of an OTLP collector. An empty string disables trace export.
+pub(crate) fn collector(text: &str) -> Result<(), String> {
     if text.is_empty() {
         return Ok(());
     }
     if !trued_runtime::telemetry::traces::ENABLED {
-        return Err("this binary was built without trace export (cargo build --features otlp)".to_owned());
+        return Err(
+            "this binary was built without trace export (cargo build --features otlp)".to_owned()
+        );
     }
     if !text.starts_with("http://") {
         return Err(format!("{text:?} is not http://HOST:PORT"));
@@ -227,10 +108,13 @@ fn collector(text: &str) -> Result<(), String> {
 /// # Errors
 /// Fails on an unknown filter.
 pub fn filters(text: &str) -> Result<Vec<CloneFilter>, String> {
-    text.split_whitespace().map(|word| word.parse().map_err(|error: UnknownWord| error.to_string())).collect()
+    text.split_whitespace()
+        .map(|word| word.parse().map_err(|error: UnknownKeyword| error.to_string()))
+        .collect()
 }
 
-fn database_url(text: &str) -> Result<(), String> {
+/// Validates the scheme of a database URL. An empty string is valid.
+pub(crate) fn database_url(text: &str) -> Result<(), String> {
     let known = ["sqlite:", "postgres://", "postgresql://"];
     if text.is_empty() || known.iter().any(|start| text.starts_with(start)) {
         return Ok(());
@@ -238,7 +122,8 @@ fn database_url(text: &str) -> Result<(), String> {
     Err(format!("{:?} is neither sqlite:PATH nor postgres://…", mask_url(text)))
 }
 
-fn redis_url(text: &str) -> Result<(), String> {
+/// Validates the scheme of a Redis URL. An empty string is valid.
+pub(crate) fn redis_url(text: &str) -> Result<(), String> {
     if text.is_empty() || text.starts_with("redis://") || text.starts_with("rediss://") {
         return Ok(());
     }
@@ -255,7 +140,9 @@ pub fn with_password(url: &str, password: &str) -> String {
     let is_unreserved = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte);
     let escaped: String = password
         .bytes()
-        .map(|byte| if is_unreserved(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") })
+        .map(|byte| {
+            if is_unreserved(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") }
+        })
         .collect();
     format!("{scheme}://{user}:{escaped}@{hosts}{}", &rest[end..])
 }
@@ -277,6 +164,7 @@ pub fn mask_url(url: &str) -> String {
     format!("{scheme}://{masked}")
 }
 
+/// Masks the value of a `password=` query parameter.
 fn mask_parameter(rest: &str) -> String {
     let Some(start) = rest.find("password=") else { return rest.to_owned() };
     let from = start + "password=".len();
@@ -291,13 +179,14 @@ mod tests {
     #[test]
     fn durations_require_units() {
         assert_eq!(duration("20s"), Ok(20_000));
+        assert_eq!(duration("20 s"), Ok(20_000));
         assert_eq!(duration("1h30m"), Ok(5_400_000));
         assert_eq!(duration("500ms"), Ok(500));
-        for invalid in ["", "20", "s", "20 s", "1y", "99999999999999d"] {
+        for invalid in ["", "20", "s", "1y", "99999999999999d"] {
             assert!(duration(invalid).is_err(), "{invalid:?} must be rejected");
         }
-        assert_eq!(ValueKind::Lease.check("10m"), Ok(()));
-        assert_eq!(ValueKind::Lease.check("11m"), Err("\"11m\" is longer than 10 minutes".to_owned()));
+        assert_eq!(lease("10m"), Ok(600_000));
+        assert_eq!(lease("11m"), Err("\"11m\" is longer than 10 minutes".to_owned()));
     }
 
     #[test]
@@ -305,8 +194,14 @@ mod tests {
         assert_eq!(size("10GiB"), Ok(10 << 30));
         assert_eq!(size("1MB"), Ok(1_000_000));
         assert_eq!(size("0"), Ok(0));
-        assert!(size("1.5GiB").unwrap_err().ends_with("10GiB; fractions are not allowed: write 1536MiB"));
-        assert!(duration("1.5h").unwrap_err().ends_with("7d; fractions are not allowed: write 90m"));
+        assert!(
+            size("1.5GiB")
+                .unwrap_err()
+                .ends_with("10GiB; fractions are not allowed: write 1536MiB")
+        );
+        assert!(
+            duration("1.5h").unwrap_err().ends_with("7d; fractions are not allowed: write 90m")
+        );
         for invalid in ["", "GiB", "1gib", "-1", "99999999999TiB"] {
             assert!(size(invalid).is_err(), "{invalid:?} must be rejected");
         }
@@ -315,20 +210,25 @@ mod tests {
     #[test]
     fn five_field_schedule_reports_missing_seconds() {
         assert!(schedule("*/5 * * * * *").is_ok());
-        assert!(schedule("0 0 3 * * 1").unwrap_err().contains("weekdays are written SUN to SAT"));
+        assert!(
+            schedule("0 0 3 * * 1").unwrap_err().contains("weekdays must be names, SUN to SAT")
+        );
         assert!(schedule("*/5 * * * *").is_err_and(|error| error.contains("seconds come first")));
         let error = schedule("whenever it suits you or not").unwrap_err();
-        let expected = "such as \"0 */2 * * * *\": seconds are 0 to 59, and \"whenever\" was given";
-        assert!(error.ends_with(expected), "{error}");
+        let expected = "such as \"0 */2 * * * *\": the fields are second (0-59), minute";
+        assert!(error.contains(expected), "{error}");
     }
 
     #[test]
     fn collector_requires_plain_http_and_otlp_feature() {
-        let error_for = |text| ValueKind::Collector.check(text).err().unwrap_or_default();
+        let error_for = |text| collector(text).err().unwrap_or_default();
         assert_eq!(error_for(""), "");
         if trued_runtime::telemetry::traces::ENABLED {
             assert_eq!(error_for("http://127.0.0.1:4318"), "");
-            assert_eq!(error_for("https://traces.example"), "\"https://traces.example\" is not http://HOST:PORT");
+            assert_eq!(
+                error_for("https://traces.example"),
+                "\"https://traces.example\" is not http://HOST:PORT"
+            );
         } else {
             assert!(error_for("http://127.0.0.1:4318").contains("built without trace export"));
         }
@@ -336,8 +236,14 @@ mod tests {
 
     #[test]
     fn with_password_escapes_special_characters() {
-        assert_eq!(with_password("postgres://me@h/db", "a/b@c%"), "postgres://me:a%2Fb%40c%25@h/db");
-        assert_eq!(with_password("postgres://me:old@h,i/db?x=1", "new"), "postgres://me:new@h,i/db?x=1");
+        assert_eq!(
+            with_password("postgres://me@h/db", "a/b@c%"),
+            "postgres://me:a%2Fb%40c%25@h/db"
+        );
+        assert_eq!(
+            with_password("postgres://me:old@h,i/db?x=1", "new"),
+            "postgres://me:new@h,i/db?x=1"
+        );
         assert_eq!(with_password("sqlite:trued.db", "new"), "sqlite:trued.db");
     }
 

@@ -3,15 +3,15 @@
 
 use super::metrics::add;
 use super::{ControllerContext, millis};
-use trued_db::candidates::background_scan::{self, ScanBatch};
-use trued_db::candidates::populations;
-use trued_goals::Goal;
-use trued_model::humanize::format_count;
-use trued_model::finding::Subject;
-use trued_model::id::EvaluationId;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
+use trued_db::candidates::background_scan::{self, ScanBatch};
+use trued_db::candidates::populations;
+use trued_goals::Goal;
+use trued_model::finding::Subject;
+use trued_model::humanize::format_count;
+use trued_model::id::EvaluationId;
 
 /// Maximum violations of one evaluation to recheck. Only widespread drift exceeds this.
 const MAX_RECHECKS: i64 = 100;
@@ -29,7 +29,7 @@ pub(super) async fn advance(shared: &ControllerContext) {
     match background_scan::advance(&shared.database, size, period).await {
         Ok(None) => {}
         Ok(Some(batch)) => {
-            mended(shared, batch.corrected, "repositories", Some(batch));
+            report_corrections(shared, batch.corrected, "repositories", Some(batch));
             if batch.after == 0 {
                 shared.scan_pass_started.notify_one();
             }
@@ -47,11 +47,11 @@ pub(super) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken)
     let db = &shared.database;
     let recount = async || {
         shared.scan_pass_started.notified().await;
-        populations::correct_all(db, &populations::count(db).await?).await
+        populations::correct_all(db, &populations::find_mismatches(db).await?).await
     };
     while let Some(result) = stop.run_until_cancelled(recount()).await {
         match result {
-            Ok(corrected) => mended(&shared, corrected, "the fleet", None),
+            Ok(corrected) => report_corrections(&shared, corrected, "the fleet", None),
             Err(error) => {
                 let error = &error as &dyn std::error::Error;
                 tracing::warn!(error, "background scan failed to count populations");
@@ -60,21 +60,28 @@ pub(super) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken)
     }
 }
 
-fn mended(shared: &ControllerContext, mended: i64, scope: &str, slice: Option<ScanBatch>) {
-    if mended == 0 {
+fn report_corrections(
+    shared: &ControllerContext,
+    corrected: i64,
+    scope: &str,
+    scanned: Option<ScanBatch>,
+) {
+    if corrected == 0 {
         return;
     }
-    add(&shared.metrics.drift, mended.unsigned_abs());
+    add(&shared.metrics.drift, corrected.unsigned_abs());
     tracing::warn!(
         target: "trued::event",
-        kind = "audit.mended", mended, after = slice.map(|batch| batch.after), until = slice.map(|batch| batch.until),
-        "corrected {} of {scope}", format_count(mended, "count"),
+        kind = "background_scan.corrected", corrected = corrected, after = scanned.map(|batch| batch.after), until = scanned.map(|batch| batch.until),
+        "corrected {} of {scope}", format_count(corrected, "count"),
     );
 }
 
 /// Reports findings opened by `evaluation` that the candidate set alone would have missed.
 pub(super) async fn check_drift(shared: &ControllerContext, goal: &Goal, evaluation: EvaluationId) {
-    let Ok(result) = tokio::time::timeout(DRIFT_CHECK_TIMEOUT, find_drift(shared, goal, evaluation)).await else {
+    let Ok(result) =
+        tokio::time::timeout(DRIFT_CHECK_TIMEOUT, find_drift(shared, goal, evaluation)).await
+    else {
         tracing::warn!(goal.name, "drift check timed out; skipping it for this evaluation");
         return;
     };
@@ -84,9 +91,10 @@ pub(super) async fn check_drift(shared: &ControllerContext, goal: &Goal, evaluat
             add(&shared.metrics.drift, found);
             tracing::warn!(
                 target: "trued::event",
-                kind = "audit.drift", goal = goal.name, found, example = %example,
-                "{} of {} found outside its scope, including {example}: check that `scope: suspects` is correct",
-                format_count(found, "exception"), goal.name,
+                kind = "background_scan.drift", goal = goal.name, found, example = %example,
+                "{} of {} found outside its scope, including {example}: check that `scope: \
+                 candidates` is correct",
+                format_count(found, "violation"), goal.name,
             );
         }
         Err(error) => {
@@ -105,8 +113,16 @@ async fn find_drift(
 ) -> trued_db::Result<Option<(u64, Subject)>> {
     let db = &shared.database;
     let batch = background_scan::current_batch(db).await?;
-    let skips_single_fault = goal.query.words.iter().any(|word| word == "slight");
-    let mut found = background_scan::missed(db, &goal.name, evaluation, batch, skips_single_fault, MAX_RECHECKS).await?;
+    let skips_single_fault = goal.query.words.iter().any(|word| word == "single_fault");
+    let mut found = background_scan::missed_subjects(
+        db,
+        &goal.name,
+        evaluation,
+        batch,
+        skips_single_fault,
+        MAX_RECHECKS,
+    )
+    .await?;
     let mut confirmed = Vec::with_capacity(found.len());
     for subject in found.drain(..) {
         // As elsewhere, a failed recheck means that the violation still applies.
@@ -114,8 +130,9 @@ async fn find_drift(
             confirmed.push(subject);
         }
     }
-    let ids: Vec<i64> = confirmed.iter().filter_map(|one| one.repository().map(|id| id.0)).collect();
+    let ids: Vec<i64> =
+        confirmed.iter().filter_map(|subject| subject.repository().map(|id| id.0)).collect();
     let Some(example) = confirmed.into_iter().next() else { return Ok(None) };
-    background_scan::record(db, &ids).await?;
+    background_scan::record_drift(db, &ids).await?;
     Ok(Some((ids.len() as u64, example)))
 }

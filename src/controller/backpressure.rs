@@ -4,7 +4,13 @@
 //! rises in small steps after several fast ones, and is otherwise unchanged. This keeps trued from
 //! overloading its own database.
 
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+
+use crate::ControllerContext;
 
 /// Full rate, in percent.
 pub const FULL_RATE: u32 = 100;
@@ -43,12 +49,14 @@ pub struct LatencySample {
 
 impl LatencySample {
     fn is_slow(&self, thresholds: &BackpressureThresholds) -> bool {
-        self.round_trip > thresholds.round_trip || (!thresholds.lag.is_zero() && self.lag > thresholds.lag)
+        self.round_trip > thresholds.round_trip
+            || (!thresholds.lag.is_zero() && self.lag > thresholds.lag)
     }
 
     /// Whether the sample is well below the thresholds. The gap prevents oscillation.
     fn is_fast(&self, thresholds: &BackpressureThresholds) -> bool {
-        self.round_trip <= thresholds.round_trip / 2 && (thresholds.lag.is_zero() || self.lag <= thresholds.lag / 2)
+        self.round_trip <= thresholds.round_trip / 2
+            && (thresholds.lag.is_zero() || self.lag <= thresholds.lag / 2)
     }
 }
 
@@ -86,8 +94,8 @@ impl Backpressure {
 /// Scales a limit by the rate. Returns at least 1.
 #[must_use]
 pub fn scaled_limit(limit: u32, rate: u32) -> u32 {
-    let scaled_limit = u64::from(limit) * u64::from(rate.min(FULL_RATE)) / u64::from(FULL_RATE);
-    u32::try_from(scaled_limit).unwrap_or(limit).max(1)
+    let scaled = u64::from(limit) * u64::from(rate.min(FULL_RATE)) / u64::from(FULL_RATE);
+    u32::try_from(scaled).unwrap_or(limit).max(1)
 }
 
 /// Returns the delay after a piece of work that keeps its duty cycle within the rate, up to a
@@ -96,6 +104,49 @@ pub fn scaled_limit(limit: u32, rate: u32) -> u32 {
 pub fn delay_after(elapsed: Duration, rate: u32, max_delay: Duration) -> Duration {
     let rate = rate.clamp(1, FULL_RATE);
     (elapsed * (FULL_RATE - rate) / rate).min(max_delay)
+}
+
+/// Matches the pool monitor's sampling interval.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Samples until stopped. A missing measurement leaves the rate unchanged.
+pub(super) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken) {
+    let mut state = Backpressure::default();
+    shared.rate.store(state.rate, Ordering::Relaxed);
+    loop {
+        tokio::select! {
+            () = stop.cancelled() => return,
+            () = tokio::time::sleep(SAMPLE_INTERVAL) => {}
+        }
+        let health = shared.database.health();
+        let Some(round_trip) = health.round_trip else { continue };
+        let sample = LatencySample { round_trip, lag: health.replication_lag };
+        let next = state.after(&sample, &shared.settings.backpressure);
+        if next.rate != state.rate {
+            log_rate_change(state.rate, next.rate, &sample);
+        }
+        shared.rate.store(next.rate, Ordering::Relaxed);
+        state = next;
+    }
+}
+
+fn log_rate_change(before: u32, rate: u32, sample: &LatencySample) {
+    let (round_trip, lag) = (sample.round_trip.as_millis(), sample.lag.as_millis());
+    if before == FULL_RATE || rate == FULL_RATE {
+        tracing::warn!(
+            target: "trued::event",
+            kind = "backpressure", rate_percent = rate, round_trip_ms = round_trip, lag_ms = lag,
+            "backpressure: dispatch and evaluation run at {rate} % of the normal rate; database \
+             round-trip time is {round_trip} ms",
+        );
+    } else {
+        tracing::info!(
+            rate_percent = rate,
+            round_trip_ms = round_trip,
+            lag_ms = lag,
+            "backpressure rate changed"
+        );
+    }
 }
 
 #[cfg(test)]
@@ -107,8 +158,8 @@ mod tests {
         LatencySample { round_trip: Duration::from_millis(millis), lag: Duration::ZERO }
     }
 
-    fn run(pressure: Backpressure, samples: &[u64]) -> Vec<u32> {
-        let mut now = pressure;
+    fn run(initial: Backpressure, samples: &[u64]) -> Vec<u32> {
+        let mut now = initial;
         samples
             .iter()
             .map(|millis| {
@@ -127,23 +178,38 @@ mod tests {
 
     #[test]
     fn single_slow_sample_is_ignored() {
-        assert!(run(Backpressure::default(), &[200, 1, 200, 1, 200, 1]).iter().all(|rate| *rate == FULL_RATE));
+        assert!(
+            run(Backpressure::default(), &[200, 1, 200, 1, 200, 1])
+                .iter()
+                .all(|rate| *rate == FULL_RATE)
+        );
     }
 
     #[test]
     fn rate_recovers_in_steps_while_fast() {
         let slow = Backpressure { rate: 25, ..Backpressure::default() };
         assert_eq!(run(slow, &[1; 9]), [25, 25, 35, 35, 35, 45, 45, 45, 55]);
-        assert!(run(slow, &[80; 30]).iter().all(|rate| *rate == 25), "the rate is unchanged between the thresholds");
+        assert!(
+            run(slow, &[80; 30]).iter().all(|rate| *rate == 25),
+            "the rate is unchanged between the thresholds"
+        );
         assert_eq!(run(slow, &[1; 40]).last(), Some(&FULL_RATE));
     }
 
     #[test]
     fn replication_lag_reduces_rate_unless_disabled() {
         let behind = LatencySample { lag: Duration::from_mins(1), ..sample(1) };
-        let twice = |thresholds: BackpressureThresholds| Backpressure::default().after(&behind, &thresholds).after(&behind, &thresholds).rate;
+        let twice = |thresholds: BackpressureThresholds| {
+            Backpressure::default().after(&behind, &thresholds).after(&behind, &thresholds).rate
+        };
         assert_eq!(twice(BackpressureThresholds::default()), 50);
-        assert_eq!(twice(BackpressureThresholds { lag: Duration::ZERO, ..BackpressureThresholds::default() }), FULL_RATE);
+        assert_eq!(
+            twice(BackpressureThresholds {
+                lag: Duration::ZERO,
+                ..BackpressureThresholds::default()
+            }),
+            FULL_RATE
+        );
     }
 
     #[test]
@@ -153,7 +219,10 @@ mod tests {
         assert_eq!(delay_after(second, 50, minute), second);
         assert_eq!(delay_after(second, 25, minute), 3 * second);
         assert_eq!(delay_after(minute, MIN_RATE, minute), minute);
-        assert_eq!((scaled_limit(2_000, 25), scaled_limit(2_000, 100), scaled_limit(1, 3)), (500, 2_000, 1));
+        assert_eq!(
+            (scaled_limit(2_000, 25), scaled_limit(2_000, 100), scaled_limit(1, 3)),
+            (500, 2_000, 1)
+        );
     }
 
     proptest! {

@@ -2,12 +2,12 @@
 
 use super::lease::LeaderLease;
 use super::{ControllerContext, background_scan};
-use trued_db::candidates;
-use trued_db::error::format_chain;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
+use trued_db::candidates;
+use trued_db::error::format_chain;
 
 /// Maximum age of the set at an evaluation, regardless of the goal's schedule.
 const MAX_AGE: Duration = Duration::from_secs(30);
@@ -51,14 +51,23 @@ impl CandidateRefresher {
         let max_age = MAX_AGE.min(period / 2);
         let requested_at = Instant::now();
         let mut last = self.last.lock().await;
-        if let Some(last) = last.filter(|last| last.satisfies(requested_at, max_age, Instant::now())) {
+        if let Some(last) =
+            last.filter(|last| last.satisfies(requested_at, max_age, Instant::now()))
+        {
             return Ok(last.started_at);
         }
-        let mut lease = LeaderLease::new(&self.shared.database, "suspects", &self.shared.holder, LEASE_WAIT_TIMEOUT);
+        let mut lease = LeaderLease::new(
+            &self.shared.database,
+            "suspects",
+            &self.shared.holder,
+            LEASE_WAIT_TIMEOUT,
+        );
         let deadline = Instant::now() + LEASE_WAIT_TIMEOUT;
         while !lease.ensure_held().await {
             if Instant::now() >= deadline {
-                return Err("failed to refresh candidates: timed out waiting for another controller".into());
+                return Err(
+                    "failed to refresh candidates: timed out waiting for another controller".into(),
+                );
             }
             tokio::time::sleep(self.shared.rng.jitter(Duration::from_millis(200))).await;
         }
@@ -90,7 +99,10 @@ mod tests {
         assert!(slow.satisfies(at(5), MAX_AGE, at(70)), "the goal waited for this refresh");
         assert!(slow.satisfies(at(80), MAX_AGE, at(80)), "the goal waited for an evaluation slot");
         assert!(!slow.satisfies(at(100), MAX_AGE, at(100)));
-        assert!(!slow.satisfies(at(5), Duration::ZERO, at(70)), "a manual evaluation needs a newer refresh");
+        assert!(
+            !slow.satisfies(at(5), Duration::ZERO, at(70)),
+            "a manual evaluation needs a newer refresh"
+        );
         assert!(slow.satisfies(started_at, Duration::ZERO, at(70)));
     }
 }

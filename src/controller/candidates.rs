@@ -5,12 +5,12 @@
 //! wait for a single repair. Their heads are longer, and each round also scans beyond the head:
 //! findings that wait for one slow source stay at the head and must not block the rest.
 
-use trued_db::{Database, findings};
-use trued_planner::scheduler::DEPRIORITIZE_AFTER;
-use trued_model::finding::{Finding, PriorityClass};
-use trued_model::id::{FindingId, RepositoryId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
+use trued_db::{Database, findings};
+use trued_model::finding::{Finding, PriorityClass};
+use trued_model::id::{FindingId, RepositoryId};
+use trued_planner::scheduler::DEPRIORITIZE_AFTER;
 
 /// Findings read per queue in a fileserver's priority class. One in eight is chosen by age to
 /// prevent starvation.
@@ -32,30 +32,31 @@ pub(super) struct CandidateSelector {
 }
 
 impl CandidateSelector {
-    /// Selects about `batch_size` findings for one round. If `full`, the attempt limit is reached
-    /// and only last-replica findings are selected. Repairs in `excluded` are skipped.
+    /// Selects about `batch_size` findings for one round. If `at_attempt_limit` is set,
+    /// only last-replica findings are selected. Repairs in `excluded` are skipped.
     pub(super) async fn select(
         &mut self,
         db: &Database,
         batch_size: usize,
-        full: bool,
+        at_attempt_limit: bool,
         excluded: &[&str],
         seed: u64,
     ) -> trued_db::Result<Vec<Finding>> {
         let mut ready_queues = findings::ready_classes(db).await?;
         ready_queues.retain(|(_, repair)| !excluded.contains(&repair.as_str()));
-        if full {
+        if at_attempt_limit {
             ready_queues.retain(|(class, _)| *class == PriorityClass::LastReplica);
         }
         let (shared, per_fileserver) = allocate(ready_queues, batch_size, seed);
-        let behind = shared.per_queue / 3;
-        let (heads, others, behind) = tokio::try_join!(
-            head(db, &shared.queues, shared.per_queue - behind),
-            head(db, &per_fileserver.queues, per_fileserver.per_queue),
-            self.scan_beyond_head(db, &shared.queues, behind),
+        let beyond_head = shared.per_queue / 3;
+        let (heads, others, beyond_head) = tokio::try_join!(
+            read_heads(db, &shared.queues, shared.per_queue - beyond_head),
+            read_heads(db, &per_fileserver.queues, per_fileserver.per_queue),
+            self.scan_beyond_head(db, &shared.queues, beyond_head),
         )?;
-        let all = heads.into_iter().chain(others).chain(behind);
-        let unique: BTreeMap<FindingId, Finding> = all.map(|finding| (finding.id, finding)).collect();
+        let all = heads.into_iter().chain(others).chain(beyond_head);
+        let unique: BTreeMap<FindingId, Finding> =
+            all.map(|finding| (finding.id, finding)).collect();
         with_competing(db, unique).await
     }
 
@@ -69,9 +70,12 @@ impl CandidateSelector {
         if queues.is_empty() {
             return Ok(Vec::new());
         }
-        let from: Vec<(QueueKey, FindingId)> =
-            queues.iter().map(|queue| (queue.clone(), self.cursors.remove(queue).unwrap_or_default())).collect();
-        let found = findings::ready_after(db, &from, i64::try_from(limit).unwrap_or(i64::MAX)).await?;
+        let from: Vec<(QueueKey, FindingId)> = queues
+            .iter()
+            .map(|queue| (queue.clone(), self.cursors.remove(queue).unwrap_or_default()))
+            .collect();
+        let found =
+            findings::ready_after(db, &from, i64::try_from(limit).unwrap_or(i64::MAX)).await?;
         self.cursors.extend(next_cursors(&found, limit));
         Ok(found)
     }
@@ -81,13 +85,20 @@ impl CandidateSelector {
 fn next_cursors(found: &[Finding], limit: usize) -> BTreeMap<QueueKey, FindingId> {
     let mut ids: BTreeMap<QueueKey, Vec<FindingId>> = BTreeMap::new();
     for finding in found {
-        ids.entry((finding.priority_class, finding.repair.clone().unwrap_or_default())).or_default().push(finding.id);
+        ids.entry((finding.priority_class, finding.repair.clone().unwrap_or_default()))
+            .or_default()
+            .push(finding.id);
     }
     ids.retain(|_, ids| ids.len() >= limit);
     ids.into_iter().filter_map(|(queue, ids)| Some((queue, ids.into_iter().max()?))).collect()
 }
 
-async fn head(db: &Database, queues: &[QueueKey], per_queue: usize) -> trued_db::Result<Vec<Finding>> {
+/// Reads the head of each queue: its most urgent findings and a few of its oldest.
+async fn read_heads(
+    db: &Database,
+    queues: &[QueueKey],
+    per_queue: usize,
+) -> trued_db::Result<Vec<Finding>> {
     if queues.is_empty() {
         return Ok(Vec::new());
     }
@@ -108,7 +119,12 @@ struct Allocation {
 }
 
 impl Allocation {
-    fn of(queues: Vec<QueueKey>, batch_size: usize, bounds: &RangeInclusive<usize>, seed: u64) -> Self {
+    fn of(
+        queues: Vec<QueueKey>,
+        batch_size: usize,
+        bounds: &RangeInclusive<usize>,
+        seed: u64,
+    ) -> Self {
         let queues = round_robin(queues, batch_size / *bounds.start(), seed);
         let per_queue = (batch_size / queues.len().max(1)).clamp(*bounds.start(), *bounds.end());
         Self { queues, per_queue }
@@ -122,11 +138,17 @@ impl Allocation {
 /// Divides the batch between shared and per-fileserver queues. If both have findings, the shared
 /// queues get at most two thirds.
 fn allocate(ready_queues: Vec<QueueKey>, batch_size: usize, seed: u64) -> (Allocation, Allocation) {
-    let (per_fileserver, shared): (Vec<QueueKey>, Vec<QueueKey>) =
-        ready_queues.into_iter().partition(|(class, _)| matches!(class, PriorityClass::Fileserver(_)));
+    let (per_fileserver, shared): (Vec<QueueKey>, Vec<QueueKey>) = ready_queues
+        .into_iter()
+        .partition(|(class, _)| matches!(class, PriorityClass::Fileserver(_)));
     let for_shared = if per_fileserver.is_empty() { batch_size } else { batch_size * 2 / 3 };
     let shared = Allocation::of(shared, for_shared, &SHARED_QUEUE_READ, seed);
-    let per_fileserver = Allocation::of(per_fileserver, batch_size.saturating_sub(shared.total()), &FILESERVER_QUEUE_READ, seed);
+    let per_fileserver = Allocation::of(
+        per_fileserver,
+        batch_size.saturating_sub(shared.total()),
+        &FILESERVER_QUEUE_READ,
+        seed,
+    );
     (shared, per_fileserver)
 }
 
@@ -134,9 +156,11 @@ fn allocate(ready_queues: Vec<QueueKey>, batch_size: usize, seed: u64) -> (Alloc
 /// repair with many queues thus cannot crowd out one with few. The starting point changes each
 /// round.
 fn round_robin(mut ready_queues: Vec<QueueKey>, limit: usize, seed: u64) -> Vec<QueueKey> {
-    let offset = seed.checked_rem(ready_queues.len() as u64).and_then(|offset| usize::try_from(offset).ok());
+    let offset =
+        seed.checked_rem(ready_queues.len() as u64).and_then(|offset| usize::try_from(offset).ok());
     ready_queues.rotate_left(offset.unwrap_or(0));
-    let (mut turns, mut ordered) = (BTreeMap::<String, usize>::new(), Vec::with_capacity(ready_queues.len()));
+    let (mut turns, mut ordered) =
+        (BTreeMap::<String, usize>::new(), Vec::with_capacity(ready_queues.len()));
     for (class, repair) in ready_queues {
         let turn = turns.entry(repair.clone()).or_default();
         *turn += 1;
@@ -153,7 +177,8 @@ async fn with_competing(
     mut ready: BTreeMap<FindingId, Finding>,
 ) -> trued_db::Result<Vec<Finding>> {
     let ineffective = ready.values().filter(|finding| finding.ineffective >= DEPRIORITIZE_AFTER);
-    let ineffective: BTreeSet<RepositoryId> = ineffective.filter_map(|finding| finding.subject.repository()).collect();
+    let ineffective: BTreeSet<RepositoryId> =
+        ineffective.filter_map(|finding| finding.subject.repository()).collect();
     if !ineffective.is_empty() {
         let ineffective: Vec<RepositoryId> = ineffective.into_iter().collect();
         let others = findings::ready_for_repositories(db, &ineffective, MAX_COMPETING).await?;
@@ -165,10 +190,10 @@ async fn with_competing(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::batch_size::MAX_BATCH_SIZE;
-    use trued_db::with_pool;
+    use crate::dispatch::MAX_BATCH_SIZE;
     use trued_db::scratch::ScratchDatabase;
     use trued_db::testing::postgres;
+    use trued_db::with_pool;
     use trued_model::finding::Subject;
     use trued_model::id::FileserverId;
 
@@ -179,14 +204,27 @@ mod tests {
     #[test]
     fn batch_is_bounded_for_any_number_of_queues() {
         for (shared_count, single) in [(0, 0), (1, 0), (0, 1), (3, 900), (5, 30), (70, 5_000)] {
-            let ready_queues = (0..shared_count).map(|repair| (PriorityClass::Common, format!("r{repair}")));
-            let (shared, per_fileserver) =
-                allocate(ready_queues.chain((1..=single).map(|id| at(id, "verify"))).collect(), MAX_BATCH_SIZE, 7);
-            assert!(shared.total() + per_fileserver.total() <= MAX_BATCH_SIZE, "{shared_count} and {single}");
-            assert_eq!((shared.queues.is_empty(), per_fileserver.queues.is_empty()), (shared_count == 0, single == 0));
+            let ready_queues =
+                (0..shared_count).map(|repair| (PriorityClass::Common, format!("r{repair}")));
+            let (shared, per_fileserver) = allocate(
+                ready_queues.chain((1..=single).map(|id| at(id, "verify"))).collect(),
+                MAX_BATCH_SIZE,
+                7,
+            );
+            assert!(
+                shared.total() + per_fileserver.total() <= MAX_BATCH_SIZE,
+                "{shared_count} and {single}"
+            );
+            assert_eq!(
+                (shared.queues.is_empty(), per_fileserver.queues.is_empty()),
+                (shared_count == 0, single == 0)
+            );
             for per_queue in [shared.per_queue - shared.per_queue / 3, per_fileserver.per_queue] {
                 let (by_priority, oldest) = head_sizes(per_queue);
-                assert!(oldest >= 1 && by_priority >= 7 * oldest, "one slot in eight goes to the oldest");
+                assert!(
+                    oldest >= 1 && by_priority >= 7 * oldest,
+                    "one slot in eight goes to the oldest"
+                );
             }
         }
     }
@@ -196,16 +234,23 @@ mod tests {
         let maintenance = ["verify", "scrub", "repack"];
         let everywhere = (1..=300).flat_map(|id| maintenance.map(|repair| at(id, repair)));
         let replication = (PriorityClass::Common, "re-replicate".to_owned());
-        let (shared, per_fileserver) = allocate(everywhere.chain([replication.clone()]).collect(), MAX_BATCH_SIZE, 7);
-        assert_eq!((shared.queues, shared.per_queue), (vec![replication], *SHARED_QUEUE_READ.end()));
+        let (shared, per_fileserver) =
+            allocate(everywhere.chain([replication.clone()]).collect(), MAX_BATCH_SIZE, 7);
+        assert_eq!(
+            (shared.queues, shared.per_queue),
+            (vec![replication], *SHARED_QUEUE_READ.end())
+        );
         assert!(per_fileserver.queues.len() > 40, "{}", per_fileserver.queues.len());
     }
 
     #[test]
     fn repair_with_many_queues_does_not_starve_others() {
         let everywhere = (1..=300).map(|id| at(id, "verify"));
-        let few =
-            [(PriorityClass::Common, "settle".to_owned()), (PriorityClass::LastReplica, "re-replicate".to_owned()), at(7, "scrub")];
+        let few = [
+            (PriorityClass::Common, "settle".to_owned()),
+            (PriorityClass::LastReplica, "re-replicate".to_owned()),
+            at(7, "scrub"),
+        ];
         let ready_queues: Vec<_> = few.iter().cloned().chain(everywhere).collect();
         let mut seen = BTreeSet::new();
         for seed in 0..301 {
@@ -219,11 +264,11 @@ mod tests {
     }
 
     /// Inserts findings of which one is neither urgent nor old. The others never leave the head.
-    const INSERT_BACKLOG: &str = "INSERT INTO findings (goal, subject, repository_id, repair, lane, priority, hints, evidence, \
-               opened_at, opened_evaluation, state, next_at) \
-        WITH RECURSIVE n (id) AS (SELECT 1 UNION ALL SELECT id + 1 FROM n WHERE id < 1500) \
-        SELECT 'g', 'repository:' || id, id, 're-replicate', -1, CASE id WHEN 900 THEN 1 ELSE 500 END, '{}', '{}', \
-               1, 1, 'ready', 1 FROM n";
+    const INSERT_BACKLOG: &str = "INSERT INTO findings (goal, subject, repository_id, repair, priority_class, priority, \
+         hints, evidence, opened_at, opened_evaluation, state, next_at) WITH RECURSIVE n (id) AS \
+         (SELECT 1 UNION ALL SELECT id + 1 FROM n WHERE id < 1500) \
+         SELECT 'g', 'repository:' || id, id, 're-replicate', -1, CASE id WHEN 900 THEN 1 ELSE \
+         500 END, '{}', '{}', 1, 1, 'ready', 1 FROM n";
 
     async fn assert_scans_beyond_head(scratch: ScratchDatabase) {
         let (db, mut heads) = (scratch.database(), CandidateSelector::default());

@@ -1,51 +1,67 @@
-//! Pure circuit breaker logic: decides whether a flood of findings indicates a partition rather
-//! than data loss.
+//! Circuit breakers that block repairs when a flood of findings indicates a partition rather than
+//! data loss.
 //!
-//! Runs once per dispatch round. It examines the failure pattern in this controller's heartbeat
-//! results and in the fileserver rows. One failed agent out of four does not match a partition and
-//! never trips a breaker.
+//! Each dispatch round does the following:
+//!
+//! 1. [`checks`] looks for a failure pattern in the heartbeat results and the fileserver rows.
+//! 2. `BreakerMonitor` stores the resulting breaker states and logs transitions.
+//! 3. `hold_blocked` holds each finding for which [`blocking_breaker`] names a breaker.
+//!
+//! One failed agent out of four does not match a partition and never trips a breaker. A
+//! re-replication breaker blocks only findings that would disappear if the unreachable fileservers
+//! returned, or that are obsolete because they have returned.
+//!
+//! Breaker state and held findings are stored in the database, so they survive a restart and are
+//! visible to operators.
 
-use trued_model::Millis;
-use trued_model::circuit_breaker::{self, PARTITIONED, CircuitBreaker, BreakerObservation, OFFLINE, START};
-use trued_model::fleet::{Fileserver, Health, Intent};
-use trued_model::id::FileserverId;
 use std::collections::{BTreeMap, BTreeSet};
 
-mod blocking;
+use trued_db::circuit_breakers as stored_breakers;
+use trued_model::attempt::Step;
+use trued_model::circuit_breaker::{
+    self, BreakerObservation, CircuitBreaker, OFFLINE, PARTITIONED, START,
+};
+use trued_model::finding::{Finding, PriorityClass};
+use trued_model::fleet::{Fileserver, Health, Intent, ReplicaState};
+use trued_model::id::{FileserverId, FindingId};
+use trued_model::{DurationMs, Timestamp};
+use trued_planner::view::FleetView;
+use trued_runtime::clock;
 
-pub use blocking::blocking_breaker;
+use crate::metrics::{add, set};
+use crate::{ControllerContext, millis};
 
 /// Maximum time that a new controller waits for fileservers recorded as online.
-const STARTUP_TIMEOUT: Millis = 5 * 60_000;
+const STARTUP_TIMEOUT: DurationMs = 5 * 60_000;
 /// Fileservers that become unreachable within this window count as one event.
-const CORRELATION_WINDOW: Millis = 30_000;
+const CORRELATION_WINDOW: DurationMs = 30_000;
 /// Time within which the heartbeat leader marks a responding fileserver online again.
-const HEALTH_UPDATE_DELAY: Millis = 10_000;
+const HEALTH_UPDATE_DELAY: DurationMs = 10_000;
 /// Delay between the cause clearing and the breaker resetting.
-const RESET_DELAY: Millis = 30_000;
+const RESET_DELAY: DurationMs = 30_000;
 /// Upper limit on the reset delay of a re-replication breaker. It also waits for an evaluation,
 /// which closes the held findings if the fileservers are back, but the goal may be infrequent or
 /// broken.
-const MAX_RESET_DELAY: Millis = 10 * 60_000;
+const MAX_RESET_DELAY: DurationMs = 10 * 60_000;
 
 /// Heartbeat results collected by this controller since startup.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Reachability {
     /// Startup time.
-    pub started: Millis,
+    pub started: Timestamp,
     /// Fileservers recorded as online at startup.
     pub expected: BTreeSet<FileserverId>,
     /// Fileservers that have responded at least once since startup.
     pub responded: BTreeSet<FileserverId>,
     /// Previously online fileservers that are now unreachable, with the time of the first miss.
-    pub unreachable: BTreeMap<FileserverId, Millis>,
+    pub unreachable: BTreeMap<FileserverId, Timestamp>,
     /// Fileservers that currently report no problem, with the time since which they have done so.
-    pub healthy: BTreeMap<FileserverId, Millis>,
+    pub healthy: BTreeMap<FileserverId, Timestamp>,
 }
 
 /// Returns the breaker that currently blocks all repairs, if any.
 #[must_use]
-pub fn global_breaker(reachability: &Reachability, now: Millis) -> Option<&'static str> {
+pub fn global_breaker(reachability: &Reachability, now: Timestamp) -> Option<&'static str> {
     if is_partitioned(reachability) {
         return Some(PARTITIONED);
     }
@@ -56,12 +72,13 @@ pub fn global_breaker(reachability: &Reachability, now: Millis) -> Option<&'stat
 /// from all but max(1, 10 %) of the fileservers recorded as online. While none has responded, it
 /// also waits for any fileserver not yet known to be unreachable.
 #[must_use]
-pub fn is_starting(reachability: &Reachability, now: Millis) -> bool {
+pub fn is_starting(reachability: &Reachability, now: Timestamp) -> bool {
     let pending = || reachability.expected.iter().filter(|id| !reachability.responded.contains(id));
     let unknown = pending().filter(|id| !reachability.unreachable.contains_key(id)).count();
     let allowed = (reachability.expected.len() / 10).max(1);
     let timed_out = now - reachability.started >= STARTUP_TIMEOUT;
-    !timed_out && (pending().count() > allowed || (unknown > 0 && reachability.responded.is_empty()))
+    !timed_out
+        && (pending().count() > allowed || (unknown > 0 && reachability.responded.is_empty()))
 }
 
 /// Whether this controller appears partitioned: at least two, and more than half, of the online
@@ -69,10 +86,12 @@ pub fn is_starting(reachability: &Reachability, now: Millis) -> bool {
 #[must_use]
 pub fn is_partitioned(reachability: &Reachability) -> bool {
     let known = reachability.expected.union(&reachability.responded).count();
-    let mut times: Vec<Millis> = reachability.unreachable.values().copied().collect();
+    let mut times: Vec<Timestamp> = reachability.unreachable.values().copied().collect();
     times.sort_unstable();
     let correlated = (0..times.len())
-        .map(|first| times[first..].iter().take_while(|at| **at - times[first] <= CORRELATION_WINDOW).count())
+        .map(|first| {
+            times[first..].iter().take_while(|at| **at - times[first] <= CORRELATION_WINDOW).count()
+        })
         .max()
         .unwrap_or(0);
     correlated >= 2 && correlated * 2 > known
@@ -82,9 +101,18 @@ pub fn is_partitioned(reachability: &Reachability) -> bool {
 /// of the fileservers are recorded as offline but have been responding normally to this controller
 /// for a while.
 #[must_use]
-pub fn leader_partitioned(reachability: &Reachability, fileservers: &[Fileserver], now: Millis) -> Option<String> {
-    let is_healthy = |id: &FileserverId| reachability.healthy.get(id).is_some_and(|since| now - since >= HEALTH_UPDATE_DELAY);
-    let count = fileservers.iter().filter(|server| server.health == Health::Offline && is_healthy(&server.id)).count();
+pub fn leader_partitioned(
+    reachability: &Reachability,
+    fileservers: &[Fileserver],
+    now: Timestamp,
+) -> Option<String> {
+    let is_healthy = |id: &FileserverId| {
+        reachability.healthy.get(id).is_some_and(|since| now - since >= HEALTH_UPDATE_DELAY)
+    };
+    let count = fileservers
+        .iter()
+        .filter(|server| server.health == Health::Offline && is_healthy(&server.id))
+        .count();
     let total = fileservers.len();
     (count >= 2 && count * 2 > total).then(|| {
         format!("{count} of {total} fileservers are marked offline but respond to this controller")
@@ -97,28 +125,35 @@ pub struct BreakerInput<'a> {
     /// Heartbeat results, or `None` before the first heartbeat.
     pub reachability: Option<&'a Reachability>,
     /// Time at which the heartbeat results were read, by the local clock.
-    pub observed_at: Millis,
+    pub observed_at: Timestamp,
     /// All fileserver rows.
     pub fileservers: &'a [Fileserver],
     /// Time to wait for a rack that is completely down.
-    pub rack_grace_period: Millis,
+    pub rack_grace_period: DurationMs,
     /// For each breaker that is waiting to reset and holds findings: the start time of their goal's
     /// last completed evaluation.
-    pub last_evaluated: &'a BTreeMap<String, Millis>,
+    pub last_evaluated: &'a BTreeMap<String, Timestamp>,
     /// Time of the check, by the database clock.
-    pub now: Millis,
+    pub now: Timestamp,
 }
 
 /// Checks all active causes and existing breakers, and returns the checks that change a breaker.
 /// Per-goal breakers are checked during evaluation instead.
 #[must_use]
-pub fn checks(input: &BreakerInput<'_>, breakers: &[CircuitBreaker]) -> Vec<(String, BreakerObservation)> {
-    let mut causes = racks(input);
-    causes.extend(mass_offline(input.fileservers).map(|cause| (OFFLINE.to_owned(), cause)));
-    let partition = input.reachability.and_then(|reachability| leader_partitioned(reachability, input.fileservers, input.observed_at));
+pub fn checks(
+    input: &BreakerInput<'_>,
+    breakers: &[CircuitBreaker],
+) -> Vec<(String, BreakerObservation)> {
+    let mut causes = rack_outage_causes(input);
+    causes.extend(mass_offline_cause(input.fileservers).map(|cause| (OFFLINE.to_owned(), cause)));
+    let partition = input.reachability.and_then(|reachability| {
+        leader_partitioned(reachability, input.fileservers, input.observed_at)
+    });
     causes.extend(partition.map(|cause| (PARTITIONED.to_owned(), cause)));
     // Nothing is known before the first heartbeat, which also counts as startup.
-    let reachability = input.reachability.map_or(Some(START), |reachability| global_breaker(reachability, input.observed_at));
+    let reachability = input
+        .reachability
+        .map_or(Some(START), |reachability| global_breaker(reachability, input.observed_at));
     if let Some(name) = reachability {
         let reason = if name == START {
             "waiting for the first agent heartbeats"
@@ -127,10 +162,14 @@ pub fn checks(input: &BreakerInput<'_>, breakers: &[CircuitBreaker]) -> Vec<(Str
         };
         causes.insert(name.to_owned(), reason.to_owned());
     }
-    let existing = breakers.iter().filter(|breaker| breaker.goal().is_none()).map(|breaker| breaker.name.clone());
+    let existing = breakers
+        .iter()
+        .filter(|breaker| breaker.goal().is_none())
+        .map(|breaker| breaker.name.clone());
     let names: BTreeSet<String> = causes.keys().cloned().chain(existing).collect();
     let check = |name: String| {
-        let (cause, reset_delay) = (causes.get(&name).cloned(), reset_delay(&name, input, breakers));
+        let (cause, reset_delay) =
+            (causes.get(&name).cloned(), reset_delay(&name, input, breakers));
         (name, BreakerObservation { cause, at: input.now, reset_count: 1, reset_delay })
     };
     let changes = |(name, check): &(String, BreakerObservation)| {
@@ -141,36 +180,45 @@ pub fn checks(input: &BreakerInput<'_>, breakers: &[CircuitBreaker]) -> Vec<(Str
 }
 
 /// Returns how long a breaker stays tripped after its cause has cleared.
-fn reset_delay(name: &str, input: &BreakerInput<'_>, breakers: &[CircuitBreaker]) -> Millis {
-    let clear_since = breakers.iter().find(|breaker| breaker.name == name).and_then(|breaker| breaker.clear_since);
+fn reset_delay(name: &str, input: &BreakerInput<'_>, breakers: &[CircuitBreaker]) -> DurationMs {
+    let clear_since = breakers
+        .iter()
+        .find(|breaker| breaker.name == name)
+        .and_then(|breaker| breaker.clear_since);
     match (input.last_evaluated.get(name), clear_since) {
         // The startup condition cannot recur, so it needs no reset delay.
         _ if name == START => 0,
-        (Some(last_evaluated), Some(since)) if last_evaluated - since < RESET_DELAY => MAX_RESET_DELAY,
+        (Some(last_evaluated), Some(since)) if last_evaluated - since < RESET_DELAY => {
+            MAX_RESET_DELAY
+        }
         _ => RESET_DELAY,
     }
 }
 
 /// Returns a cause for each rack of at least two fileservers that is completely offline and still
 /// within the rack grace period.
-fn racks(input: &BreakerInput<'_>) -> BTreeMap<String, String> {
+fn rack_outage_causes(input: &BreakerInput<'_>) -> BTreeMap<String, String> {
     let mut racks: BTreeMap<&str, Vec<&Fileserver>> = BTreeMap::new();
     for server in input.fileservers.iter().filter(|server| server.intent != Intent::Retire) {
         racks.entry(&server.rack).or_default().push(server);
     }
     let cause_if_down = |(rack, all): (&str, Vec<&Fileserver>)| {
         let since = all.iter().map(|server| server.health_since).max()?;
-        let all_offline = all.len() >= 2 && all.iter().all(|server| server.health == Health::Offline);
+        let all_offline =
+            all.len() >= 2 && all.iter().all(|server| server.health == Health::Offline);
         let in_grace_period = input.now - since < input.rack_grace_period;
         (all_offline && in_grace_period).then(|| {
-            (circuit_breaker::name_for_rack(rack), format!("all {} fileservers in rack {rack} are down", all.len()))
+            (
+                circuit_breaker::name_for_rack(rack),
+                format!("all {} fileservers in rack {rack} are down", all.len()),
+            )
         })
     };
     racks.into_iter().filter_map(cause_if_down).collect()
 }
 
 /// Returns a cause if unusually many fileservers are past their grace period or empty.
-fn mass_offline(fileservers: &[Fileserver]) -> Option<String> {
+fn mass_offline_cause(fileservers: &[Fileserver]) -> Option<String> {
     let count = fileservers.iter().filter(|server| is_past_grace_period(server)).count();
     let total = fileservers.len();
     let threshold = circuit_breaker::max_past_grace(i64::try_from(total).unwrap_or(i64::MAX));
@@ -181,9 +229,186 @@ fn mass_offline(fileservers: &[Fileserver]) -> Option<String> {
 /// Whether a fileserver should store replicas but they do not count: it was offline past the grace
 /// period (and may be back, with its inventory not yet compared), or its root is empty.
 fn is_past_grace_period(server: &Fileserver) -> bool {
-    let uncompared = server.compared_start_id.is_some() && server.compared_start_id != server.start_id;
+    let uncompared =
+        server.compared_start_id.is_some() && server.compared_start_id != server.start_id;
     let missing = server.health == Health::Offline || server.empty_since.is_some() || uncompared;
-    !server.counts_for_replication && missing && matches!(server.intent, Intent::Serve | Intent::Quiesce)
+    !server.counts_for_replication
+        && missing
+        && matches!(server.intent, Intent::Serve | Intent::Quiesce)
+}
+
+/// Returns the name of the breaker that blocks `finding`, if any. `step` is the step of its repair.
+#[must_use]
+pub fn blocking_breaker(
+    finding: &Finding,
+    step: Option<Step>,
+    view: &FleetView,
+    breakers: &[CircuitBreaker],
+) -> Option<String> {
+    let is_tripped =
+        |name: &str| breakers.iter().any(|breaker| breaker.tripped && breaker.name == name);
+    if let Some(name) = [START, PARTITIONED].into_iter().find(|name| is_tripped(name)) {
+        return Some(name.to_owned());
+    }
+    if finding.priority_class == PriorityClass::LastReplica {
+        return None;
+    }
+    let goal_breakers = [
+        circuit_breaker::name_for_goal(&finding.goal),
+        circuit_breaker::name_for_removals(&finding.goal),
+    ];
+    if let Some(name) = goal_breakers.into_iter().find(|name| is_tripped(name)) {
+        return Some(name);
+    }
+    if step != Some(Step::Replicate) {
+        return None;
+    }
+    let applies = |breaker: &&CircuitBreaker| {
+        breaker.tripped && live_replica_hosts(finding, view).any(|server| covers(breaker, server))
+    };
+    // Prefer a rack's breaker, which is more specific than the fleet-wide one.
+    let breaker = breakers.iter().filter(applies).min_by_key(|breaker| breaker.name == OFFLINE)?;
+    replicated_if_hosts_return(finding, view).then(|| breaker.name.clone())
+}
+
+/// Whether a re-replication breaker covers this fileserver. It still does after the fileserver
+/// returns: few of a rack's findings are held by then, and the rest would start needless repairs
+/// until their goal closes them.
+fn covers(breaker: &CircuitBreaker, server: &Fileserver) -> bool {
+    let returned = breaker.is_resetting()
+        && server.health == Health::Online
+        && server.health_since > breaker.since;
+    (is_past_grace_period(server) || returned)
+        && (breaker.name == OFFLINE || breaker.name == circuit_breaker::name_for_rack(&server.rack))
+}
+
+/// Fileservers that store a live replica of the finding's repository.
+fn live_replica_hosts<'a>(
+    finding: &Finding,
+    view: &'a FleetView,
+) -> impl Iterator<Item = &'a Fileserver> {
+    let repository = finding.subject.repository().and_then(|id| view.repositories.get(&id));
+    let live = repository
+        .into_iter()
+        .flat_map(|entry| &entry.replicas)
+        .filter(|entry| entry.state == ReplicaState::Live);
+    live.filter_map(|replica| view.fileservers.get(&replica.fileserver_id))
+}
+
+/// Whether the repository would be fully replicated if the unreachable fileservers returned. Other
+/// shortfalls are not blocked.
+fn replicated_if_hosts_return(finding: &Finding, view: &FleetView) -> bool {
+    let Some(entry) = finding.subject.repository().and_then(|id| view.repositories.get(&id)) else {
+        return true;
+    };
+    let replicas = live_replica_hosts(finding, view)
+        .filter(|host| host.counts_for_replication || is_past_grace_period(host))
+        .count();
+    replicas >= usize::try_from(entry.repository.replication_factor).unwrap_or(usize::MAX)
+}
+
+/// Maximum findings released per round for each breaker that has reset.
+const RELEASE_BATCH_SIZE: i64 = 10_000;
+
+/// Tracks which breakers have been logged as tripped.
+#[derive(Debug, Default)]
+pub(super) struct BreakerMonitor {
+    tripped: BTreeSet<String>,
+}
+
+impl BreakerMonitor {
+    /// Checks the causes, stores each breaker's state, and releases findings that are no longer
+    /// blocked.
+    pub(super) async fn refresh(
+        &mut self,
+        shared: &ControllerContext,
+        fileservers: &[Fileserver],
+    ) -> trued_db::Result<Vec<CircuitBreaker>> {
+        let db = &shared.database;
+        let mut rows = stored_breakers::all(db).await?;
+        let mut last_evaluated = BTreeMap::new();
+        for breaker in rows.iter().filter(|breaker| breaker.is_resetting()) {
+            last_evaluated.extend(
+                stored_breakers::last_evaluated_at(db, &breaker.name)
+                    .await?
+                    .map(|at| (breaker.name.clone(), at)),
+            );
+        }
+        let reachability = shared.reachability();
+        let input = BreakerInput {
+            reachability: reachability.as_ref(),
+            observed_at: clock::now(),
+            fileservers,
+            rack_grace_period: millis(shared.settings.rack_grace_period),
+            last_evaluated: &last_evaluated,
+            now: db.now().await?,
+        };
+        let checks = checks(&input, &rows);
+        if !checks.is_empty() {
+            stored_breakers::observe(db, &checks).await?;
+            rows = stored_breakers::all(db).await?;
+        }
+        if rows.iter().any(|breaker| !breaker.tripped) {
+            stored_breakers::release(db, RELEASE_BATCH_SIZE).await?;
+        }
+        self.log_transitions(shared, &rows);
+        Ok(rows)
+    }
+
+    /// Logs once when a breaker trips and once when it resets.
+    fn log_transitions(&mut self, shared: &ControllerContext, rows: &[CircuitBreaker]) {
+        let tripped: Vec<&CircuitBreaker> = rows.iter().filter(|breaker| breaker.tripped).collect();
+        for CircuitBreaker { name, reason, .. } in
+            tripped.iter().filter(|breaker| !self.tripped.contains(&breaker.name))
+        {
+            if name == START {
+                // Every startup briefly waits for the agents, so this is not an event.
+                tracing::info!("repairs are waiting for the first agent heartbeats");
+            } else {
+                tracing::warn!(
+                    target: "trued::event", kind = "breaker", name, reason,
+                    "circuit breaker {name} tripped: {reason}",
+                );
+            }
+        }
+        for name in
+            self.tripped.iter().filter(|name| !tripped.iter().any(|breaker| breaker.name == **name))
+        {
+            tracing::info!(target: "trued::event", kind = "breaker", name, "circuit breaker {name} reset");
+        }
+        self.tripped = tripped.iter().map(|breaker| breaker.name.clone()).collect();
+        let blocks_all = self.tripped.iter().any(|name| name == START || name == PARTITIONED);
+        set(&shared.metrics.all_repairs_blocked, u64::from(blocks_all));
+        set(&shared.metrics.tripped_breakers, self.tripped.len() as u64);
+    }
+}
+
+/// Holds the findings that a breaker blocks. Returns the remaining findings and the number held.
+pub(super) async fn hold_blocked(
+    shared: &ControllerContext,
+    candidates: Vec<Finding>,
+    fleet: &FleetView,
+    rows: &[CircuitBreaker],
+) -> trued_db::Result<(Vec<Finding>, u64)> {
+    if !rows.iter().any(|breaker| breaker.tripped) {
+        return Ok((candidates, 0));
+    }
+    let (mut unblocked, mut held): (Vec<Finding>, BTreeMap<String, Vec<FindingId>>) =
+        Default::default();
+    let repairs = shared.repairs.snapshot();
+    for finding in candidates {
+        let repair = finding.repair.as_ref().and_then(|name| repairs.get(name));
+        match blocking_breaker(&finding, repair.map(|repair| repair.step), fleet, rows) {
+            Some(name) => held.entry(name).or_default().push(finding.id),
+            None => unblocked.push(finding),
+        }
+    }
+    let mut held_count = 0;
+    for (name, findings) in held {
+        held_count += stored_breakers::hold(&shared.database, &name, &findings).await?;
+    }
+    add(&shared.metrics.held, held_count);
+    Ok((unblocked, held_count))
 }
 
 #[cfg(test)]

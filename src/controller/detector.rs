@@ -5,16 +5,16 @@
 //! time accumulates across flaps and resets only after a long time online, so a flapping fileserver
 //! eventually stops counting.
 
-use trued_model::Millis;
-use trued_model::fleet::{Fileserver, Health};
 use std::time::Duration;
+use trued_model::fleet::{Fileserver, Health};
+use trued_model::{DurationMs, Timestamp};
 
 /// Consecutive missed heartbeats after which a fileserver is offline.
 const OFFLINE_AFTER_MISSES: u32 = 3;
 
 /// Maximum offline time added between two observations, so that a clock jump cannot consume the
 /// grace period.
-const MAX_CLOCK_STEP: Millis = 30_000;
+const MAX_CLOCK_STEP: DurationMs = 30_000;
 
 /// Heartbeat timing. A dead agent is marked `offline` within `online + 2 × suspect + timeout`, 13 s
 /// by default.
@@ -61,11 +61,11 @@ pub struct FailureDetector {
     /// Current health.
     pub health: Health,
     /// Time of the last health change.
-    pub since: Millis,
+    pub since: Timestamp,
     /// Offline time accumulated across flaps.
-    pub offline_ms: Millis,
+    pub offline_ms: DurationMs,
     missed: u32,
-    counted_until: Millis,
+    counted_until: Timestamp,
     /// Whether the agent has ever responded. Offline time accumulates only after that.
     ever_responded: bool,
 }
@@ -73,7 +73,7 @@ pub struct FailureDetector {
 impl FailureDetector {
     /// Resumes from the stored state. Time during which no controller was polling is not counted.
     #[must_use]
-    pub fn resume(row: &Fileserver, now: Millis) -> Self {
+    pub fn resume(row: &Fileserver, now: Timestamp) -> Self {
         Self {
             health: row.health,
             since: row.health_since,
@@ -85,7 +85,12 @@ impl FailureDetector {
     }
 
     /// Records a heartbeat outcome and returns whether the health changed.
-    pub fn observe(&mut self, outcome: HeartbeatOutcome, now: Millis, reset_after: Duration) -> bool {
+    pub fn observe(
+        &mut self,
+        outcome: HeartbeatOutcome,
+        now: Timestamp,
+        reset_after: Duration,
+    ) -> bool {
         self.accumulate_offline_time(now);
         let next = match outcome {
             HeartbeatOutcome::Healthy => {
@@ -106,7 +111,7 @@ impl FailureDetector {
         if changed {
             (self.health, self.since) = (next, now);
         }
-        let reset_after = Millis::try_from(reset_after.as_millis()).unwrap_or(Millis::MAX);
+        let reset_after = DurationMs::try_from(reset_after.as_millis()).unwrap_or(DurationMs::MAX);
         if self.health == Health::Online && now - self.since >= reset_after {
             self.offline_ms = 0;
         }
@@ -123,7 +128,7 @@ impl FailureDetector {
         }
     }
 
-    fn accumulate_offline_time(&mut self, now: Millis) {
+    fn accumulate_offline_time(&mut self, now: Timestamp) {
         if self.health == Health::Offline && self.ever_responded {
             self.offline_ms += (now - self.counted_until).clamp(0, MAX_CLOCK_STEP);
         }
@@ -167,8 +172,14 @@ mod tests {
     fn failure_is_detected_within_fifteen_seconds() {
         let config = HeartbeatConfig::default();
         let worst = config.online + config.suspect * (OFFLINE_AFTER_MISSES - 1) + config.timeout;
-        assert!(worst <= Duration::from_secs(14), "one second must remain for the write: {worst:?}");
-        assert!(config.timeout <= config.suspect && config.offline + config.timeout < Duration::from_secs(10));
+        assert!(
+            worst <= Duration::from_secs(14),
+            "one second must remain for the write: {worst:?}"
+        );
+        assert!(
+            config.timeout <= config.suspect
+                && config.offline + config.timeout < Duration::from_secs(10)
+        );
     }
 
     #[test]

@@ -6,12 +6,12 @@
 
 use super::ControllerContext;
 use super::lease::LeaderLease;
-use trued_db::{drains};
-use trued_model::humanize::format_count;
-use trued_model::id::RepositoryId;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
+use trued_db::drains;
+use trued_model::humanize::format_count;
+use trued_model::id::RepositoryId;
 
 /// Polling interval.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -51,7 +51,8 @@ async fn poll(shared: &ControllerContext, after: RepositoryId) -> trued_db::Resu
     if deleted > 0 {
         tracing::info!(
             target: "trued::event", kind = "replicas.forgotten", replicas = deleted,
-            "deleted the records of {} on lost fileservers; their repositories are fully replicated elsewhere or were removed",
+            "deleted the records of {} on lost fileservers; their repositories are fully \
+             replicated elsewhere or were removed",
             format_count(deleted, "replica"),
         );
     }

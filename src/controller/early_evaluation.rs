@@ -5,12 +5,12 @@
 
 use super::lease::LeaderLease;
 use super::{ControllerContext, millis};
-use trued_db::{Result, pushes, repositories, triggers};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use trued_db::{Result, change_probes, pushes, repositories};
 
 /// A goal that can be evaluated ahead of its schedule.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -41,20 +41,23 @@ impl Trigger {
         }
     }
 
+    /// Whether the database shows a change that the goal has not evaluated yet.
     async fn has_fired(self, shared: &ControllerContext) -> Result<bool> {
         let (db, goal, max_age) = (&shared.database, self.goal(), millis(MAX_CHANGE_AGE));
-        let since = triggers::unseen_since(db, goal, max_age).await?;
+        let since = change_probes::unseen_since(db, goal, max_age).await?;
         let changed = match self {
-            Self::Replicate => return repositories::any_new_under_replicated(db, goal, max_age).await,
+            Self::Replicate => {
+                return repositories::any_new_under_replicated(db, goal, max_age).await;
+            }
             Self::Resync => {
                 pushes::any_left_replica_stale(db, goal, max_age).await?
-                    || triggers::replica_stale(db, since).await?
-                    || triggers::repaired_in_small_backlog(db, goal, since).await?
+                    || change_probes::any_replica_stale(db, since).await?
+                    || change_probes::repaired_in_small_backlog(db, goal, since).await?
             }
-            Self::Verify => triggers::replica_flagged(db, since).await?,
-            Self::Repack => triggers::push_burst(db, since).await?,
+            Self::Verify => change_probes::any_replica_flagged(db, since).await?,
+            Self::Repack => change_probes::any_push_burst(db, since).await?,
         };
-        Ok(changed || triggers::repaired_under_load(db, goal, since).await?)
+        Ok(changed || change_probes::any_repaired_under_load(db, goal, since).await?)
     }
 }
 
@@ -98,7 +101,11 @@ async fn poll(shared: &ControllerContext, last_fired: &mut HashMap<Trigger, Inst
             Ok(false) => {}
             Err(error) => {
                 let error = &error as &dyn std::error::Error;
-                tracing::debug!(error, goal.name = trigger.goal(), "probe for an early evaluation failed");
+                tracing::debug!(
+                    error,
+                    goal.name = trigger.goal(),
+                    "probe for an early evaluation failed"
+                );
                 return;
             }
         }

@@ -8,17 +8,17 @@
 
 use super::ControllerContext;
 use super::goals::GoalVersion;
-use trued_db::evaluations;
-use trued_goals::Goal;
-use trued_goals::session::GoalError;
-use trued_model::Millis;
-use trued_model::goal::GoalStatus;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
+use trued_db::goals;
+use trued_goals::Goal;
+use trued_goals::session::GoalError;
+use trued_model::goal::GoalStatus;
+use trued_model::{DurationMs, Timestamp};
 
 /// Retry interval for an edit with an inconclusive result, regardless of its schedule.
-const RETRY_INTERVAL: Millis = 300_000;
+const RETRY_INTERVAL: DurationMs = 300_000;
 /// Factor by which the previous version may exceed its usual duration.
 const SLOWDOWN_FACTOR: u32 = 2;
 /// Additional allowance for the previous version. Smaller differences are noise from machine load.
@@ -41,9 +41,9 @@ pub(super) struct EditTimings {
     pub(super) under_backpressure: bool,
 }
 
-/// Verdict on an edit that timed out.
+/// Decision on an edit that timed out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum EditVerdict {
+pub(super) enum EditDecision {
     /// The edit is too slow, so the previous version stays active.
     RollBack,
     /// The edit completes; the timeout was transient.
@@ -52,51 +52,71 @@ pub(super) enum EditVerdict {
     Inconclusive,
 }
 
-/// Derives the verdict from the measurements.
-pub(super) fn verdict(facts: &EditTimings) -> EditVerdict {
-    match facts.timed_out_again.filter(|_| baseline_is_normal(facts)) {
-        Some(true) => EditVerdict::RollBack,
-        Some(false) => EditVerdict::Completes,
-        None => EditVerdict::Inconclusive,
+/// Derives the decision from the measurements.
+pub(super) fn decide(timings: &EditTimings) -> EditDecision {
+    match timings.timed_out_again.filter(|_| baseline_is_normal(timings)) {
+        Some(true) => EditDecision::RollBack,
+        Some(false) => EditDecision::Completes,
+        None => EditDecision::Inconclusive,
     }
 }
 
 /// Whether the previous version runs about as fast as usual.
-fn baseline_is_normal(facts: &EditTimings) -> bool {
-    let usual = |elapsed: Duration| facts.usual.is_none_or(|usual| elapsed <= usual * SLOWDOWN_FACTOR + NOISE_MARGIN);
-    !facts.under_backpressure && facts.previous.is_some_and(usual)
+fn baseline_is_normal(timings: &EditTimings) -> bool {
+    let usual = |elapsed: Duration| {
+        timings.usual.is_none_or(|usual| elapsed <= usual * SLOWDOWN_FACTOR + NOISE_MARGIN)
+    };
+    !timings.under_backpressure && timings.previous.is_some_and(usual)
 }
 
 /// Compares an edit that timed out with the previous version. Takes at most two goal timeouts.
-pub(super) async fn compare_with_previous(shared: &ControllerContext, edit: &Goal, previous: &Goal) -> EditVerdict {
+pub(super) async fn compare_with_previous(
+    shared: &ControllerContext,
+    edit: &Goal,
+    previous: &Goal,
+) -> EditDecision {
     let under_backpressure = || shared.rate() < super::backpressure::FULL_RATE;
-    let Ok(usual) = median_duration(shared, &edit.name).await else { return EditVerdict::Inconclusive };
+    let Ok(usual) = median_duration(shared, &edit.name).await else {
+        return EditDecision::Inconclusive;
+    };
     let elapsed = time_query(shared, previous).await.ok();
-    let mut facts = EditTimings { usual, previous: elapsed, timed_out_again: None, under_backpressure: under_backpressure() };
-    if baseline_is_normal(&facts) {
+    let mut timings = EditTimings {
+        usual,
+        previous: elapsed,
+        timed_out_again: None,
+        under_backpressure: under_backpressure(),
+    };
+    if baseline_is_normal(&timings) {
         // Retry after the baseline, so that a brief database stall is not blamed on the edit.
-        facts.timed_out_again = match time_query(shared, edit).await {
+        timings.timed_out_again = match time_query(shared, edit).await {
             Ok(_) => Some(false),
             Err(problem) => problem.timed_out.then_some(true),
         };
-        facts.under_backpressure |= under_backpressure();
+        timings.under_backpressure |= under_backpressure();
     }
-    let verdict = verdict(&facts);
+    let decision = decide(&timings);
     tracing::info!(
         edit.name,
-        ?facts,
-        ?verdict,
+        ?timings,
+        ?decision,
         "goal edit timed out; compared it with the previous version"
     );
-    verdict
+    decision
 }
 
 /// Returns the median duration of recent successful evaluations.
-async fn median_duration(shared: &ControllerContext, goal: &str) -> trued_db::Result<Option<Duration>> {
-    let rows = evaluations::history(&shared.database, goal, i64::MAX, BASELINE_SAMPLES).await?;
-    let mut elapsed: Vec<_> = rows.iter().filter(|row| row.error.is_none()).map(|row| row.duration_ms).collect();
+async fn median_duration(
+    shared: &ControllerContext,
+    goal: &str,
+) -> trued_db::Result<Option<Duration>> {
+    let rows =
+        goals::evaluation_history(&shared.database, goal, i64::MAX, BASELINE_SAMPLES).await?;
+    let mut elapsed: Vec<_> =
+        rows.iter().filter(|row| row.error.is_none()).map(|row| row.duration_ms).collect();
     elapsed.sort_unstable();
-    Ok(elapsed.get(elapsed.len() / 2).map(|ms| Duration::from_millis(u64::try_from(*ms).unwrap_or(0))))
+    Ok(elapsed
+        .get(elapsed.len() / 2)
+        .map(|ms| Duration::from_millis(u64::try_from(*ms).unwrap_or(0))))
 }
 
 /// Times a goal's query, discarding its rows.
@@ -113,7 +133,7 @@ async fn time_query(shared: &ControllerContext, goal: &Goal) -> Result<Duration,
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct LastRun {
     pub(super) digest: String,
-    pub(super) at: Millis,
+    pub(super) at: Timestamp,
 }
 
 /// Returns when a changed goal should run ahead of its schedule: immediately after the change, then
@@ -122,8 +142,8 @@ pub(super) fn early_run_at(
     version: &GoalVersion,
     status: Option<&GoalStatus>,
     last_run: Option<&LastRun>,
-    now: Millis,
-) -> Option<Millis> {
+    now: Timestamp,
+) -> Option<Timestamp> {
     let completed = status.and_then(|status| status.completed_digest.as_ref());
     if completed == Some(&version.goal.digest) {
         return None;
@@ -138,9 +158,9 @@ pub(super) fn early_run_at(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use trued_goals::SqlEngine;
     use std::path::Path;
     use std::sync::Arc;
+    use trued_goals::SqlEngine;
 
     const TIMINGS: EditTimings = EditTimings {
         usual: Some(Duration::from_secs(3)),
@@ -151,9 +171,12 @@ mod tests {
 
     #[test]
     fn rolls_back_only_if_baseline_is_normal() {
-        assert_eq!(verdict(&TIMINGS), EditVerdict::RollBack);
-        assert_eq!(verdict(&EditTimings { usual: None, ..TIMINGS }), EditVerdict::RollBack);
-        assert_eq!(verdict(&EditTimings { timed_out_again: Some(false), ..TIMINGS }), EditVerdict::Completes);
+        assert_eq!(decide(&TIMINGS), EditDecision::RollBack);
+        assert_eq!(decide(&EditTimings { usual: None, ..TIMINGS }), EditDecision::RollBack);
+        assert_eq!(
+            decide(&EditTimings { timed_out_again: Some(false), ..TIMINGS }),
+            EditDecision::Completes
+        );
         let slow = [
             EditTimings { previous: None, ..TIMINGS },
             EditTimings { previous: Some(Duration::from_secs(9)), ..TIMINGS },
@@ -161,15 +184,20 @@ mod tests {
             EditTimings { usual: None, previous: None, ..TIMINGS },
             EditTimings { timed_out_again: None, ..TIMINGS },
         ];
-        for facts in slow {
-            assert_eq!(verdict(&facts), EditVerdict::Inconclusive, "{facts:?}");
+        for timings in slow {
+            assert_eq!(decide(&timings), EditDecision::Inconclusive, "{timings:?}");
         }
-        let tiny = EditTimings { usual: Some(Duration::ZERO), previous: Some(Duration::from_millis(90)), ..TIMINGS };
-        assert_eq!(verdict(&tiny), EditVerdict::RollBack, "small differences are noise");
+        let tiny = EditTimings {
+            usual: Some(Duration::ZERO),
+            previous: Some(Duration::from_millis(90)),
+            ..TIMINGS
+        };
+        assert_eq!(decide(&tiny), EditDecision::RollBack, "small differences are noise");
     }
 
     fn version(text: &str, has_previous: bool) -> GoalVersion {
-        let text = format!("-- goal: x\n-- summary: {text}.\n-- subject: key\n--\nSELECT 'a' AS key\n");
+        let text =
+            format!("-- goal: x\n-- summary: {text}.\n-- subject: key\n--\nSELECT 'a' AS key\n");
         let goal = Arc::new(Goal::parse(Path::new("x.sql"), &text, SqlEngine::Sqlite).unwrap());
         GoalVersion { fallback: has_previous.then(|| Arc::clone(&goal)), goal }
     }
@@ -177,16 +205,48 @@ mod tests {
     #[test]
     fn unproven_edit_runs_immediately_and_retries() {
         let (old, edit) = (version("Old", false), version("Edit", true));
-        let status =
-            |completed: &GoalVersion| GoalStatus { completed_digest: Some(completed.goal.digest.clone()), ..GoalStatus::new("x") };
-        let last_run = |version: &GoalVersion| LastRun { digest: version.goal.digest.clone(), at: 1_000 };
-        assert_eq!(early_run_at(&old, Some(&status(&old)), Some(&last_run(&old)), 5_000), None, "follows its schedule");
-        assert_eq!(early_run_at(&edit, Some(&status(&old)), Some(&last_run(&old)), 5_000), Some(5_000));
-        assert_eq!(early_run_at(&edit, Some(&status(&old)), None, 5_000), Some(5_000), "edited while no controller ran");
-        assert_eq!(early_run_at(&edit, Some(&status(&old)), Some(&last_run(&edit)), 5_000), Some(1_000 + RETRY_INTERVAL));
-        assert_eq!(early_run_at(&old, None, Some(&last_run(&old)), 5_000), None, "a new goal that fails");
-        assert_eq!(early_run_at(&version("Mended", false), None, Some(&last_run(&old)), 5_000), Some(5_000));
-        assert_eq!(early_run_at(&old, None, None, 5_000), None, "a goal that was never evaluated is already due");
-        assert_eq!(early_run_at(&old, Some(&status(&old)), Some(&last_run(&edit)), 5_000), None, "the previous version stays active");
+        let status = |completed: &GoalVersion| GoalStatus {
+            completed_digest: Some(completed.goal.digest.clone()),
+            ..GoalStatus::new("x")
+        };
+        let last_run =
+            |version: &GoalVersion| LastRun { digest: version.goal.digest.clone(), at: 1_000 };
+        assert_eq!(
+            early_run_at(&old, Some(&status(&old)), Some(&last_run(&old)), 5_000),
+            None,
+            "follows its schedule"
+        );
+        assert_eq!(
+            early_run_at(&edit, Some(&status(&old)), Some(&last_run(&old)), 5_000),
+            Some(5_000)
+        );
+        assert_eq!(
+            early_run_at(&edit, Some(&status(&old)), None, 5_000),
+            Some(5_000),
+            "edited while no controller ran"
+        );
+        assert_eq!(
+            early_run_at(&edit, Some(&status(&old)), Some(&last_run(&edit)), 5_000),
+            Some(1_000 + RETRY_INTERVAL)
+        );
+        assert_eq!(
+            early_run_at(&old, None, Some(&last_run(&old)), 5_000),
+            None,
+            "a new goal that fails"
+        );
+        assert_eq!(
+            early_run_at(&version("Mended", false), None, Some(&last_run(&old)), 5_000),
+            Some(5_000)
+        );
+        assert_eq!(
+            early_run_at(&old, None, None, 5_000),
+            None,
+            "a goal that was never evaluated is already due"
+        );
+        assert_eq!(
+            early_run_at(&old, Some(&status(&old)), Some(&last_run(&edit)), 5_000),
+            None,
+            "the previous version stays active"
+        );
     }
 }

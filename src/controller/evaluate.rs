@@ -5,18 +5,13 @@
 //! due during an evaluation is skipped and counted.
 
 use super::ControllerContext;
-use super::edits::{self, LastRun};
-use super::evaluation::{self, EvaluationResult, EvaluationRequest};
-use super::goals::{GoalRegistry, VersionOutcome, ActiveGoals, EvaluationReport, GoalVersion};
-use super::metrics::add;
 use super::backpressure;
-use super::lease::LeaderLease;
 use super::candidate_set::CandidateRefresher;
-use trued_goals::Goal;
-use trued_goals::schedule::{NextRun, Timetable};
-use trued_model::Millis;
-use trued_model::goal::{GoalState, GoalStatus};
-use trued_runtime::shutdown::wait_for_reload;
+use super::edits::{self, LastRun};
+use super::evaluation::{self, EvaluationRequest, EvaluationResult};
+use super::goals::{ActiveGoals, EvaluationReport, GoalRegistry, GoalVersion, VersionOutcome};
+use super::lease::LeaderLease;
+use super::metrics::add;
 use futures::FutureExt as _;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -27,6 +22,11 @@ use tokio::task::{Id, JoinSet};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use trued_goals::Goal;
+use trued_goals::schedule::{NextRun, Timetable};
+use trued_model::goal::{GoalState, GoalStatus};
+use trued_model::{DurationMs, Timestamp};
+use trued_runtime::shutdown::wait_for_reload;
 
 /// Time after which another controller takes over a goal from one that died while evaluating it.
 const LEASE_TTL: Duration = Duration::from_secs(15);
@@ -34,7 +34,7 @@ const LEASE_TTL: Duration = Duration::from_secs(15);
 const LEASE_WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Retry delay for a run that could not take place, regardless of the schedule.
-const RETRY_DELAY: Millis = 10_000;
+const RETRY_DELAY: DurationMs = 10_000;
 
 /// Maximum backpressure delay after an evaluation.
 const MAX_BACKPRESSURE_DELAY: Duration = Duration::from_mins(2);
@@ -63,7 +63,7 @@ enum PreviousRun {
     /// unchanged.
     Missed {
         triggered: bool,
-        retry_at: Millis,
+        retry_at: Timestamp,
     },
 }
 
@@ -75,7 +75,11 @@ struct GoalTask {
 }
 
 /// Reloads the goal files and maintains one task per goal, until stopped.
-pub(super) async fn run(shared: Arc<ControllerContext>, registry: Arc<Mutex<GoalRegistry>>, stop: CancellationToken) {
+pub(super) async fn run(
+    shared: Arc<ControllerContext>,
+    registry: Arc<Mutex<GoalRegistry>>,
+    stop: CancellationToken,
+) {
     let mut registry = registry.lock().await;
     let (report, mut report_rx) = mpsc::channel(REPORT_CAPACITY);
     let evaluator = Arc::new(Evaluator {
@@ -95,7 +99,8 @@ pub(super) async fn run(shared: Arc<ControllerContext>, registry: Arc<Mutex<Goal
                 () = stop.cancelled() => break,
                 loaded = registry.reload() => loaded,
             };
-            let pause = if loaded { shared.settings.reload_interval } else { Duration::from_secs(1) };
+            let pause =
+                if loaded { shared.settings.reload_interval } else { Duration::from_secs(1) };
             reload_at = Instant::now() + shared.rng.jitter(pause);
         }
         sync_tasks(&evaluator, &mut tasks, &mut handles, &stop);
@@ -141,7 +146,9 @@ fn sync_tasks(
             entry.stop.cancel();
         }
     }
-    for goal in running.keys().filter(|goal| !handles.contains_key(*goal)).cloned().collect::<Vec<_>>() {
+    for goal in
+        running.keys().filter(|goal| !handles.contains_key(*goal)).cloned().collect::<Vec<_>>()
+    {
         let (wake, stop) = (Arc::new(Notify::new()), stop.child_token());
         let entry = Arc::clone(evaluator).run_goal(goal.clone(), Arc::clone(&wake), stop.clone());
         let task = tasks.spawn(entry).id();
@@ -157,13 +164,14 @@ impl Evaluator {
     /// Evaluates one goal whenever it is due, edited or triggered, until it is removed.
     async fn run_goal(self: Arc<Self>, name: String, wake: Arc<Notify>, stop: CancellationToken) {
         let lease_name = format!("goal:{name}");
-        let mut right = LeaderLease::new(&self.shared.database, &lease_name, &self.shared.holder, LEASE_TTL);
+        let mut lease =
+            LeaderLease::new(&self.shared.database, &lease_name, &self.shared.holder, LEASE_TTL);
         let mut changes = self.running.clone();
         let mut status = self.load_status(&name).await;
         let (mut previous, mut last_run) = (PreviousRun::None, None);
         while let Some(version) = self.version(&name) {
             let now = self.shared.query_now().await;
-            let due = self.due(&version.goal, now);
+            let due = self.next_scheduled_run(&version.goal, now);
             let early_at = edits::early_run_at(&version, status.as_ref(), last_run.as_ref(), now);
             let at = next_run_at(previous, status.as_ref(), early_at, due, now);
             let wait = Duration::from_millis(u64::try_from(at - now).unwrap_or(0));
@@ -177,17 +185,22 @@ impl Evaluator {
             let Some(version) = self.version(&name) else { break };
             let completed = tokio::select! {
                 () = stop.cancelled() => break,
-                completed = self.run_once(&version, due, triggered, status.as_ref(), &mut right) => completed,
+                completed = self.run_once(&version, due, triggered, status.as_ref(), &mut lease) => completed,
             };
-            right.release().await;
-            previous = if completed { PreviousRun::Completed } else { PreviousRun::Missed { triggered, retry_at: self.shared.now() + RETRY_DELAY } };
+            lease.release().await;
+            previous = if completed {
+                PreviousRun::Completed
+            } else {
+                PreviousRun::Missed { triggered, retry_at: self.shared.now() + RETRY_DELAY }
+            };
             if completed {
                 status = self.load_status(&name).await.or(status);
-                last_run = Some(LastRun { digest: version.goal.digest.clone(), at: self.shared.now() });
+                last_run =
+                    Some(LastRun { digest: version.goal.digest.clone(), at: self.shared.now() });
                 self.count_skipped(&version.goal, at);
             }
         }
-        right.release().await;
+        lease.release().await;
     }
 
     /// Acquires the lease and evaluates the goal. Returns `false` if no controller is known to have
@@ -222,7 +235,7 @@ impl Evaluator {
         if already_evaluated(latest.as_ref(), last.as_ref(), due, self.shared.now()) {
             return true;
         }
-        let period = if triggered { Duration::ZERO } else { duration(due.period) };
+        let period = if triggered { Duration::ZERO } else { to_duration(due.period) };
         let request = EvaluationRequest { goal, period, before: latest.or(last) };
         let start = Instant::now();
         // Boxed because the future is large and is moved.
@@ -231,31 +244,40 @@ impl Evaluator {
             tracing::warn!(goal.name, "lease lost; abandoning the evaluation");
             return false;
         };
-        self.cooldown(permit, start.elapsed());
+        self.start_cooldown(permit, start.elapsed());
         if let Some(outcome) = outcome {
-            send_report(&self.reports, EvaluationReport { goal: goal.name.clone(), digest: goal.digest.clone(), outcome });
+            send_report(
+                &self.reports,
+                EvaluationReport { goal: goal.name.clone(), digest: goal.digest.clone(), outcome },
+            );
         }
         completed
     }
 
     /// Evaluates the goal. Returns whether the run took place, and its outcome for this version, if
     /// relevant.
-    async fn evaluate(&self, version: &GoalVersion, request: EvaluationRequest<'_>) -> (bool, Option<VersionOutcome>) {
+    async fn evaluate(
+        &self,
+        version: &GoalVersion,
+        request: EvaluationRequest<'_>,
+    ) -> (bool, Option<VersionOutcome>) {
         let result = evaluation::evaluate(&self.shared, &self.candidates, request).await;
         let completed = !matches!(result, EvaluationResult::DatabaseDown);
         let outcome = match (result, &version.fallback) {
             (EvaluationResult::Completed, _) => Some(VersionOutcome::Completed),
-            (EvaluationResult::TimedOut(reason), Some(before)) => {
-                Some(VersionOutcome::TimedOut(reason, edits::compare_with_previous(&self.shared, &version.goal, before).await))
-            }
+            (EvaluationResult::TimedOut(reason), Some(before)) => Some(VersionOutcome::TimedOut(
+                reason,
+                edits::compare_with_previous(&self.shared, &version.goal, before).await,
+            )),
             _ => None,
         };
         (completed, outcome)
     }
 
     /// Applies backpressure by keeping the permit for a while after the evaluation.
-    fn cooldown(&self, permit: OwnedSemaphorePermit, elapsed: Duration) {
-        let cooldown = backpressure::delay_after(elapsed, self.shared.rate(), MAX_BACKPRESSURE_DELAY);
+    fn start_cooldown(&self, permit: OwnedSemaphorePermit, elapsed: Duration) {
+        let cooldown =
+            backpressure::delay_after(elapsed, self.shared.rate(), MAX_BACKPRESSURE_DELAY);
         if !cooldown.is_zero() {
             self.cooldowns.spawn(async move {
                 tokio::time::sleep(cooldown).await;
@@ -265,14 +287,18 @@ impl Evaluator {
     }
 
     fn timetable<'a>(&'a self, goal: &'a Goal) -> Option<Timetable<'a>> {
-        Timetable::for_goal(goal, self.shared.settings.schedule.as_ref(), &self.shared.repairs.snapshot().preemptible_names())
+        Timetable::for_goal(
+            goal,
+            self.shared.settings.schedule.as_ref(),
+            &self.shared.repairs.snapshot().preemptible_names(),
+        )
     }
 
-    fn due(&self, goal: &Goal, now: Millis) -> NextRun {
+    fn next_scheduled_run(&self, goal: &Goal, now: Timestamp) -> NextRun {
         self.timetable(goal).map_or(NextRun::hourly(now), |times| times.next(now))
     }
 
-    fn count_skipped(&self, goal: &Goal, start: Millis) {
+    fn count_skipped(&self, goal: &Goal, start: Timestamp) {
         let Some(times) = self.timetable(goal) else { return };
         let skipped = times.missed(start, self.shared.now());
         if skipped > 0 {
@@ -286,7 +312,10 @@ impl Evaluator {
         match trued_db::goals::states(&self.shared.database).await {
             Ok(states) => states.into_iter().find(|state| state.goal == name),
             Err(error) => {
-                tracing::warn!(error = &error as &dyn std::error::Error, "failed to read goal states");
+                tracing::warn!(
+                    error = &error as &dyn std::error::Error,
+                    "failed to read goal states"
+                );
                 None
             }
         }
@@ -299,39 +328,53 @@ fn send_report(sender: &mpsc::Sender<EvaluationReport>, report: EvaluationReport
     if let Err(TrySendError::Full(report)) = sender.try_send(report) {
         tracing::warn!(
             goal.name = report.goal,
-            "reading goal files is blocked; edits are not applied and the active versions keep running"
+            "reading goal files is blocked; edits are not applied and the active versions keep \
+             running"
         );
     }
 }
 
 /// Returns the time of a goal's next run: as scheduled or after an edit, immediately if overdue at
 /// startup, or after a short delay if the previous run was missed.
-fn next_run_at(previous: PreviousRun, status: Option<&GoalStatus>, early_at: Option<Millis>, due: NextRun, now: Millis) -> Millis {
+fn next_run_at(
+    previous: PreviousRun,
+    status: Option<&GoalStatus>,
+    early_at: Option<Timestamp>,
+    due: NextRun,
+    now: Timestamp,
+) -> Timestamp {
     match previous {
-        PreviousRun::None if overdue(status, due, now) => now,
+        PreviousRun::None if is_overdue(status, due, now) => now,
         PreviousRun::Missed { retry_at, .. } => retry_at.min(due.at),
-        PreviousRun::None | PreviousRun::Completed => early_at.map_or(due.at, |early_at| early_at.max(now).min(due.at)),
+        PreviousRun::None | PreviousRun::Completed => {
+            early_at.map_or(due.at, |early_at| early_at.max(now).min(due.at))
+        }
     }
 }
 
 /// Whether another controller has evaluated the goal since the previously read status. An
 /// unreadable status proves nothing. Without a previous status, the latest one counts only if it is
 /// not overdue.
-fn already_evaluated(last: Option<&GoalStatus>, status: Option<&GoalStatus>, due: NextRun, now: Millis) -> bool {
+fn already_evaluated(
+    last: Option<&GoalStatus>,
+    status: Option<&GoalStatus>,
+    due: NextRun,
+    now: Timestamp,
+) -> bool {
     last.is_some_and(|last| match status {
         Some(status) => last.evaluated_at != status.evaluated_at,
-        None => !overdue(Some(last), due, now),
+        None => !is_overdue(Some(last), due, now),
     })
 }
 
 /// Whether the goal was never evaluated, was not evaluated for a whole period, or is unknown. The
 /// cause of an unknown state may have cleared.
-fn overdue(status: Option<&GoalStatus>, due: NextRun, now: Millis) -> bool {
+fn is_overdue(status: Option<&GoalStatus>, due: NextRun, now: Timestamp) -> bool {
     let status = status.filter(|status| status.state != GoalState::Unknown);
     status.and_then(|status| status.finished_at).is_none_or(|at| now - at > due.period)
 }
 
-fn duration(millis: Millis) -> Duration {
+fn to_duration(millis: DurationMs) -> Duration {
     Duration::from_millis(u64::try_from(millis).unwrap_or(0))
 }
 
@@ -339,13 +382,20 @@ fn duration(millis: Millis) -> Duration {
 mod tests {
     use super::*;
 
-    const DAY: Millis = 24 * 3_600_000;
+    const DAY: DurationMs = 24 * 3_600_000;
 
     #[test]
     fn reporting_never_blocks() {
         let (sender, mut receiver) = mpsc::channel(1);
         for goal in ["a", "b", "c"] {
-            send_report(&sender, EvaluationReport { goal: goal.to_owned(), digest: String::new(), outcome: VersionOutcome::Completed });
+            send_report(
+                &sender,
+                EvaluationReport {
+                    goal: goal.to_owned(),
+                    digest: String::new(),
+                    outcome: VersionOutcome::Completed,
+                },
+            );
         }
         assert_eq!(receiver.try_recv().map(|sender| sender.goal), Ok("a".to_owned()));
         assert!(receiver.try_recv().is_err());
@@ -354,12 +404,23 @@ mod tests {
     #[test]
     fn missed_run_is_retried_regardless_of_schedule() {
         let due = NextRun { at: 2 * DAY, period: DAY };
-        let met = GoalStatus { state: GoalState::Met, finished_at: Some(9_000), ..GoalStatus::new("daily") };
+        let met = GoalStatus {
+            state: GoalState::Met,
+            finished_at: Some(9_000),
+            ..GoalStatus::new("daily")
+        };
         let missed = PreviousRun::Missed { triggered: false, retry_at: DAY + RETRY_DELAY };
         let at = |previous, early_at| next_run_at(previous, Some(&met), early_at, due, DAY);
         assert_eq!(at(missed, None), DAY + RETRY_DELAY);
-        assert_eq!(at(missed, Some(DAY)), DAY + RETRY_DELAY, "the retry delay also applies after an edit");
-        assert_eq!((at(PreviousRun::None, None), at(PreviousRun::Completed, None)), (due.at, due.at));
+        assert_eq!(
+            at(missed, Some(DAY)),
+            DAY + RETRY_DELAY,
+            "the retry delay also applies after an edit"
+        );
+        assert_eq!(
+            (at(PreviousRun::None, None), at(PreviousRun::Completed, None)),
+            (due.at, due.at)
+        );
         assert_eq!(at(PreviousRun::Completed, Some(5)), DAY);
         assert_eq!(next_run_at(PreviousRun::None, None, None, due, DAY), DAY);
     }
@@ -373,21 +434,25 @@ mod tests {
             finished_at: Some(at),
             ..GoalStatus::new("daily")
         };
-        let completed = |last: Option<Millis>, known: Option<Millis>| {
+        let completed = |last: Option<Timestamp>, known: Option<Timestamp>| {
             already_evaluated(last.map(status).as_ref(), known.map(status).as_ref(), due, DAY + 9)
         };
         assert!(completed(Some(DAY), Some(5)) && !completed(Some(5), Some(5)));
         assert!(!completed(None, Some(5)), "the database is unreachable");
-        assert!(completed(Some(DAY), None) && !completed(Some(5), None), "the database was unreachable at startup");
+        assert!(
+            completed(Some(DAY), None) && !completed(Some(5), None),
+            "the database was unreachable at startup"
+        );
     }
 
     #[test]
     fn unknown_or_stale_goal_is_overdue() {
-        let status = |state, finished_at| GoalStatus { state, finished_at, ..GoalStatus::new("probe") };
+        let status =
+            |state, finished_at| GoalStatus { state, finished_at, ..GoalStatus::new("probe") };
         let due = NextRun { at: 2_000, period: 1_000 };
-        assert!(overdue(None, due, 1_500));
-        assert!(overdue(Some(&status(GoalState::Unknown, Some(1_400))), due, 1_500));
-        assert!(!overdue(Some(&status(GoalState::Met, Some(1_400))), due, 1_500));
-        assert!(overdue(Some(&status(GoalState::Met, Some(400))), due, 1_500));
+        assert!(is_overdue(None, due, 1_500));
+        assert!(is_overdue(Some(&status(GoalState::Unknown, Some(1_400))), due, 1_500));
+        assert!(!is_overdue(Some(&status(GoalState::Met, Some(1_400))), due, 1_500));
+        assert!(is_overdue(Some(&status(GoalState::Met, Some(400))), due, 1_500));
     }
 }

@@ -2,33 +2,30 @@
 //! applied only after the last row. A failed evaluation changes nothing except the goal's state,
 //! which becomes unknown.
 
+use super::candidate_set::CandidateRefresher;
 use super::flood::FloodGuard;
 use super::metrics::add;
-use super::candidate_set::CandidateRefresher;
 use super::{ControllerContext, background_scan, millis};
-use trued_db::findings::{BreakerCheck, FindingMerge, MergeParams, MergeSummary};
-use trued_db::goals::{self, record_failure};
-use trued_db::error::format_chain;
-use trued_goals::session::{EvaluationSummary, GoalError};
-use trued_goals::{Goal, overrides};
-use trued_model::Millis;
-use trued_model::humanize::format_count;
-use trued_model::attempt::Step;
-use trued_model::finding::Violation;
-use trued_model::goal::{GoalState, GoalStatus, GoalMode};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tracing::Instrument as _;
+use trued_db::error::format_chain;
+use trued_db::findings::{BreakerCheck, FindingMerge, MergeParams, MergeSummary};
+use trued_db::goals::{self, record_failure};
+use trued_goals::session::{EvaluationSummary, GoalError};
+use trued_goals::{Goal, overrides};
+use trued_model::attempt::Step;
+use trued_model::finding::Violation;
+use trued_model::goal::{GoalMode, GoalState, GoalStatus, NO_DATA_CODE};
+use trued_model::humanize::format_count;
+use trued_model::{DurationMs, Timestamp};
 
 /// Row batches in flight. Together with the session's batch size, this bounds memory use.
 const CHANNEL_CAPACITY: usize = 4;
 /// Margin added to the goal's timeout for the outer deadline. The session enforces the timeout
 /// itself.
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(15);
-
-/// Error prefix for a goal whose population has become empty.
-const NO_DATA_CODE: &str = "GOAL_DEAD";
 
 /// Result of an evaluation.
 pub(super) enum EvaluationResult {
@@ -77,7 +74,11 @@ impl EvaluationRequest<'_> {
 }
 
 /// Evaluates the goal, merges its findings, and logs the changes.
-pub(super) async fn evaluate(shared: &ControllerContext, candidates: &CandidateRefresher, request: EvaluationRequest<'_>) -> EvaluationResult {
+pub(super) async fn evaluate(
+    shared: &ControllerContext,
+    candidates: &CandidateRefresher,
+    request: EvaluationRequest<'_>,
+) -> EvaluationResult {
     let goal = request.goal;
     let span = tracing::info_span!("goal.evaluate", goal.name);
     async {
@@ -91,7 +92,8 @@ pub(super) async fn evaluate(shared: &ControllerContext, candidates: &CandidateR
             }
         };
         let mut flood = FloodGuard::watch(shared, goal, request.before.as_ref());
-        let merged = query_and_merge(shared, candidates, &request, &mut flood, started_at, start).await;
+        let merged =
+            query_and_merge(shared, candidates, &request, &mut flood, started_at, start).await;
         flood.end().await;
         match merged {
             Ok(merged) => {
@@ -103,11 +105,16 @@ pub(super) async fn evaluate(shared: &ControllerContext, candidates: &CandidateR
             }
             Err(EvaluationFailure { message, timed_out }) => {
                 add(&shared.metrics.evaluation_failures, 1);
-                let written = report_failure(shared, &request, started_at, start.elapsed(), &message).await;
+                let written =
+                    report_failure(shared, &request, started_at, start.elapsed(), &message).await;
                 if !written {
                     return EvaluationResult::DatabaseDown;
                 }
-                if timed_out { EvaluationResult::TimedOut(message) } else { EvaluationResult::Failed }
+                if timed_out {
+                    EvaluationResult::TimedOut(message)
+                } else {
+                    EvaluationResult::Failed
+                }
             }
         }
     }
@@ -115,23 +122,27 @@ pub(super) async fn evaluate(shared: &ControllerContext, candidates: &CandidateR
     .await
 }
 
+/// Runs the goal's query and merges its rows into the stored findings.
 async fn query_and_merge(
     shared: &ControllerContext,
     candidates: &CandidateRefresher,
     request: &EvaluationRequest<'_>,
     flood: &mut FloodGuard,
-    started_at: Millis,
+    started_at: Timestamp,
     start: Instant,
 ) -> Result<MergeSummary, EvaluationFailure> {
     let goal = request.goal;
-    let refreshed_at = if goal.candidates_only { candidates.refresh(request.period).await? } else { start };
+    let refreshed_at =
+        if goal.candidates_only { candidates.refresh(request.period).await? } else { start };
     let lag_ms = millis(start.saturating_duration_since(refreshed_at));
     let (rows, batches) = mpsc::channel(CHANNEL_CAPACITY);
-    let collect = collect(shared, merge_into(shared, goal, started_at, lag_ms), batches, flood);
+    let collect =
+        collect_rows(shared, merge_params(shared, goal, started_at, lag_ms), batches, flood);
     let limit = Duration::from_millis(u64::try_from(goal.timeout).unwrap_or(0)) + TIMEOUT_MARGIN;
     // Boxed because TLS sessions make these futures large.
     let both = Box::pin(async { tokio::join!(shared.source.evaluate_all(goal, rows), collect) });
-    let (evaluated, merge) = tokio::time::timeout(limit, both).await.map_err(|_| write_timeout(goal, limit))?;
+    let (evaluated, merge) =
+        tokio::time::timeout(limit, both).await.map_err(|_| write_timeout_error(goal, limit))?;
     // If both failed, the merge is the cause: the session lost its receiver.
     let mut merge = merge?;
     let EvaluationSummary { truncated: more, population, .. } = evaluated?;
@@ -140,7 +151,8 @@ async fn query_and_merge(
     if more {
         merge.mark_truncated();
     }
-    let merged = merge.finish(millis(start.elapsed())).await.map_err(|error| format_chain(&error))?;
+    let merged =
+        merge.finish(millis(start.elapsed())).await.map_err(|error| format_chain(&error))?;
     if previous != population {
         let recorded = goals::record_population(&shared.database, &goal.name, population).await;
         recorded.map_err(|error| format_chain(&error))?;
@@ -150,7 +162,7 @@ async fn query_and_merge(
 
 /// Builds the error for the outer deadline. The query has ended by then, so writing its results is
 /// what took too long.
-fn write_timeout(goal: &Goal, limit: Duration) -> EvaluationFailure {
+fn write_timeout_error(goal: &Goal, limit: Duration) -> EvaluationFailure {
     let message = format!(
         "{}: results were not written within {} s: the database is slow or a table is locked",
         goal.path.display(),
@@ -161,11 +173,17 @@ fn write_timeout(goal: &Goal, limit: Duration) -> EvaluationFailure {
 
 /// Rejects an evaluation whose population has dropped to zero. Such a result means missing data and
 /// must not open or close findings. Returns the stored population.
-async fn check_population(shared: &ControllerContext, goal: &Goal, population: Option<i64>) -> Result<Option<i64>, String> {
+async fn check_population(
+    shared: &ControllerContext,
+    goal: &Goal,
+    population: Option<i64>,
+) -> Result<Option<i64>, String> {
     if goal.population.is_none() {
         return Ok(None);
     }
-    let previous = goals::population(&shared.database, &goal.name).await.map_err(|error| format_chain(&error))?;
+    let previous = goals::population(&shared.database, &goal.name)
+        .await
+        .map_err(|error| format_chain(&error))?;
     match (population, previous) {
         (None, _) => Err(format!("{NO_DATA_CODE}: the population is not a number")),
         (Some(now), Some(before)) if now <= 0 && before > 0 => {
@@ -175,13 +193,16 @@ async fn check_population(shared: &ControllerContext, goal: &Goal, population: O
     }
 }
 
-async fn collect(
+/// Adds each batch of rows to a new merge, and returns the merge without applying it.
+async fn collect_rows(
     shared: &ControllerContext,
     target: MergeParams,
     mut batches: mpsc::Receiver<Vec<Violation>>,
     flood: &mut FloodGuard,
 ) -> Result<FindingMerge, String> {
-    let mut merge = FindingMerge::begin(&shared.database, target).await.map_err(|error| format_chain(&error))?;
+    let mut merge = FindingMerge::begin(&shared.database, target)
+        .await
+        .map_err(|error| format_chain(&error))?;
     while let Some(rows) = batches.recv().await {
         flood.count(rows.len()).await;
         merge.add(&rows).await.map_err(|error| format_chain(&error))?;
@@ -189,12 +210,20 @@ async fn collect(
     Ok(merge)
 }
 
-fn merge_into(shared: &ControllerContext, goal: &Goal, started_at: Millis, lag_ms: Millis) -> MergeParams {
+/// Builds the merge parameters from the goal and its repair's retry policy.
+fn merge_params(
+    shared: &ControllerContext,
+    goal: &Goal,
+    started_at: Timestamp,
+    lag_ms: DurationMs,
+) -> MergeParams {
     let repair = goal.repair.clone().filter(|_| goal.mode == GoalMode::Repair);
     let repairs = shared.repairs.snapshot();
     let file = repair.as_ref().and_then(|name| repairs.get(name));
-    let (retry, removes) =
-        (file.map(|repair| repair.retry), file.is_some_and(|definition| definition.step == Step::Remove));
+    let (retry, removes) = (
+        file.map(|repair| repair.retry),
+        file.is_some_and(|definition| definition.step == Step::Remove),
+    );
     let stuck_after = retry.map_or(i32::MAX, |retry| retry.stuck_after);
     let backoff_ms = retry.map_or_else(Vec::new, |retry| {
         (1..=stuck_after.clamp(1, 64)).map(|n| shared.rng.up_to(retry.ceiling(n))).collect()
@@ -205,7 +234,7 @@ fn merge_into(shared: &ControllerContext, goal: &Goal, started_at: Millis, lag_m
         subject: goal.subject,
         repair,
         last_replicas: goal.last_replicas,
-        began_at: started_at,
+        started_at,
         lag_ms,
         backoff_ms,
         stuck_after,
@@ -216,7 +245,13 @@ fn merge_into(shared: &ControllerContext, goal: &Goal, started_at: Millis, lag_m
     }
 }
 
-fn report_success(shared: &ControllerContext, request: &EvaluationRequest<'_>, merged: MergeSummary, elapsed: Duration) {
+/// Updates metrics, logs the result, and triggers dispatch if findings were opened.
+fn report_success(
+    shared: &ControllerContext,
+    request: &EvaluationRequest<'_>,
+    merged: MergeSummary,
+    elapsed: Duration,
+) {
     let name = &request.goal.name;
     add(&shared.metrics.evaluations, 1);
     shared.metrics.loops.evaluated(name, elapsed);
@@ -225,9 +260,12 @@ fn report_success(shared: &ControllerContext, request: &EvaluationRequest<'_>, m
         merged.changed,
         duration_ms = millis(elapsed), "evaluated"
     );
-    let kept = i64::try_from(request.goal.max_rows).unwrap_or(i64::MAX);
-    if merged.returned > kept || merged.truncated {
-        tracing::warn!(kept, "more rows than max-rows; the rest become findings after these are repaired");
+    let max_rows = i64::try_from(request.goal.max_rows).unwrap_or(i64::MAX);
+    if merged.returned > max_rows || merged.truncated {
+        tracing::warn!(
+            max_rows,
+            "more rows than max-rows; the rest become findings after these are repaired"
+        );
     }
     if merged.opened > 0 {
         shared.trigger.dispatch();
@@ -241,7 +279,7 @@ fn report_success(shared: &ControllerContext, request: &EvaluationRequest<'_>, m
         (0, _) => String::new(),
         (returned, opened) => {
             let new = if opened == 0 { String::new() } else { format!(", {opened} of them new") };
-            format!(": {bound}{}{new}", format_count(returned, "exception"))
+            format!(": {bound}{}{new}", format_count(returned, "violation"))
         }
     };
     tracing::info!(
@@ -255,15 +293,20 @@ fn report_success(shared: &ControllerContext, request: &EvaluationRequest<'_>, m
 async fn report_failure(
     shared: &ControllerContext,
     request: &EvaluationRequest<'_>,
-    started_at: Millis,
+    started_at: Timestamp,
     elapsed: Duration,
     error: &str,
 ) -> bool {
     let name = &request.goal.name;
     shared.metrics.loops.evaluated(name, elapsed);
     tracing::warn!(error, duration_ms = millis(elapsed), "evaluation failed; the goal is unknown");
-    if let Err(error) = record_failure(&shared.database, name, started_at, millis(elapsed), error).await {
-        tracing::warn!(error = &error as &dyn std::error::Error, "failed to record the evaluation failure");
+    if let Err(error) =
+        record_failure(&shared.database, name, started_at, millis(elapsed), error).await
+    {
+        tracing::warn!(
+            error = &error as &dyn std::error::Error,
+            "failed to record the evaluation failure"
+        );
         return false;
     }
     if !request.was(GoalState::Unknown) {
@@ -279,14 +322,15 @@ async fn report_failure(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use trued_goals::SqlEngine;
     use std::path::Path;
+    use trued_goals::SqlEngine;
 
     #[test]
     fn write_timeout_does_not_blame_query() {
         let text = "-- goal: x\n-- summary: X.\n-- subject: key\n--\nSELECT 'a' AS key;\n";
         let goal = Goal::parse(Path::new("x.sql"), text, SqlEngine::Sqlite).unwrap();
-        let EvaluationFailure { message, timed_out } = write_timeout(&goal, Duration::from_secs(45));
+        let EvaluationFailure { message, timed_out } =
+            write_timeout_error(&goal, Duration::from_secs(45));
         assert!(timed_out);
         assert!(message.starts_with("x.sql: results were not written within 45 s"), "{message}");
     }

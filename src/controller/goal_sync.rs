@@ -42,7 +42,11 @@ pub(super) async fn declare(
 
 /// Returns the stored goals that were removed. A goal never declared here may belong to another
 /// controller.
-fn removed_goals(states: &[GoalStatus], last: Option<&[GoalRegistration]>, declared: &[GoalRegistration]) -> Vec<String> {
+fn removed_goals(
+    states: &[GoalStatus],
+    last: Option<&[GoalRegistration]>,
+    declared: &[GoalRegistration],
+) -> Vec<String> {
     let has = |all: &[GoalRegistration], goal: &str| all.iter().any(|entry| entry.goal == goal);
     let missing = states.iter().map(|state| state.goal.clone()).filter(|goal| !has(declared, goal));
     missing.filter(|goal| last.is_none_or(|last| has(last, goal))).collect()
@@ -51,8 +55,8 @@ fn removed_goals(states: &[GoalStatus], last: Option<&[GoalRegistration]>, decla
 #[cfg(test)]
 mod tests {
     use super::*;
-    use trued_db::scratch::ScratchDatabase;
     use trued_db::goal_overrides;
+    use trued_db::scratch::ScratchDatabase;
 
     fn goal(name: &str) -> GoalRegistration {
         GoalRegistration {
@@ -67,9 +71,11 @@ mod tests {
     #[tokio::test]
     async fn removed_goal_is_reported_once() {
         let scratch = ScratchDatabase::sqlite().await.unwrap();
-        for (declared, removed) in
-            [(vec![goal("a"), goal("b")], vec![]), (vec![goal("a")], vec!["b"]), (vec![goal("a")], vec![])]
-        {
+        for (declared, removed) in [
+            (vec![goal("a"), goal("b")], vec![]),
+            (vec![goal("a")], vec!["b"]),
+            (vec![goal("a")], vec![]),
+        ] {
             assert_eq!(declare(scratch.database(), None, &declared).await.unwrap(), removed);
         }
         scratch.close().await;
@@ -82,9 +88,16 @@ mod tests {
         let (old, new, edited) = ([goal("a")], [goal("a"), goal("new")], [goal("a"), goal("b")]);
         declare(db, Some(&old[..]), &new).await.unwrap();
         goal_overrides::put(db, "new", "mode", "observe", "anna", "to see it first").await.unwrap();
-        assert!(declare(db, Some(&old[..]), &edited).await.unwrap().is_empty(), "the other controller never had this goal");
+        assert!(
+            declare(db, Some(&old[..]), &edited).await.unwrap().is_empty(),
+            "the other controller never had this goal"
+        );
         assert_eq!(goal_overrides::all(db).await.unwrap().len(), 1);
-        assert_eq!(declare(db, Some(&new[..]), &old).await.unwrap(), ["new"], "its file was deleted");
+        assert_eq!(
+            declare(db, Some(&new[..]), &old).await.unwrap(),
+            ["new"],
+            "its file was deleted"
+        );
         assert!(goal_overrides::all(db).await.unwrap().is_empty());
         let left = goals::states(db).await.unwrap().into_iter().map(|state| state.goal);
         assert_eq!(left.collect::<Vec<_>>(), ["a", "b"]);

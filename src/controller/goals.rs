@@ -2,16 +2,16 @@
 //! database.
 
 use super::ControllerContext;
-use super::edits::EditVerdict;
+use super::edits::EditDecision;
 use super::goal_sync::{declare, restore_state};
-use trued_db::goals::GoalRegistration;
-use trued_db::goal_overrides;
-use trued_goals::Goal;
-use trued_goals::library::{GoalEntry, GoalLibrary};
-use trued_goals::overrides::{self, GoalOverride};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::watch;
+use trued_db::goal_overrides;
+use trued_db::goals::GoalRegistration;
+use trued_goals::Goal;
+use trued_goals::library::{GoalEntry, GoalLibrary};
+use trued_goals::overrides::{self, GoalOverride};
 
 /// Active goals by name.
 pub(super) type ActiveGoals = BTreeMap<String, GoalVersion>;
@@ -41,8 +41,8 @@ pub(super) struct EvaluationReport {
 pub(super) enum VersionOutcome {
     /// All rows were received.
     Completed,
-    /// The evaluation timed out. Contains the message and the verdict on the edit.
-    TimedOut(String, EditVerdict),
+    /// The evaluation timed out. Contains the message and the decision on the edit.
+    TimedOut(String, EditDecision),
 }
 
 /// Loads goals and publishes them to the evaluation tasks.
@@ -75,9 +75,11 @@ impl GoalRegistry {
     /// or a transient timeout.
     pub(super) fn record(&mut self, report: &EvaluationReport) -> bool {
         match &report.outcome {
-            VersionOutcome::TimedOut(_, EditVerdict::Inconclusive) => false,
-            VersionOutcome::TimedOut(reason, EditVerdict::RollBack) => self.library.roll_back(&report.goal, &report.digest, reason),
-            VersionOutcome::Completed | VersionOutcome::TimedOut(_, EditVerdict::Completes) => {
+            VersionOutcome::TimedOut(_, EditDecision::Inconclusive) => false,
+            VersionOutcome::TimedOut(reason, EditDecision::RollBack) => {
+                self.library.roll_back(&report.goal, &report.digest, reason)
+            }
+            VersionOutcome::Completed | VersionOutcome::TimedOut(_, EditDecision::Completes) => {
                 self.library.mark_completed(&report.goal, &report.digest);
                 matches!(report.outcome, VersionOutcome::TimedOut(..))
             }
@@ -88,15 +90,18 @@ impl GoalRegistry {
     pub(super) async fn reload(&mut self) -> bool {
         self.library.set_repairs(self.shared.repairs.snapshot().subjects());
         if let Err(problem) = self.library.reload().await {
-            tracing::error!(error = problem.message, "failed to read goal files; the active versions keep running");
+            tracing::error!(
+                error = problem.message,
+                "failed to read goal files; the active versions keep running"
+            );
             return false;
         }
         if let Err(error) = restore_state(&self.shared.database, &mut self.library).await {
             tracing::warn!(error = &error as &dyn std::error::Error, "failed to read goal states");
             return false;
         }
-        let Some(running) = self.running().await else { return false };
-        let declared: Vec<_> = self.library.entries().map(declared).collect();
+        let Some(running) = self.load_active_goals().await else { return false };
+        let declared: Vec<_> = self.library.entries().map(to_registration).collect();
         let before = Arc::clone(&self.running.borrow());
         if *before != running {
             self.running.send_replace(Arc::new(running));
@@ -104,7 +109,9 @@ impl GoalRegistry {
         if self.declared.as_ref() == Some(&declared) {
             return true;
         }
-        let removed = match declare(&self.shared.database, self.declared.as_deref(), &declared).await {
+        let removed = match declare(&self.shared.database, self.declared.as_deref(), &declared)
+            .await
+        {
             Ok(removed) => removed,
             Err(error) => {
                 tracing::warn!(error = &error as &dyn std::error::Error, "failed to declare goals");
@@ -113,8 +120,9 @@ impl GoalRegistry {
         };
         for goal in &removed {
             tracing::info!(
-                target: "trued::event", kind = "goal.gone", goal,
-                "the file of goal {goal} was removed: its findings are closed, and its overrides, pauses and mutes are cleared",
+                target: "trued::event", kind = "goal.removed", goal,
+                "the file of goal {goal} was removed: its findings are closed, and its overrides, \
+                 pauses and mutes are cleared",
             );
         }
         self.log_file_errors(&declared);
@@ -123,7 +131,7 @@ impl GoalRegistry {
     }
 
     /// Returns the active goals with overrides applied, or `None` if the overrides cannot be read.
-    async fn running(&mut self) -> Option<ActiveGoals> {
+    async fn load_active_goals(&mut self) -> Option<ActiveGoals> {
         let set = match goal_overrides::all(&self.shared.database).await {
             Ok(set) => set,
             Err(error) => {
@@ -141,7 +149,7 @@ impl GoalRegistry {
             name: entry.name,
             value: entry.value,
         };
-        all.extend(set.into_iter().map(setting).map(GoalOverride::normalize_stored));
+        all.extend(set.into_iter().map(setting));
         let (mut running, mut override_errors) = (ActiveGoals::new(), Vec::new());
         for goal in self.library.running() {
             let set = |goal: &Arc<Goal>| {
@@ -150,7 +158,8 @@ impl GoalRegistry {
             };
             let fallback = self.library.previous(&goal.name).map(|fallback| set(fallback).0);
             let (set, errors) = set(goal);
-            override_errors.extend(errors.into_iter().map(|error| format!("{}: {error}", goal.name)));
+            override_errors
+                .extend(errors.into_iter().map(|error| format!("{}: {error}", goal.name)));
             running.insert(goal.name.clone(), GoalVersion { goal: set, fallback });
         }
         if self.override_errors != override_errors {
@@ -168,8 +177,11 @@ impl GoalRegistry {
         for entry in declared {
             let Some(error) = &entry.file_error else { continue };
             if old(&entry.goal).and_then(|old| old.file_error.as_ref()) != Some(error) {
-                let consequence =
-                    if entry.digest.is_some() { "using the last valid version" } else { "the goal is not running" };
+                let consequence = if entry.digest.is_some() {
+                    "using the last valid version"
+                } else {
+                    "the goal is not running"
+                };
                 tracing::error!(
                     target: "trued::event", kind = "goal.file", goal = entry.goal, error,
                     "goal {}: {error}; {consequence}", entry.goal,
@@ -179,7 +191,7 @@ impl GoalRegistry {
     }
 }
 
-fn declared(entry: &GoalEntry) -> GoalRegistration {
+fn to_registration(entry: &GoalEntry) -> GoalRegistration {
     GoalRegistration {
         goal: entry.name.clone(),
         digest: entry.running.as_ref().map(|goal| goal.digest.clone()),

@@ -2,30 +2,32 @@
 //!
 //! Every controller polls, so that its circuit breakers use its own observations. Only the lease
 //! holder writes. Each fileserver is polled independently, so a slow one does not delay the others.
+//!
+//! The lease holder also sends trusted keys to agents and starts inventory comparisons.
 
-use super::detector::{FailureDetector, HeartbeatOutcome};
-use super::inventory::{self, InventorySummary};
-use super::metrics::add;
-use super::lease::LeaderLease;
-use super::verdict::{compared, root_changed, verdict};
-use super::peer_reports::{self, consensus};
-use super::{ControllerContext, millis};
-use trued_db::routing::{self, PeerReport};
-use trued_db::{fileservers, components};
-use trued_rpc::CallError;
-use trued_model::Millis;
-use trued_model::fleet::{Fileserver, Health};
-use trued_model::grant::Endpoint;
-use trued_model::id::FileserverId;
-use trued_model::wire::{TrustedComponents, AgentStatus};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
+
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use trued_db::components;
+use trued_db::fileservers::{self, HealthAssessment};
+use trued_db::routing::{self, PeerReport};
+use trued_model::Timestamp;
+use trued_model::fleet::{Fileserver, Health};
+use trued_model::grant::Endpoint;
+use trued_model::id::FileserverId;
+use trued_model::wire::{AgentStatus, TrustedComponents};
+use trued_rpc::CallError;
 
-mod reporting;
+use super::assessment::{MAX_REPORT_AGE, assess, consensus, is_compared, root_changed};
+use super::detector::{FailureDetector, HeartbeatOutcome};
+use super::inventory::{self, InventorySummary};
+use super::lease::LeaderLease;
+use super::metrics::add;
+use super::{ControllerContext, millis};
 
 /// Time after which another controller takes over writing from a dead one.
 const LEASE_TTL: Duration = Duration::from_secs(6);
@@ -47,12 +49,15 @@ struct MonitoredFileserver {
     status: Option<AgentStatus>,
     in_flight: bool,
     poll_at: Instant,
+    /// The latest inventory comparison task, which may have finished.
     comparing: Option<AbortHandle>,
     /// Time at which the quarantine was last listed.
     quarantine_listed_at: Option<Instant>,
+    /// The self-test error that was logged last.
     problem: Option<String>,
 }
 
+/// State of the heartbeat loop: the monitored fileservers and the RPCs in flight.
 struct HeartbeatMonitor {
     shared: Arc<ControllerContext>,
     lease: LeaderLease,
@@ -106,8 +111,8 @@ impl HeartbeatMonitor {
                 Some(Ok((id, response))) = self.heartbeats.join_next() => self.handle_heartbeat(id, response).await,
                 Some(_) = self.key_updates.join_next() => {}
                 Some(Ok((id, result))) = self.comparisons.join_next() => {
-                    self.finished_comparison(id, result).await;
-                    self.compare_waiting();
+                    self.handle_comparison(id, result).await;
+                    self.start_queued_comparisons();
                 }
                 () = tokio::time::sleep_until(next) => {}
             }
@@ -121,7 +126,7 @@ impl HeartbeatMonitor {
             let rows = fileservers::all(&self.shared.database).await?;
             let components = components::list(&self.shared.database).await?;
             let now = self.shared.database.now().await?;
-            let peer_reports = routing::peer_reports(&self.shared.database, peer_reports::MAX_REPORT_AGE).await?;
+            let peer_reports = routing::peer_reports(&self.shared.database, MAX_REPORT_AGE).await?;
             Ok::<_, trued_db::DatabaseError>((rows, components, now, peer_reports))
         };
         match read.await {
@@ -178,7 +183,10 @@ impl HeartbeatMonitor {
 
     fn send_due_heartbeats(&mut self) {
         let (now, config) = (Instant::now(), self.shared.settings.heartbeat);
-        let due = |entry: &MonitoredFileserver| entry.poll_at <= now && (!entry.in_flight || entry.poll_at + STUCK_HEARTBEAT_TIMEOUT <= now);
+        let due = |entry: &MonitoredFileserver| {
+            entry.poll_at <= now
+                && (!entry.in_flight || entry.poll_at + STUCK_HEARTBEAT_TIMEOUT <= now)
+        };
         for (id, monitored) in self.monitored.iter_mut().filter(|(_, entry)| due(entry)) {
             monitored.in_flight = true;
             monitored.poll_at = now;
@@ -188,7 +196,8 @@ impl HeartbeatMonitor {
                 let request = agents.status(&target, config.timeout);
                 // The outer timeout guards against the client exceeding its own.
                 let response = tokio::time::timeout(config.timeout * 2, request).await;
-                let timed_out = CallError::TimedOut { fileserver: target.name.clone(), after: config.timeout };
+                let timed_out =
+                    CallError::TimedOut { fileserver: target.name.clone(), after: config.timeout };
                 (id, response.unwrap_or(Err(timed_out)))
             });
         }
@@ -199,7 +208,11 @@ impl HeartbeatMonitor {
     }
 
     /// Handles the result of a heartbeat.
-    async fn handle_heartbeat(&mut self, id: FileserverId, response: Result<AgentStatus, CallError>) {
+    async fn handle_heartbeat(
+        &mut self,
+        id: FileserverId,
+        response: Result<AgentStatus, CallError>,
+    ) {
         let (now, config) = (self.now(), self.shared.settings.heartbeat);
         let Some(monitored) = self.monitored.get_mut(&id) else { return };
         let outcome = match &response {
@@ -208,14 +221,21 @@ impl HeartbeatMonitor {
             Err(_) => HeartbeatOutcome::Missed,
         };
         let previous = monitored.detector.health;
-        let changed = monitored.detector.observe(consensus(outcome, id, &self.peer_reports), now, config.reset_after);
+        let changed = monitored.detector.observe(
+            consensus(outcome, id, &self.peer_reports),
+            now,
+            config.reset_after,
+        );
         monitored.in_flight = false;
         monitored.poll_at += monitored.detector.interval(&config);
-        add(&self.shared.metrics.heartbeats_missed, u64::from(outcome != HeartbeatOutcome::Healthy));
-        reporting::record_reachability(&self.shared, id, outcome, self.shared.to_local_time(now));
-        reporting::log_agent_problem(monitored, &response);
+        add(
+            &self.shared.metrics.heartbeats_missed,
+            u64::from(outcome != HeartbeatOutcome::Healthy),
+        );
+        record_reachability(&self.shared, id, outcome, self.shared.to_local_time(now));
+        log_agent_problem(monitored, &response);
         if changed {
-            reporting::log_health_change(monitored, previous, &response, self.is_leader);
+            log_health_change(monitored, previous, &response, self.is_leader);
         }
         let written = match response {
             Ok(status) if self.is_leader => self.write_status(id, status, now).await,
@@ -225,28 +245,32 @@ impl HeartbeatMonitor {
             }
             Err(_) => {
                 let empty_since = monitored.row.empty_since;
-                self.write_verdict(id, empty_since).await
+                self.write_assessment(id, empty_since).await
             }
         };
         if let Err(error) = written {
-            tracing::warn!(
-                error = &error as &dyn std::error::Error,
-                "failed to record heartbeat"
-            );
+            tracing::warn!(error = &error as &dyn std::error::Error, "failed to record heartbeat");
         }
     }
 
-    /// Stores a status and the resulting verdict, and starts an inventory comparison if needed.
-    async fn write_status(&mut self, id: FileserverId, status: AgentStatus, now: Millis) -> trued_db::Result<()> {
-        let Some(row) = self.monitored.get(&id).map(|monitored| monitored.row.clone()) else { return Ok(()) };
+    /// Stores a status and the resulting assessment, and starts an inventory comparison if needed.
+    async fn write_status(
+        &mut self,
+        id: FileserverId,
+        status: AgentStatus,
+        now: Timestamp,
+    ) -> trued_db::Result<()> {
+        let Some(row) = self.monitored.get(&id).map(|monitored| monitored.row.clone()) else {
+            return Ok(());
+        };
         let empty_since = self.empty_since(&row, &status, now).await?;
         fileservers::record_status(&self.shared.database, id, &status, now).await?;
         self.send_trusted_keys(&row, &status);
         if let Some(monitored) = self.monitored.get_mut(&id) {
             monitored.status = Some(status);
         }
-        self.write_verdict(id, empty_since).await?;
-        self.compare(id);
+        self.write_assessment(id, empty_since).await?;
+        self.start_comparison(id);
         Ok(())
     }
 
@@ -257,50 +281,65 @@ impl HeartbeatMonitor {
         &self,
         row: &Fileserver,
         status: &AgentStatus,
-        now: Millis,
-    ) -> trued_db::Result<Option<Millis>> {
+        now: Timestamp,
+    ) -> trued_db::Result<Option<Timestamp>> {
         if !root_changed(row, status) {
             return Ok(None);
         }
         let counts = fileservers::replica_counts(&self.shared.database).await?;
         let has_replicas = counts.iter().any(|(id, replicas)| *id == row.id && *replicas > 0);
         if has_replicas && row.empty_since.is_none() {
-            reporting::log_root_change(row);
+            log_root_change(row);
         }
         Ok(has_replicas.then(|| row.empty_since.unwrap_or(now)))
     }
 
-    /// Stores the verdict if it has changed.
-    async fn write_verdict(&mut self, id: FileserverId, empty_since: Option<Millis>) -> trued_db::Result<()> {
+    /// Stores the assessment if it has changed.
+    async fn write_assessment(
+        &mut self,
+        id: FileserverId,
+        empty_since: Option<Timestamp>,
+    ) -> trued_db::Result<()> {
         let grace = millis(self.shared.settings.grace_period);
-        let Some(monitored) = self.monitored.get_mut(&id).filter(|_| self.is_leader) else { return Ok(()) };
-        let row = &monitored.row;
-        let compared = compared(row, monitored.status.as_ref());
-        let Some(verdict) = verdict(row, &monitored.detector, empty_since, compared, grace) else {
+        let Some(monitored) = self.monitored.get_mut(&id).filter(|_| self.is_leader) else {
             return Ok(());
         };
-        fileservers::record_assessments(&self.shared.database, std::slice::from_ref(&verdict)).await?;
-        if verdict.counts != row.counts_for_replication {
-            reporting::log_counting_change(row, &verdict);
+        let row = &monitored.row;
+        let compared = is_compared(row, monitored.status.as_ref());
+        let Some(assessment) = assess(row, &monitored.detector, empty_since, compared, grace)
+        else {
+            return Ok(());
+        };
+        fileservers::record_assessments(&self.shared.database, std::slice::from_ref(&assessment))
+            .await?;
+        if assessment.counts != row.counts_for_replication {
+            log_counting_change(row, &assessment);
             // Placement now sees a different fleet.
             self.shared.trigger.dispatch();
         }
         let row = &mut monitored.row;
         (row.health, row.health_since, row.offline_ms) =
-            (verdict.health, verdict.health_since, verdict.offline_ms);
-        (row.counts_for_replication, row.empty_since) = (verdict.counts, verdict.empty_since);
+            (assessment.health, assessment.health_since, assessment.offline_ms);
+        (row.counts_for_replication, row.empty_since) = (assessment.counts, assessment.empty_since);
         Ok(())
     }
 
     /// Sends the trusted keys to an agent whose list differs.
     fn send_trusted_keys(&mut self, row: &Fileserver, status: &AgentStatus) {
-        if self.components.components.is_empty() || status.components_digest == self.components.digest() {
+        if self.components.components.is_empty()
+            || status.components_digest == self.components.digest()
+        {
             return;
         }
-        let (agents, target, components) = (self.shared.agents.clone(), endpoint(row), self.components.clone());
+        let (agents, target, components) =
+            (self.shared.agents.clone(), endpoint(row), self.components.clone());
         // Spawned so that a slow agent does not delay the others.
         self.key_updates.spawn(async move {
-            let put = tokio::time::timeout(Duration::from_secs(5), agents.put_components(&target, &components)).await;
+            let put = tokio::time::timeout(
+                Duration::from_secs(5),
+                agents.put_components(&target, &components),
+            )
+            .await;
             match put {
                 Ok(Ok(())) => tracing::debug!(fileserver.name = target.name, "trusted keys sent"),
                 Ok(Err(error)) => {
@@ -311,14 +350,17 @@ impl HeartbeatMonitor {
                         "failed to update the agent's trusted keys"
                     );
                 }
-                Err(_) => tracing::warn!(fileserver.name = target.name, "timed out updating the agent's trusted keys"),
+                Err(_) => tracing::warn!(
+                    fileserver.name = target.name,
+                    "timed out updating the agent's trusted keys"
+                ),
             }
         });
     }
 
     /// Starts a comparison if the agent has restarted, its inventory has changed, or a quarantine
     /// listing is due.
-    fn compare(&mut self, id: FileserverId) {
+    fn start_comparison(&mut self, id: FileserverId) {
         if self.comparisons.len() >= MAX_COMPARISONS {
             if !self.waiting.contains(&id) {
                 self.waiting.push_back(id);
@@ -331,59 +373,79 @@ impl HeartbeatMonitor {
         }
         let Some(status) = &monitored.status else { return };
         let ready = status.inventory_complete && monitored.row.empty_since.is_none();
-        let is_full = !compared(&monitored.row, Some(status));
+        let is_full = !is_compared(&monitored.row, Some(status));
         let changed = status.inventory_generation > monitored.row.inventory_generation;
-        let list = is_full || monitored.quarantine_listed_at.is_none_or(|at| at.elapsed() >= QUARANTINE_LIST_INTERVAL);
-        if !ready || !(is_full || changed || list) {
+        let list_quarantine = is_full
+            || monitored
+                .quarantine_listed_at
+                .is_none_or(|at| at.elapsed() >= QUARANTINE_LIST_INTERVAL);
+        if !ready || !(is_full || changed || list_quarantine) {
             return;
         }
-        monitored.quarantine_listed_at = if list { Some(Instant::now()) } else { monitored.quarantine_listed_at };
+        monitored.quarantine_listed_at =
+            if list_quarantine { Some(Instant::now()) } else { monitored.quarantine_listed_at };
         let since = if is_full { None } else { Some(monitored.row.inventory_generation) };
-        let (shared, target, start) = (Arc::clone(&self.shared), endpoint(&monitored.row), status.start_id.clone());
+        let (shared, target, start) =
+            (Arc::clone(&self.shared), endpoint(&monitored.row), status.start_id.clone());
         let task = self.comparisons.spawn(async move {
-            if list {
+            if list_quarantine {
                 sync_quarantine(&shared, id, &target).await;
             }
-            (id, inventory::compare(&shared.database, &shared.agents, id, &target, &start, since).await)
+            (
+                id,
+                inventory::compare(&shared.database, &shared.agents, id, &target, &start, since)
+                    .await,
+            )
         });
         monitored.comparing = Some(task);
     }
 
     /// Starts queued comparisons while slots are free.
-    fn compare_waiting(&mut self) {
+    fn start_queued_comparisons(&mut self) {
         while self.comparisons.len() < MAX_COMPARISONS
             && let Some(id) = self.waiting.pop_front()
         {
-            self.compare(id);
+            self.start_comparison(id);
         }
     }
 
     /// Handles a finished comparison, after which the fileserver may count again.
-    async fn finished_comparison(&mut self, id: FileserverId, result: Result<InventorySummary, inventory::CompareError>) {
+    async fn handle_comparison(
+        &mut self,
+        id: FileserverId,
+        result: Result<InventorySummary, inventory::CompareError>,
+    ) {
         add(&self.shared.metrics.comparisons, 1);
         let Some(monitored) = self.monitored.get_mut(&id) else { return };
-        let finished_comparison = match result {
-            Ok(finished_comparison) => finished_comparison,
+        let comparison = match result {
+            Ok(comparison) => comparison,
             Err(error) => {
                 let error = &error as &dyn std::error::Error;
-                tracing::warn!(fileserver.name = monitored.row.name, error, "inventory comparison failed");
+                tracing::warn!(
+                    fileserver.name = monitored.row.name,
+                    error,
+                    "inventory comparison failed"
+                );
                 return;
             }
         };
-        monitored.row.compared_start_id = Some(finished_comparison.start_id.clone());
+        monitored.row.compared_start_id = Some(comparison.start_id.clone());
         monitored.row.root_id = monitored.status.as_ref().map(|status| status.root_id.clone());
-        monitored.row.inventory_generation = finished_comparison.generation;
-        if finished_comparison.is_full || finished_comparison.rows > 0 {
-            reporting::log_comparison(&monitored.row, &finished_comparison);
+        monitored.row.inventory_generation = comparison.generation;
+        if comparison.is_full || comparison.rows > 0 {
+            log_comparison(&monitored.row, &comparison);
         }
         let empty_since = monitored.row.empty_since;
-        if let Err(error) = self.write_verdict(id, empty_since).await {
-            tracing::warn!(error = &error as &dyn std::error::Error, "failed to record fileserver health");
+        if let Err(error) = self.write_assessment(id, empty_since).await {
+            tracing::warn!(
+                error = &error as &dyn std::error::Error,
+                "failed to record fileserver health"
+            );
         }
     }
 
     /// Current time by the database clock.
-    fn now(&self) -> Millis {
+    fn now(&self) -> Timestamp {
         self.shared.now()
     }
 }
@@ -395,12 +457,129 @@ fn endpoint(row: &Fileserver) -> Endpoint {
 /// Records quarantined replicas. A failure can wait for the next hourly listing, because entries
 /// are kept for a week.
 async fn sync_quarantine(shared: &ControllerContext, id: FileserverId, target: &Endpoint) {
-    match inventory::quarantine::sync(&shared.database, &shared.agents, id, target).await {
+    match inventory::sync_quarantine(&shared.database, &shared.agents, id, target).await {
         Ok(0) => {}
-        Ok(new) => tracing::info!(fileserver.name = target.name, new, "recorded quarantined replicas"),
+        Ok(new) => {
+            tracing::info!(fileserver.name = target.name, new, "recorded quarantined replicas");
+        }
         Err(error) => {
             let error = &error as &dyn std::error::Error;
             tracing::warn!(fileserver.name = target.name, error, "failed to list the quarantine");
         }
     }
+}
+
+/// Records a heartbeat outcome for the circuit breakers. An agent that reports a problem still
+/// counts as reachable.
+fn record_reachability(
+    shared: &ControllerContext,
+    id: FileserverId,
+    outcome: HeartbeatOutcome,
+    now: Timestamp,
+) {
+    shared.update_reachability(|reachability| {
+        if outcome == HeartbeatOutcome::Healthy {
+            reachability.healthy.entry(id).or_insert(now);
+        } else {
+            reachability.healthy.remove(&id);
+        }
+        if outcome == HeartbeatOutcome::Missed {
+            if reachability.expected.contains(&id) || reachability.responded.contains(&id) {
+                reachability.unreachable.entry(id).or_insert(now);
+            }
+        } else {
+            reachability.responded.insert(id);
+            reachability.unreachable.remove(&id);
+        }
+    });
+}
+
+/// Logs the problem that an agent reports, once per distinct message.
+fn log_agent_problem(
+    monitored: &mut MonitoredFileserver,
+    response: &Result<AgentStatus, CallError>,
+) {
+    let self_test_error = response.as_ref().ok().and_then(|status| status.self_test_error.clone());
+    if let Some(message) = self_test_error.as_ref().filter(|_| self_test_error != monitored.problem)
+    {
+        tracing::warn!(
+            fileserver.name = monitored.row.name,
+            problem = message,
+            "agent reports a problem"
+        );
+    }
+    if response.is_ok() {
+        monitored.problem = self_test_error;
+    }
+}
+
+/// Logs a health change. Only the lease holder emits an event.
+fn log_health_change(
+    monitored: &MonitoredFileserver,
+    was: Health,
+    response: &Result<AgentStatus, CallError>,
+    is_leader: bool,
+) {
+    let (name, now) = (&monitored.row.name, monitored.detector.health);
+    let detail = match response {
+        Ok(AgentStatus { self_test_error: Some(message), .. }) => format!(": {message}"),
+        Ok(_) => String::new(),
+        Err(error) => format!(": {error}"),
+    };
+    // Becoming suspect, or recovering from suspect, is not an event.
+    if !is_leader || now == Health::Suspect || (was == Health::Suspect && now == Health::Online) {
+        tracing::debug!(fileserver.name = name, health = %now, reason = detail, "health");
+        return;
+    }
+    tracing::info!(
+        target: "trued::event",
+        kind = "fileserver.health", fileserver = name, health = %now, previous = %was,
+        "fileserver {name} is {now}{detail}",
+    );
+}
+
+fn log_counting_change(row: &Fileserver, assessment: &HealthAssessment) {
+    let name = &row.name;
+    let text = if assessment.counts {
+        "counts towards replication: its inventory was compared"
+    } else if assessment.empty_since.is_some() {
+        "no longer counts towards replication: its storage root changed"
+    } else {
+        "no longer counts towards replication: its replicas will be rebuilt elsewhere"
+    };
+    tracing::info!(
+        target: "trued::event", kind = "fileserver.counts", fileserver = name,
+        counts = assessment.counts,
+        "fileserver {name} {text}",
+    );
+}
+
+fn log_comparison(row: &Fileserver, summary: &InventorySummary) {
+    let (name, InventorySummary { missing, changed, untracked, ahead, .. }) = (&row.name, summary);
+    if *ahead > 0 {
+        tracing::error!(
+            target: "trued::event",
+            kind = "database.behind", fileserver = name, ahead,
+            "replicas on {name} are ahead of the database ({ahead} in total): the database was \
+             rolled back",
+        );
+    }
+    if missing + changed + untracked == 0 {
+        tracing::debug!(fileserver.name = name, "inventory compared; no differences");
+        return;
+    }
+    tracing::info!(
+        target: "trued::event",
+        kind = "inventory", fileserver = name, missing, changed, untracked,
+        "inventory of {name}: {missing} missing, {changed} changed, {untracked} untracked",
+    );
+}
+
+/// Reports a changed storage root. Called once, on first detection.
+fn log_root_change(row: &Fileserver) {
+    tracing::error!(
+        target: "trued::event", kind = "fileserver.empty", fileserver = row.name,
+        "fileserver {} returned with a different storage root: it does not count towards \
+         replication, and no replicas or records are deleted", row.name,
+    );
 }

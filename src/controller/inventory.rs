@@ -5,19 +5,18 @@
 //! restored from a snapshot appears unchanged, because the agent's state was restored too; its
 //! version reveals the rollback. Replicas that are being created, repaired or imported are skipped,
 //! and the stored generation stays below theirs so that they are compared again.
+//!
+//! [`sync_quarantine`] separately records the replicas in the agent's quarantine.
 
-use trued_db::{Database, DatabaseError, attempts, inventory, repositories};
-use trued_rpc::{AgentClient, CallError};
+use std::collections::BTreeSet;
+
+use trued_db::inventory::{self, InventoryDiff};
+use trued_db::{Database, DatabaseError, attempts, quarantine, repositories};
 use trued_model::fleet::ReplicaState;
 use trued_model::grant::Endpoint;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::wire::InventoryEntry;
-use std::collections::BTreeSet;
-
-pub(super) mod quarantine;
-mod window;
-
-use window::InventoryWindow;
+use trued_rpc::{AgentClient, CallError};
 
 /// Page size for both the agent and the database.
 const PAGE_SIZE: i64 = 1_000;
@@ -73,8 +72,15 @@ pub(super) async fn compare(
     start_id: &str,
     since: Option<i64>,
 ) -> Result<InventorySummary, CompareError> {
-    let busy = busy(db, id).await?;
-    let mut walk = InventoryWalk { db, id, busy, is_full: since.is_none(), lowest_skipped: i64::MAX, summary: empty_summary(start_id, since) };
+    let under_repair = repositories_under_repair(db, id).await?;
+    let mut walk = InventoryWalk {
+        db,
+        id,
+        under_repair,
+        is_full: since.is_none(),
+        lowest_skipped: i64::MAX,
+        summary: empty_summary(start_id, since),
+    };
     let (mut after, mut generation) = (RepositoryId(0), None);
     loop {
         let page = agents.inventory(endpoint, since.unwrap_or(-1), after, PAGE_SIZE).await?;
@@ -84,8 +90,11 @@ pub(super) async fn compare(
         // Keep the first page's generation, so that concurrent changes are read again next time.
         generation.get_or_insert(page.generation);
         let last = page.entries.last().map(|entry| entry.repository);
-        let through =
-            if page.more { last.filter(|last| *last > after).ok_or(CompareError::NoProgress)? } else { MAX_ID };
+        let through = if page.more {
+            last.filter(|last| *last > after).ok_or(CompareError::NoProgress)?
+        } else {
+            MAX_ID
+        };
         if walk.is_full {
             walk.compare_range(after, through, &page.entries).await?;
         } else {
@@ -97,11 +106,16 @@ pub(super) async fn compare(
         }
     }
     walk.summary.generation = generation.unwrap_or(0).min(walk.lowest_skipped.saturating_sub(1));
-    inventory_compared(db, id, &walk.summary).await?;
+    record_comparison(db, id, &walk.summary).await?;
     Ok(walk.summary)
 }
 
-async fn inventory_compared(db: &Database, id: FileserverId, summary: &InventorySummary) -> Result<(), CompareError> {
+/// Stores the agent start and the generation up to which the inventory was compared.
+async fn record_comparison(
+    db: &Database,
+    id: FileserverId,
+    summary: &InventorySummary,
+) -> Result<(), CompareError> {
     use trued_db::fileservers::record_inventory_comparison;
     Ok(record_inventory_comparison(db, id, &summary.start_id, summary.generation).await?)
 }
@@ -121,14 +135,18 @@ fn empty_summary(start_id: &str, since: Option<i64>) -> InventorySummary {
 }
 
 /// Repositories that a live attempt is modifying on this fileserver.
-async fn busy(db: &Database, id: FileserverId) -> Result<BTreeSet<RepositoryId>, CompareError> {
+async fn repositories_under_repair(
+    db: &Database,
+    id: FileserverId,
+) -> Result<BTreeSet<RepositoryId>, CompareError> {
     Ok(attempts::repositories_under_repair(db, id).await?.into_iter().collect())
 }
 
+/// State of one inventory comparison, carried from page to page.
 struct InventoryWalk<'a> {
     db: &'a Database,
     id: FileserverId,
-    busy: BTreeSet<RepositoryId>,
+    under_repair: BTreeSet<RepositoryId>,
     is_full: bool,
     /// Lowest generation that was skipped.
     lowest_skipped: i64,
@@ -145,16 +163,18 @@ impl InventoryWalk<'_> {
         entries: &[InventoryEntry],
     ) -> Result<(), CompareError> {
         while after < through {
-            let mut expected = inventory::expected(self.db, self.id, after, PAGE_SIZE).await?;
+            let mut expected =
+                inventory::expected_repositories(self.db, self.id, after, PAGE_SIZE).await?;
             let full = i64::try_from(expected.len()).unwrap_or(0) >= PAGE_SIZE;
-            let end = expected.last().copied().filter(|_| full).map_or(through, |last| last.min(through));
+            let end =
+                expected.last().copied().filter(|_| full).map_or(through, |last| last.min(through));
             expected.retain(|id| *id <= end);
             let inside: Vec<_> = entries
                 .iter()
                 .filter(|entry| entry.repository > after && entry.repository <= end)
                 .cloned()
                 .collect();
-            self.window(&inside, expected.into_iter().collect()).await?;
+            self.compare_and_record(&inside, expected.into_iter().collect()).await?;
             after = end;
         }
         Ok(())
@@ -173,10 +193,12 @@ impl InventoryWalk<'_> {
             .filter(|replica| matches!(replica.state, ReplicaState::Live | ReplicaState::Leaving))
             .map(|replica| replica.repository_id)
             .collect();
-        self.window(entries, expected).await
+        self.compare_and_record(entries, expected).await
     }
 
-    async fn window(
+    /// Compares the agent's `entries` with the `expected` replicas, writes the differences to the
+    /// database and adds them to the summary.
+    async fn compare_and_record(
         &mut self,
         entries: &[InventoryEntry],
         expected: BTreeSet<RepositoryId>,
@@ -189,19 +211,32 @@ impl InventoryWalk<'_> {
         let known = if unexpected.is_empty() {
             BTreeSet::new()
         } else {
-            inventory::known(self.db, self.id, &unexpected).await?.into_iter().collect()
+            inventory::known_repositories(self.db, self.id, &unexpected)
+                .await?
+                .into_iter()
+                .collect()
         };
-        let window =
-            InventoryWindow { entries, expected: &expected, known: &known, busy: &self.busy, is_full: self.is_full };
+        let window = InventoryWindow {
+            entries,
+            expected: &expected,
+            known: &known,
+            under_repair: &self.under_repair,
+            is_full: self.is_full,
+        };
         let (mut differences, lowest_skipped) = window.differences();
         let journalled = window.journalled_versions();
         if !journalled.is_empty() {
-            // The database must be queried after the agent; see the called function.
+            // Query the database after the agent, so that it already has every push that the agent
+            // committed. Otherwise a concurrent push would look like a database rollback.
             differences.ahead = inventory::ahead_of_database(self.db, &journalled).await?;
             if self.is_full {
                 let rolled_back = inventory::rolled_back(self.db, self.id, &journalled).await?;
-                let rolled_back = entries.iter().filter(|entry| !entry.changed && rolled_back.contains(&entry.repository));
-                differences.changed.extend(rolled_back.map(|entry| (entry.repository, entry.generation)));
+                let rolled_back = entries
+                    .iter()
+                    .filter(|entry| !entry.changed && rolled_back.contains(&entry.repository));
+                differences
+                    .changed
+                    .extend(rolled_back.map(|entry| (entry.repository, entry.generation)));
             }
         }
         self.lowest_skipped = self.lowest_skipped.min(lowest_skipped.unwrap_or(i64::MAX));
@@ -213,5 +248,211 @@ impl InventoryWalk<'_> {
             self.summary.rows += inventory::record(self.db, self.id, &differences).await?;
         }
         Ok(())
+    }
+}
+
+/// Quarantine entries requested from the agent per page.
+const QUARANTINE_PAGE_SIZE: usize = 5_000;
+
+/// Lists a fileserver's quarantine, records new entries, and returns their number.
+///
+/// # Errors
+/// Fails if the agent or the database fails midway. Entries already written remain valid.
+pub(crate) async fn sync_quarantine(
+    db: &Database,
+    agents: &AgentClient,
+    id: FileserverId,
+    endpoint: &Endpoint,
+) -> Result<u64, CompareError> {
+    let (mut after, mut new) = (String::new(), 0);
+    loop {
+        let page = agents.quarantined(endpoint, &after, QUARANTINE_PAGE_SIZE).await?;
+        new += quarantine::record(db, id, &page.entries).await?;
+        match page.entries.last() {
+            Some(last) if page.more && last.path > after => after.clone_from(&last.path),
+            _ if page.more => return Err(CompareError::NoProgress),
+            _ => return Ok(new),
+        }
+    }
+}
+
+/// Inputs for comparing a range of repositories on one fileserver.
+struct InventoryWindow<'a> {
+    /// The agent's entries, ordered by repository ID.
+    entries: &'a [InventoryEntry],
+    /// Repositories with a live or leaving replica here, according to the database.
+    expected: &'a BTreeSet<RepositoryId>,
+    /// Unexpected entries that the database has in another state or that an import is creating.
+    known: &'a BTreeSet<RepositoryId>,
+    /// Repositories that a live attempt is modifying here.
+    under_repair: &'a BTreeSet<RepositoryId>,
+    /// Whether an expected replica without an entry is missing rather than unchanged.
+    is_full: bool,
+}
+
+impl InventoryWindow<'_> {
+    /// Returns the differences and the lowest generation that was skipped.
+    fn differences(&self) -> (InventoryDiff, Option<i64>) {
+        let mut differences = InventoryDiff::default();
+        let mut lowest_skipped: Option<i64> = None;
+        for entry in self.entries {
+            if self.under_repair.contains(&entry.repository) {
+                lowest_skipped = Some(lowest_skipped.map_or(entry.generation, |lowest_skipped| {
+                    lowest_skipped.min(entry.generation)
+                }));
+                continue;
+            }
+            self.classify(entry, &mut differences);
+        }
+        if self.is_full {
+            let listed: BTreeSet<_> = self.entries.iter().map(|entry| entry.repository).collect();
+            let absent = self
+                .expected
+                .iter()
+                .filter(|id| !listed.contains(id) && !self.under_repair.contains(id));
+            // The agent has not seen these since it started, so they have no generation.
+            differences.missing.extend(absent.map(|id| (*id, 0)));
+        }
+        (differences, lowest_skipped)
+    }
+
+    /// Returns the journalled versions of replicas that are present, expected and not being
+    /// modified.
+    fn journalled_versions(&self) -> Vec<(RepositoryId, i64)> {
+        let is_comparable = |entry: &&InventoryEntry| {
+            let id = &entry.repository;
+            entry.present
+                && entry.version > 0
+                && self.expected.contains(id)
+                && !self.under_repair.contains(id)
+        };
+        self.entries
+            .iter()
+            .filter(is_comparable)
+            .map(|entry| (entry.repository, entry.version))
+            .collect()
+    }
+
+    fn classify(&self, entry: &InventoryEntry, differences: &mut InventoryDiff) {
+        let (id, generation) = (entry.repository, entry.generation);
+        match (entry.present, self.expected.contains(&id)) {
+            (false, true) => differences.missing.push((id, generation)),
+            (false, false) => differences.consistent.push(id),
+            (true, true) => {
+                differences.consistent.push(id);
+                if entry.changed {
+                    differences.changed.push((id, generation));
+                }
+            }
+            (true, false) if self.known.contains(&id) => {}
+            (true, false) => differences.untracked.push((id, generation)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    fn ids(list: &[i64]) -> BTreeSet<RepositoryId> {
+        list.iter().copied().map(RepositoryId).collect()
+    }
+
+    fn entry(id: i64, generation: i64, present: bool, changed: bool) -> InventoryEntry {
+        InventoryEntry {
+            repository: RepositoryId(id),
+            generation,
+            present,
+            changed,
+            bytes: 0,
+            version: 0,
+        }
+    }
+
+    fn compare(
+        entries: &[InventoryEntry],
+        expected: &[i64],
+        known: &[i64],
+        under_repair: &[i64],
+        is_full: bool,
+    ) -> (InventoryDiff, Option<i64>) {
+        let (expected, known, under_repair) = (ids(expected), ids(known), ids(under_repair));
+        InventoryWindow {
+            entries,
+            expected: &expected,
+            known: &known,
+            under_repair: &under_repair,
+            is_full,
+        }
+        .differences()
+    }
+
+    #[test]
+    fn full_comparison_finds_missing_changed_and_untracked() {
+        let entries = [entry(1, 5, true, false), entry(3, 6, true, true), entry(4, 7, true, false)];
+        let (found, lowest_skipped) = compare(&entries, &[1, 2, 3], &[], &[], true);
+        assert_eq!(found.missing, [(RepositoryId(2), 0)]);
+        assert_eq!(found.changed, [(RepositoryId(3), 6)]);
+        assert_eq!(found.untracked, [(RepositoryId(4), 7)]);
+        assert_eq!(found.consistent, [RepositoryId(1), RepositoryId(3)]);
+        assert_eq!(lowest_skipped, None);
+    }
+
+    #[test]
+    fn incremental_comparison_ignores_unlisted_replicas() {
+        let (found, _) = compare(&[entry(2, 9, false, false)], &[1, 2, 3], &[], &[], false);
+        assert_eq!(found.missing, [(RepositoryId(2), 9)]);
+    }
+
+    #[test]
+    fn skips_replicas_being_created_or_repaired() {
+        let entries =
+            [entry(1, 5, true, false), entry(2, 8, false, false), entry(3, 6, true, true)];
+        let (found, lowest_skipped) = compare(&entries, &[2, 3], &[1], &[2, 3], true);
+        assert_eq!(found, InventoryDiff::default());
+        assert_eq!(lowest_skipped, Some(6));
+    }
+
+    #[test]
+    fn ignores_versions_of_unexpected_or_busy_replicas() {
+        let entries: Vec<_> =
+            [(1, true, 7), (2, true, 0), (3, false, 7), (4, true, 7), (5, true, 7)]
+                .map(|(id, present, version)| InventoryEntry {
+                    version,
+                    ..entry(id, 5, present, false)
+                })
+                .to_vec();
+        let (expected, known, under_repair) = (ids(&[1, 2, 3, 4]), ids(&[]), ids(&[4]));
+        let window = InventoryWindow {
+            entries: &entries,
+            expected: &expected,
+            known: &known,
+            under_repair: &under_repair,
+            is_full: true,
+        };
+        assert_eq!(window.journalled_versions(), [(RepositoryId(1), 7)]);
+    }
+
+    proptest! {
+        #[test]
+        fn matches_naive_comparison(
+            on_disk in prop::collection::btree_map(1..40_i64, (1..100_i64, any::<bool>(), any::<bool>()), 0..30),
+            expected in prop::collection::btree_set(1..40_i64, 0..30),
+            under_repair in prop::collection::btree_set(1..40_i64, 0..5),
+        ) {
+            let entries: Vec<_> =
+                on_disk.iter().map(|(id, (gen_, present, new))| entry(*id, *gen_, *present, *new)).collect();
+            let list: Vec<_> = expected.iter().copied().collect();
+            let under_repair_list: Vec<_> = under_repair.iter().copied().collect();
+            let (found, _) = compare(&entries, &list, &[], &under_repair_list, true);
+            for id in 1..40 {
+                let present = on_disk.get(&id).is_some_and(|item| item.1);
+                let flags = found.missing.iter().filter(|item| item.0.0 == id).count()
+                    + found.untracked.iter().filter(|item| item.0.0 == id).count();
+                let differs = present != expected.contains(&id) && !under_repair.contains(&id);
+                prop_assert_eq!(flags, usize::from(differs), "repository {}", id);
+            }
+        }
     }
 }

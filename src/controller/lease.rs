@@ -1,8 +1,8 @@
 //! Named leases in the database, which give one controller exclusive access to a task.
 
-use trued_db::{Database, leases};
 use std::time::Duration;
 use tokio::time::Instant;
+use trued_db::{Database, leases};
 
 /// One holder's handle to a named lease.
 #[derive(Debug)]
@@ -88,7 +88,8 @@ mod tests {
     #[tokio::test]
     async fn renewal_does_not_deadlock_with_writing_work() {
         let scratch = ScratchDatabase::sqlite().await.unwrap();
-        let mut lease = LeaderLease::new(scratch.database(), "goal:x", "c", Duration::from_millis(300));
+        let mut lease =
+            LeaderLease::new(scratch.database(), "goal:x", "c", Duration::from_millis(300));
         assert!(lease.ensure_held().await);
         let work = async {
             let tx = OpenTransaction::begin(scratch.database(), "SELECT 1").await;
@@ -97,7 +98,8 @@ mod tests {
             tx.commit().await;
             "done"
         };
-        let result = tokio::time::timeout(Duration::from_secs(20), lease.run_while_held(work)).await;
+        let result =
+            tokio::time::timeout(Duration::from_secs(20), lease.run_while_held(work)).await;
         assert_eq!(result.unwrap(), Some("done"));
         scratch.close().await;
     }
@@ -105,12 +107,14 @@ mod tests {
     #[tokio::test]
     async fn work_is_cancelled_when_lease_is_lost() {
         let scratch = ScratchDatabase::sqlite().await.unwrap();
-        let mut lease = LeaderLease::new(scratch.database(), "goal:x", "c", Duration::from_millis(30));
+        let mut lease =
+            LeaderLease::new(scratch.database(), "goal:x", "c", Duration::from_millis(30));
         assert!(lease.ensure_held().await);
         leases::release(scratch.database(), "goal:x", "c").await.unwrap();
         assert!(leases::acquire(scratch.database(), "goal:x", "d", 60_000).await.unwrap());
         let never = std::future::pending::<()>();
-        let result = tokio::time::timeout(Duration::from_secs(20), lease.run_while_held(never)).await;
+        let result =
+            tokio::time::timeout(Duration::from_secs(20), lease.run_while_held(never)).await;
         assert_eq!(result.unwrap(), None);
         scratch.close().await;
     }

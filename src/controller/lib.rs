@@ -3,60 +3,54 @@
 //! Each loop runs at its own rate and reads its input from the database. Loops pass no data to each
 //! other; a trigger only requests another run. Several controllers may run at once, and leases in
 //! the database guard exclusive work. Decisions are made by pure functions (admission, circuit
-//! breakers, failure detection, fileserver verdicts and goal schedules). A restart loses only the
+//! breakers, failure detection, health assessment and goal schedules). A restart loses only the
 //! heartbeat results collected since startup.
 
-use trued_runtime::clock;
-use trued_db::Database;
-use trued_rpc::AgentClient;
-use trued_goals::library::GoalLibrary;
-use trued_goals::schedule;
-use trued_goals::session::GoalEvaluator;
-use trued_goals::overrides::GoalOverride;
-use trued_model::Millis;
-use trued_model::rng::Rng;
-use trued_queue::{ReconcileTrigger, AttemptNotifier};
-use trued_planner::RepairRegistry;
-use trued_runtime::shutdown::Shutdown;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
+use trued_db::Database;
+use trued_goals::library::GoalLibrary;
+use trued_goals::overrides::GoalOverride;
+use trued_goals::schedule;
+use trued_goals::session::GoalEvaluator;
+use trued_model::rng::Rng;
+use trued_model::{DurationMs, Timestamp};
+use trued_planner::RepairRegistry;
+use trued_queue::{AttemptNotifier, ReconcileTrigger};
+use trued_rpc::AgentClient;
+use trued_runtime::clock;
+use trued_runtime::shutdown::Shutdown;
 
-pub mod webhook;
+pub mod assessment;
 mod background_scan;
-mod early_evaluation;
+pub mod backpressure;
+mod candidate_set;
+mod candidates;
 pub mod circuit_breakers;
-mod breaker_monitor;
 pub mod detector;
 mod dispatch;
 mod drains;
+mod early_evaluation;
 mod edits;
 mod evaluate;
 mod evaluation;
 mod flood;
-mod goals;
-mod candidates;
-mod inventory;
 pub mod goal_sync;
-mod outflow;
-mod metrics;
+mod goals;
 mod heartbeat;
-mod paused;
-mod backpressure_monitor;
-pub mod backpressure;
-mod prune;
-mod recent_sources;
-pub mod removal_markers;
+mod inventory;
 mod lease;
-mod batch_size;
-mod starts;
-mod candidate_set;
+mod metrics;
 mod oscillation;
-pub mod verdict;
-mod peer_reports;
+mod paused;
+mod prune;
+pub mod removal_markers;
+pub mod webhook;
 
 #[cfg(test)]
 pub(crate) mod testing;
@@ -128,7 +122,15 @@ impl Default for Retention {
         const DAY: Duration = Duration::from_hours(24);
         let (findings, attempts, routine, evaluations) = (90 * DAY, 90 * DAY, 3 * DAY, 30 * DAY);
         let (pushes, audit_log) = (7 * DAY, 400 * DAY);
-        Self { findings, attempts, routine, evaluations, pushes, audit_log, prune_interval: Duration::from_mins(5) }
+        Self {
+            findings,
+            attempts,
+            routine,
+            evaluations,
+            pushes,
+            audit_log,
+            prune_interval: Duration::from_mins(5),
+        }
     }
 }
 
@@ -182,7 +184,7 @@ pub struct Controller {
     pub rng: Arc<Rng>,
 }
 
-/// Starts a loop that holds no state that it cannot rebuild.
+/// Entry point of a controller loop. A loop must be able to rebuild its state after a restart.
 type LoopFn = fn(Arc<ControllerContext>, CancellationToken) -> BoxFuture<'static, ()>;
 
 /// State shared by all loops.
@@ -210,26 +212,31 @@ impl Controller {
     /// Runs all loops until `stop` is cancelled, then abandons work in progress and releases
     /// leases. All durable state is in the database.
     pub async fn run(self, stop: CancellationToken) {
-        let (shared, library) = self.context();
+        let (shared, library) = self.into_context();
         tracing::info!(controller = shared.holder, "controller started");
         // Separate tasks keep a CPU-bound loop from blocking the others.
         let tasks = Shutdown::child_of(&stop);
         // The registry outlives a panic in the loop, so the active goal versions are preserved.
-        let registry = Arc::new(tokio::sync::Mutex::new(goals::GoalRegistry::new(Arc::clone(&shared), library)));
+        let registry = Arc::new(tokio::sync::Mutex::new(goals::GoalRegistry::new(
+            Arc::clone(&shared),
+            library,
+        )));
         let context = Arc::clone(&shared);
-        tasks.spawn("evaluate", move |stop| evaluate::run(Arc::clone(&context), Arc::clone(&registry), stop));
+        tasks.spawn("evaluate", move |stop| {
+            evaluate::run(Arc::clone(&context), Arc::clone(&registry), stop)
+        });
         let spawn_loop = |name: &'static str, start: LoopFn| {
             let shared = Arc::clone(&shared);
             tasks.spawn(name, move |stop| start(Arc::clone(&shared), stop));
         };
         spawn_loop("dispatch", |shared, stop| dispatch::run(shared, stop).boxed());
-        spawn_loop("observe", |shared, stop| heartbeat::run(shared, stop).boxed());
-        spawn_loop("press", |shared, stop| backpressure_monitor::run(shared, stop).boxed());
+        spawn_loop("heartbeat", |shared, stop| heartbeat::run(shared, stop).boxed());
+        spawn_loop("backpressure", |shared, stop| backpressure::run(shared, stop).boxed());
         spawn_loop("prune", |shared, stop| prune::run(shared, stop).boxed());
-        spawn_loop("audit", |shared, stop| background_scan::run(shared, stop).boxed());
+        spawn_loop("background-scan", |shared, stop| background_scan::run(shared, stop).boxed());
         spawn_loop("drains", |shared, stop| drains::run(shared, stop).boxed());
         spawn_loop("removal-markers", |shared, stop| removal_markers::run(shared, stop).boxed());
-        spawn_loop("behind", |shared, stop| early_evaluation::run(shared, stop).boxed());
+        spawn_loop("early-evaluation", |shared, stop| early_evaluation::run(shared, stop).boxed());
         stop.cancelled().await;
         if !tasks.finish(Duration::from_secs(5)).await {
             tracing::warn!("a controller loop did not stop in time; abandoning it");
@@ -248,7 +255,7 @@ impl Controller {
         rounds: usize,
         mut between: impl AsyncFnMut(),
     ) -> trued_db::Result<Vec<Duration>> {
-        let shared = self.context().0;
+        let shared = self.into_context().0;
         // No heartbeats run here. An empty record keeps the startup circuit breaker from tripping.
         shared.update_reachability(|_| ());
         let mut state = dispatch::DispatchState::default();
@@ -262,7 +269,7 @@ impl Controller {
         Ok(durations)
     }
 
-    fn context(self) -> (Arc<ControllerContext>, GoalLibrary) {
+    fn into_context(self) -> (Arc<ControllerContext>, GoalLibrary) {
         let context = ControllerContext {
             holder: format!("{}-{:016x}", self.name, self.rng.next()),
             settings: self.settings,
@@ -286,16 +293,16 @@ impl Controller {
 impl ControllerContext {
     /// Returns the heartbeat results so far, or `None` before the first refresh.
     fn reachability(&self) -> Option<circuit_breakers::Reachability> {
-        self.reachability.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.reachability.lock().clone()
     }
 
     /// Estimates the current database time. The local clock may be skewed or may jump.
-    fn now(&self) -> Millis {
+    fn now(&self) -> Timestamp {
         clock::now() + self.clock_offset.load(Ordering::Relaxed)
     }
 
     /// Queries the database time. Falls back to the estimate if the query fails.
-    async fn query_now(&self) -> Millis {
+    async fn query_now(&self) -> Timestamp {
         match self.database.now().await {
             Ok(now) => {
                 self.set_clock(now);
@@ -306,12 +313,12 @@ impl ControllerContext {
     }
 
     /// Updates the clock offset from a database timestamp.
-    fn set_clock(&self, now: Millis) {
+    fn set_clock(&self, now: Timestamp) {
         self.clock_offset.store(now - clock::now(), Ordering::Relaxed);
     }
 
     /// Converts a database timestamp to the local clock.
-    fn to_local_time(&self, timestamp: Millis) -> Millis {
+    fn to_local_time(&self, timestamp: Timestamp) -> Timestamp {
         timestamp - self.clock_offset.load(Ordering::Relaxed)
     }
 
@@ -322,12 +329,15 @@ impl ControllerContext {
 
     /// Updates the heartbeat results.
     fn update_reachability(&self, update: impl FnOnce(&mut circuit_breakers::Reachability)) {
-        let mut reachability = self.reachability.lock().unwrap_or_else(PoisonError::into_inner);
-        update(reachability.get_or_insert_with(|| circuit_breakers::Reachability { started: clock::now(), ..Default::default() }));
+        let mut reachability = self.reachability.lock();
+        update(reachability.get_or_insert_with(|| circuit_breakers::Reachability {
+            started: clock::now(),
+            ..Default::default()
+        }));
     }
 }
 
 /// Converts a duration to milliseconds, saturating.
-fn millis(duration: Duration) -> Millis {
-    Millis::try_from(duration.as_millis()).unwrap_or(Millis::MAX)
+fn millis(duration: Duration) -> DurationMs {
+    DurationMs::try_from(duration.as_millis()).unwrap_or(DurationMs::MAX)
 }

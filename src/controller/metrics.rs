@@ -1,7 +1,7 @@
 //! Controller metrics. All values except the gauges increase monotonically.
 
-use trued_runtime::telemetry::metrics::loops::LoopMetrics;
 use std::sync::atomic::{AtomicU64, Ordering};
+use trued_runtime::telemetry::metrics::loops::LoopMetrics;
 
 /// Counters and gauges of this process's controller.
 #[derive(Debug, Default)]

@@ -3,10 +3,10 @@
 //! Ready findings of a paused goal are held in batches so that they do not occupy the head of a
 //! queue. They are released in batches when the pause ends, and updated when it changes.
 
+use std::collections::{BTreeMap, BTreeSet};
 use trued_db::pauses::{self, Pause};
 use trued_db::{Database, Result, findings};
 use trued_model::finding::{Deferral, Finding};
-use std::collections::{BTreeMap, BTreeSet};
 
 /// Findings held or released per statement and round.
 const BATCH_SIZE: i64 = 10_000;
@@ -38,7 +38,8 @@ impl PauseTracker {
             .filter_map(|pause| Some((pause.goal()?.to_owned(), pause)))
             .collect();
         self.releasing |= self.current.keys().any(|goal| !current.contains_key(goal));
-        let changed = current.iter().filter(|(goal, pause)| self.current.get(*goal) != Some(*pause));
+        let changed =
+            current.iter().filter(|(goal, pause)| self.current.get(*goal) != Some(*pause));
         self.holding.extend(changed.map(|(goal, _)| goal.clone()));
         self.current = current;
         if self.releasing {
@@ -53,7 +54,11 @@ impl PauseTracker {
     }
 
     /// Holds the findings of paused goals that appear in `ready`, and returns the others.
-    pub(super) async fn hold(&mut self, db: &Database, mut ready: Vec<Finding>) -> Result<Vec<Finding>> {
+    pub(super) async fn hold(
+        &mut self,
+        db: &Database,
+        mut ready: Vec<Finding>,
+    ) -> Result<Vec<Finding>> {
         let paused = ready.iter().filter(|finding| self.current.contains_key(&finding.goal));
         self.holding.extend(paused.map(|finding| finding.goal.clone()));
         self.hold_more(db).await?;
@@ -61,10 +66,12 @@ impl PauseTracker {
         Ok(ready)
     }
 
+    /// Holds one batch of findings for each goal in `holding`. A goal stays there until none are
+    /// left.
     async fn hold_more(&mut self, db: &Database) -> Result<()> {
         for goal in std::mem::take(&mut self.holding) {
             let Some(pause) = self.current.get(&goal) else { continue };
-            let held = findings::hold_goal(db, &goal, &deferral(pause), BATCH_SIZE).await?;
+            let held = findings::hold_goal(db, &goal, &pause_deferral(pause), BATCH_SIZE).await?;
             if held > 0 {
                 tracing::info!(goal.name = goal, findings = held, "held findings of a paused goal");
                 self.holding.insert(goal);
@@ -74,6 +81,6 @@ impl PauseTracker {
     }
 }
 
-fn deferral(pause: &Pause) -> Deferral {
+fn pause_deferral(pause: &Pause) -> Deferral {
     Deferral::Paused { by: pause.actor.clone(), until: pause.until, reason: pause.reason.clone() }
 }

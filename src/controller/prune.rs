@@ -1,22 +1,23 @@
 //! Prunes history by age. One controller at a time deletes small batches with pauses, so that other
 //! writers are not blocked.
 
-use super::metrics::add;
 use super::lease::LeaderLease;
-use super::{Retention, ControllerContext, millis};
-use trued_db::history::{self, HistoryTable, RoutineHistory};
-use trued_db::removal_markers;
-use trued_model::Millis;
+use super::metrics::add;
+use super::{ControllerContext, Retention, millis};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
+use trued_db::history::{self, HistoryTable, RoutineHistory};
+use trued_db::removal_markers;
+use trued_model::Timestamp;
 
-/// Longer than one batch takes. Another controller takes over after it expires.
+/// Time after which another controller takes over from a dead one. Longer than one batch takes.
 const LEASE_TTL: Duration = Duration::from_mins(1);
 /// Rows per transaction.
 const BATCH_SIZE: i64 = 1_000;
 /// Maximum batches per table and round. If rows remain, the next round starts early.
 const MAX_BATCHES: usize = 200;
+/// Delay before the next round if rows remain.
 const CATCH_UP_INTERVAL: Duration = Duration::from_secs(5);
 /// Pause between batches that lets other writers proceed.
 const BATCH_PAUSE: Duration = Duration::from_millis(20);
@@ -50,7 +51,11 @@ pub(super) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken)
 }
 
 /// Runs one pruning round. Returns `true` if rows remain.
-async fn round(shared: &ControllerContext, lease: &mut LeaderLease, routine_from: &mut [Millis; RoutineHistory::ALL.len()]) -> bool {
+async fn round(
+    shared: &ControllerContext,
+    lease: &mut LeaderLease,
+    routine_from: &mut [Timestamp; RoutineHistory::ALL.len()],
+) -> bool {
     let Ok(now) = shared.database.now().await else { return false };
     if let Err(error) = removal_markers::prune(&shared.database).await {
         tracing::warn!(error = &error as &dyn std::error::Error, "pruning removal markers failed");
@@ -77,14 +82,15 @@ async fn prune_routine(
     shared: &ControllerContext,
     lease: &mut LeaderLease,
     kind: RoutineHistory,
-    from: &mut Millis,
-    before: Millis,
+    from: &mut Timestamp,
+    before: Timestamp,
 ) -> bool {
     for _ in 0..MAX_BATCHES {
         if !lease.ensure_held().await {
             return false;
         }
-        let result = history::prune_routine(&shared.database, kind, *from, before, BATCH_SIZE).await;
+        let result =
+            history::prune_routine(&shared.database, kind, *from, before, BATCH_SIZE).await;
         let (removed, next) = match result {
             Ok(result) => result,
             Err(error) => {
@@ -114,7 +120,13 @@ fn retention_for(retention: &Retention, history: HistoryTable) -> Duration {
     }
 }
 
-async fn prune_table(shared: &ControllerContext, lease: &mut LeaderLease, history: HistoryTable, before: Millis) -> u64 {
+/// Deletes rows older than `before` in batches, and returns their number.
+async fn prune_table(
+    shared: &ControllerContext,
+    lease: &mut LeaderLease,
+    history: HistoryTable,
+    before: Timestamp,
+) -> u64 {
     let mut pruned = 0;
     for _ in 0..MAX_BATCHES {
         if !lease.ensure_held().await {

@@ -5,18 +5,18 @@
 //! idempotent and agents keep the newest marker, so no lease is needed.
 
 use super::ControllerContext;
-use trued_db::Database;
-use trued_db::removal_markers::{self, PendingMarker};
-use trued_rpc::AgentClient;
-use trued_model::id::RepositoryId;
 use futures::future::join_all;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
+use trued_db::Database;
+use trued_db::removal_markers::{self, PendingMarker};
+use trued_model::id::RepositoryId;
+use trued_rpc::AgentClient;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// Short, because an API request waits for it.
+/// Timeout for delivering one marker. Short, because an API request waits for it.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Retries undelivered markers until stopped.
@@ -43,8 +43,9 @@ pub async fn deliver(
     ids: RangeInclusive<RepositoryId>,
 ) -> Option<RepositoryId> {
     let batch = removal_markers::pending(db, ids).await;
-    let batch =
-        batch.inspect_err(|error| tracing::warn!(%error, "cannot deliver removal markers; retrying")).ok()?;
+    let batch = batch
+        .inspect_err(|error| tracing::warn!(%error, "cannot deliver removal markers; retrying"))
+        .ok()?;
     let results = join_all(batch.iter().map(|pending| deliver_one(db, agents, pending))).await;
     for (pending, result) in batch.iter().zip(results) {
         if let Err(error) = result {

@@ -1,19 +1,6 @@
 //! Test fixtures: fileserver rows, and a controller with a real database and in-memory fake agents.
 
-use super::{Controller, ControllerMetrics, HeartbeatConfig, ControllerSettings};
-use trued_db::scratch::ScratchDatabase;
-use trued_db::{Database, fileservers, repositories};
-use trued_rpc::AgentClient;
-use trued_goals::library::GoalLibrary;
-use trued_goals::session::GoalEvaluator;
-use trued_model::rng::Rng;
-use trued_model::checksum::Checksum;
-use trued_model::fleet::{Fileserver, Health, Intent, ObjectFormat};
-use trued_model::grant::{Credentials, Component, Role};
-use trued_model::id::{FileserverId, RackId, RepositoryId};
-use trued_model::wire::{InventoryEntry, InventoryPage, AgentStatus};
-use trued_queue::{ReconcileTrigger, AttemptNotifier};
-use trued_planner::RepairSet;
+use super::{Controller, ControllerMetrics, ControllerSettings, HeartbeatConfig};
 use axum::Router;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
@@ -26,6 +13,19 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
+use trued_db::scratch::ScratchDatabase;
+use trued_db::{Database, fileservers, repositories};
+use trued_goals::library::GoalLibrary;
+use trued_goals::session::GoalEvaluator;
+use trued_model::checksum::Checksum;
+use trued_model::fleet::{Fileserver, Health, Intent, ObjectFormat};
+use trued_model::grant::{Component, Credentials, Role};
+use trued_model::id::{FileserverId, RackId, RepositoryId};
+use trued_model::rng::Rng;
+use trued_model::wire::{AgentStatus, InventoryEntry, InventoryPage};
+use trued_planner::RepairSet;
+use trued_queue::{AttemptNotifier, ReconcileTrigger};
+use trued_rpc::AgentClient;
 
 /// Builds a serving, online, countable fileserver in its own rack.
 pub(crate) fn fileserver(id: i64) -> Fileserver {
@@ -113,8 +113,14 @@ pub(super) async fn setup(scratch: ScratchDatabase, count: u8) -> ControllerFixt
     for number in 1..=count {
         let name = format!("fs-{number}");
         let (start, root) = ("start-1".to_owned(), format!("root-{number}"));
-        let agent =
-            FakeAgent { dead: false, problem: None, start, root, generation: 1, entries: BTreeMap::new() };
+        let agent = FakeAgent {
+            dead: false,
+            problem: None,
+            start,
+            root,
+            generation: 1,
+            entries: BTreeMap::new(),
+        };
         agents.lock().unwrap().insert(name.clone(), agent);
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
@@ -129,17 +135,35 @@ pub(super) async fn setup(scratch: ScratchDatabase, count: u8) -> ControllerFixt
     let (trigger, metrics) = (ReconcileTrigger::new(), Arc::new(ControllerMetrics::default()));
     let repairs = trued_planner::library::shipped().unwrap();
     let (databases, rate) = (Vec::new(), Arc::new(AtomicU32::new(100)));
-    ControllerFixture { scratch, directory, agents, ids, trigger, metrics, running, repairs, databases, rate }
+    ControllerFixture {
+        scratch,
+        directory,
+        agents,
+        ids,
+        trigger,
+        metrics,
+        running,
+        repairs,
+        databases,
+        rate,
+    }
 }
 
 async fn add(db: &Database, name: &str, number: u8, url: &str) -> FileserverId {
     let public_key = base64::engine::general_purpose::STANDARD.encode([number; 32]);
-    let component = Component { id: name.to_owned(), name: name.to_owned(), role: Role::Agent, public_key };
+    let component =
+        Component { id: name.to_owned(), name: name.to_owned(), role: Role::Agent, public_key };
     let id = fileservers::add(db, name, &format!("rack-{number}"), url, &component).await.unwrap();
     let health = Health::Online;
-    let verdict =
-        fileservers::HealthAssessment { id, health, health_since: 1, offline_ms: 0, counts: true, empty_since: None };
-    fileservers::record_assessments(db, &[verdict]).await.unwrap();
+    let assessment = fileservers::HealthAssessment {
+        id,
+        health,
+        health_since: 1,
+        offline_ms: 0,
+        counts: true,
+        empty_since: None,
+    };
+    fileservers::record_assessments(db, &[assessment]).await.unwrap();
     id
 }
 
@@ -162,13 +186,22 @@ impl ControllerFixture {
     }
 
     /// Creates a repository with replicas on the first few fileservers.
-    pub(super) async fn repository(&self, name: &str, replication_factor: u32, replicas: usize) -> RepositoryId {
+    pub(super) async fn repository(
+        &self,
+        name: &str,
+        replication_factor: u32,
+        replicas: usize,
+    ) -> RepositoryId {
         let on = &self.ids[..replicas];
         let db = self.db();
-        let import = repositories::plan_import(db, name, ObjectFormat::Sha1, replication_factor, 10, on).await.unwrap();
+        let import =
+            repositories::plan_import(db, name, ObjectFormat::Sha1, replication_factor, 10, on)
+                .await
+                .unwrap();
         let holders: Vec<_> = on.iter().map(|id| (*id, 100)).collect();
         let checksum = Checksum { key: 1, sum: [1; 32] };
-        let created = repositories::finish_import(db, import.id, &checksum, &holders).await.unwrap();
+        let created =
+            repositories::finish_import(db, import.id, &checksum, &holders).await.unwrap();
         for number in 1..=replicas {
             self.set_present(&format!("fs-{number}"), created.id, true);
         }
@@ -180,8 +213,14 @@ impl ControllerFixture {
         let agent = agents.get_mut(agent).unwrap();
         agent.generation += 1;
         let generation = agent.generation;
-        let entry =
-            InventoryEntry { repository, generation, present, changed: false, bytes: 100, version: 0 };
+        let entry = InventoryEntry {
+            repository,
+            generation,
+            present,
+            changed: false,
+            bytes: 100,
+            version: 0,
+        };
         agent.entries.insert(repository, entry);
     }
 
@@ -195,7 +234,9 @@ impl ControllerFixture {
 
     /// Sets a replica's journalled version.
     pub(super) fn set_version(&self, agent: &str, repository: RepositoryId, version: i64) {
-        self.update_agent(agent, |agent| agent.entries.get_mut(&repository).unwrap().version = version);
+        self.update_agent(agent, |agent| {
+            agent.entries.get_mut(&repository).unwrap().version = version;
+        });
     }
 
     fn update_agent(&self, agent: &str, change: impl FnOnce(&mut FakeAgent)) {
@@ -225,12 +266,14 @@ impl ControllerFixture {
     /// Starts a controller and returns the token that stops it.
     pub(super) async fn run(&mut self, settings: ControllerSettings) -> CancellationToken {
         let repairs = Arc::new(self.repairs.clone());
-        let subjects = repairs.by_name.values().map(|repair| (repair.name.clone(), repair.subject)).collect();
+        let subjects =
+            repairs.by_name.values().map(|repair| (repair.name.clone(), repair.subject)).collect();
         let mut source = GoalEvaluator::new(self.scratch.url()).unwrap();
         for (name, url) in &self.databases {
             source = source.with_database(name, url).unwrap();
         }
-        let goals = GoalLibrary::load(self.directory.path(), source.clone(), subjects).await.unwrap();
+        let goals =
+            GoalLibrary::load(self.directory.path(), source.clone(), subjects).await.unwrap();
         let controller = Controller {
             name: "c".into(),
             settings,
@@ -280,18 +323,26 @@ impl ControllerFixture {
     }
 
     /// Polls until the condition is true, with a timeout generous enough for a busy machine.
-    pub(super) async fn wait_until(&self, what: &str, condition: impl AsyncFn(&Self) -> bool) {
+    pub(super) async fn wait_until(
+        &self,
+        description: &str,
+        condition: impl AsyncFn(&Self) -> bool,
+    ) {
         let poll = async {
             let mut polled_at = tokio::time::Instant::now();
             while !condition(self).await {
                 // Poll expensive conditions less often, because they take CPU time from the work
                 // under test.
-                let delay = (polled_at.elapsed() * 3).clamp(Duration::from_millis(20), Duration::from_millis(200));
+                let delay = (polled_at.elapsed() * 3)
+                    .clamp(Duration::from_millis(20), Duration::from_millis(200));
                 tokio::time::sleep(delay).await;
                 polled_at = tokio::time::Instant::now();
             }
         };
-        assert!(tokio::time::timeout(Duration::from_secs(90), poll).await.is_ok(), "timed out waiting for: {what}");
+        assert!(
+            tokio::time::timeout(Duration::from_secs(90), poll).await.is_ok(),
+            "timed out waiting for: {description}"
+        );
     }
 }
 
@@ -300,7 +351,8 @@ fn credentials() -> Credentials {
     let secret = [7; 32];
     let key = ed25519_dalek::SigningKey::from_bytes(&secret);
     let public_key = base64.encode(key.verifying_key().to_bytes());
-    let component = Component { id: "c".into(), name: "c".into(), role: Role::Controller, public_key };
+    let component =
+        Component { id: "c".into(), name: "c".into(), role: Role::Controller, public_key };
     let (fleet, secret_key) = ("fleet".into(), base64.encode(secret));
     Credentials { fleet, component, secret_key, components: vec![], checksum_key: None }
 }
@@ -347,7 +399,8 @@ async fn inventory(
     Query(query): Query<InventoryQuery>,
 ) -> Response {
     let agent = agents.lock().unwrap()[&name].clone();
-    let matches = |entry: &&InventoryEntry| entry.generation > query.since && entry.repository > query.after;
+    let matches =
+        |entry: &&InventoryEntry| entry.generation > query.since && entry.repository > query.after;
     let mut entries: Vec<_> =
         agent.entries.values().filter(matches).take(query.limit + 1).cloned().collect();
     let more = entries.len() > query.limit;

@@ -4,7 +4,8 @@
 /// in order. Other URLs are returned unchanged.
 #[must_use]
 pub fn split_hosts(url: &str) -> Vec<String> {
-    let Some((scheme, rest)) = url.split_once("://").filter(|(scheme, _)| scheme.starts_with("postgres"))
+    let Some((scheme, rest)) =
+        url.split_once("://").filter(|(scheme, _)| scheme.starts_with("postgres"))
     else {
         return vec![url.to_owned()];
     };
@@ -33,7 +34,10 @@ mod tests {
                 "postgres://me:p,w@two/trued?sslmode=require"
             ]
         );
-        assert_eq!(split_hosts("postgres:///trued?host=/run/pg"), ["postgres:///trued?host=/run/pg"]);
+        assert_eq!(
+            split_hosts("postgres:///trued?host=/run/pg"),
+            ["postgres:///trued?host=/run/pg"]
+        );
         assert_eq!(split_hosts("sqlite:a,b.db"), ["sqlite:a,b.db"]);
     }
 }

@@ -1,9 +1,9 @@
 //! The audit log: who changed what, and why.
 use super::transaction::{Tx, within};
-use super::{Database, SqlContext, Result, on, on_writer};
-use trued_model::Millis;
-use trued_model::circuit_breaker::CircuitBreaker;
+use super::{Database, Result, SqlContext, on, on_writer};
 use sqlx::types::Json;
+use trued_model::Timestamp;
+use trued_model::circuit_breaker::CircuitBreaker;
 
 /// An operator action to record.
 #[derive(Debug, Clone)]
@@ -58,9 +58,9 @@ impl PendingAuditEntry {
     /// soon after a reset, so only this entry explains why repairs stopped.
     pub(super) fn for_breaker(breaker: &CircuitBreaker) -> Self {
         let (action, reason) = if breaker.tripped {
-            ("brake.hold", breaker.reason.as_str())
+            ("breaker.hold", breaker.reason.as_str())
         } else {
-            ("brake.clear", "its cause has cleared")
+            ("breaker.clear", "its cause has cleared")
         };
         Self {
             actor: "trued".to_owned(),
@@ -73,8 +73,8 @@ impl PendingAuditEntry {
 
     pub(super) async fn insert(&self, tx: &mut Tx) -> Result<()> {
         within!(tx, c => sqlx::query(
-            "/* audit::insert */ INSERT INTO audit (at, who, what, subject, reason, detail) \
-             SELECT now, $1, $2, $3, $4, $5 FROM clock",
+            "/* audit::insert */ INSERT INTO audit_log (at, actor, action, subject, reason, \
+             detail) SELECT now, $1, $2, $3, $4, $5 FROM clock",
         )
         .bind(&self.actor).bind(&self.action).bind(&self.subject).bind(&self.reason).bind(Json(&self.detail))
         .execute(c).await.map(drop))
@@ -88,7 +88,7 @@ impl PendingAuditEntry {
 /// Fails on a database error.
 pub async fn append(db: &Database, change: &AuditEvent<'_>) -> Result<()> {
     on_writer!(db, p => sqlx::query(
-        "/* audit::append */ INSERT INTO audit (at, who, what, subject, reason, detail) \
+        "/* audit::append */ INSERT INTO audit_log (at, actor, action, subject, reason, detail) \
          SELECT now, $1, $2, $3, $4, $5 FROM clock",
     )
     .bind(change.actor).bind(change.action).bind(change.subject).bind(change.reason).bind(Json(&change.detail))
@@ -116,7 +116,7 @@ pub struct AuditRecord {
     /// Entry ID.
     pub id: i64,
     /// Time of the change.
-    pub at: Millis,
+    pub at: Timestamp,
     /// The actor.
     pub actor: String,
     /// The action.
@@ -142,7 +142,7 @@ pub async fn page(
 ) -> Result<(Vec<AuditRecord>, Option<i64>)> {
     let context = "reading the audit log";
     let (first, last): (Option<i64>, Option<i64>) = on!(db, p => sqlx::query_as(
-        "/* audit::ends */ SELECT (SELECT min(id) FROM audit), (SELECT max(id) FROM audit)",
+        "/* audit::ends */ SELECT (SELECT min(id) FROM audit_log), (SELECT max(id) FROM audit_log)",
     )
     .fetch_one(p).await)
     .sql_context(context)?;
@@ -150,9 +150,9 @@ pub async fn page(
     let before = before.unwrap_or(i64::MAX).min(last + 1);
     let from = before.saturating_sub(MAX_SCAN_ROWS);
     let rows: Vec<AuditRecord> = on!(db, p => sqlx::query_as(
-        "/* audit::page */ SELECT id, at, who, what, subject, reason, CAST(detail AS TEXT) AS detail FROM audit \
-          WHERE id >= $1 AND id < $2 AND ($3 = '' OR who = $3) AND ($4 = '' OR what = $4) AND ($5 = '' OR subject = $5) \
-          ORDER BY id DESC LIMIT $6",
+        "/* audit::page */ SELECT id, at, actor, action, subject, reason, CAST(detail AS TEXT) AS \
+         detail FROM audit_log WHERE id >= $1 AND id < $2 AND ($3 = '' OR actor = $3) \
+         AND ($4 = '' OR action = $4) AND ($5 = '' OR subject = $5) ORDER BY id DESC LIMIT $6",
     )
     .bind(from).bind(before).bind(&criteria.actor).bind(&criteria.action).bind(&criteria.subject).bind(limit)
     .fetch_all(p).await)

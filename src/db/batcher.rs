@@ -4,8 +4,8 @@
 //! grow with load and no caller waits for a batch to fill. There is no background task: if the
 //! writing caller is cancelled, the others write their own items.
 
+use parking_lot::Mutex;
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
 use tokio::sync::oneshot;
 
 /// Maximum number of items per statement.
@@ -32,7 +32,7 @@ impl<T, R> Batcher<T, R> {
         F: Future<Output = Option<Vec<R>>>,
     {
         let (sender, mut receiver) = oneshot::channel();
-        self.pending().push_back((item, sender));
+        self.pending.lock().push_back((item, sender));
         let _turn = tokio::select! {
             biased;
             result = &mut receiver => return result.ok(),
@@ -46,19 +46,17 @@ impl<T, R> Batcher<T, R> {
                 result => return result.ok(),
             }
             let (batch, callers): (Vec<_>, Vec<_>) = {
-                let mut pending = self.pending();
+                let mut pending = self.pending.lock();
                 let batch_size = pending.len().min(MAX_BATCH_SIZE);
                 pending.drain(..batch_size).unzip()
             };
-            for (caller, result) in callers.into_iter().zip(write_batch(batch).await.into_iter().flatten()) {
+            for (caller, result) in
+                callers.into_iter().zip(write_batch(batch).await.into_iter().flatten())
+            {
                 // The caller may have been cancelled.
                 let _ = caller.send(result);
             }
         }
-    }
-
-    fn pending(&self) -> std::sync::MutexGuard<'_, VecDeque<(T, oneshot::Sender<R>)>> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -78,7 +76,8 @@ mod tests {
     #[tokio::test]
     async fn batches_concurrent_writes() {
         let (batcher, statements) = (Batcher::default(), AtomicUsize::new(0));
-        let writes = (1..=1_000).map(|item| batcher.write(item, |batch| double(&statements, batch)));
+        let writes =
+            (1..=1_000).map(|item| batcher.write(item, |batch| double(&statements, batch)));
         let results = futures::future::join_all(writes).await;
         assert!(results.into_iter().zip(1..).all(|(result, item)| result == Some(2 * item)));
         let statements = statements.load(Ordering::Relaxed);

@@ -5,28 +5,30 @@
 use super::audit::PendingAuditEntry;
 use super::transaction::{Tx, retrying, within};
 use super::values::Ids;
-use super::{Database, SqlContext, Result, on};
-use trued_model::Millis;
-use trued_model::circuit_breaker::{self, CircuitBreaker, BreakerObservation};
+use super::{Database, Result, SqlContext, on};
+use sqlx::types::Json;
+use trued_model::Timestamp;
+use trued_model::circuit_breaker::{self, BreakerObservation, CircuitBreaker};
 use trued_model::finding::Deferral;
 use trued_model::id::FindingId;
-use sqlx::types::Json;
 
+/// A row of `circuit_breakers`.
 #[derive(sqlx::FromRow)]
 struct BreakerRow {
     name: String,
-    since: Millis,
+    since: Timestamp,
     reason: String,
     clear_count: i64,
-    clear_since: Option<Millis>,
-    approved_at: Option<Millis>,
+    clear_since: Option<Timestamp>,
+    approved_at: Option<Timestamp>,
     tripped: bool,
 }
 
 impl From<BreakerRow> for CircuitBreaker {
     fn from(row: BreakerRow) -> Self {
-        let BreakerRow { name, since, reason, clear_count: clear, clear_since, approved_at: approved, tripped: holds } = row;
-        Self { name, since, reason, clear_count: clear, clear_since, approved_at: approved, tripped: holds }
+        let BreakerRow { name, since, reason, clear_count, clear_since, approved_at, tripped } =
+            row;
+        Self { name, since, reason, clear_count, clear_since, approved_at, tripped }
     }
 }
 
@@ -37,7 +39,8 @@ impl From<BreakerRow> for CircuitBreaker {
 /// Fails on a database error.
 pub async fn all(db: &Database) -> Result<Vec<CircuitBreaker>> {
     let rows: Vec<BreakerRow> = on!(db, p => sqlx::query_as(
-        "/* circuit_breakers::all */ SELECT name, since, reason, clear, clear_since, approved, holds FROM brakes ORDER BY name",
+        "/* circuit_breakers::all */ SELECT name, since, reason, clear_count, clear_since, \
+         approved_at, tripped FROM circuit_breakers ORDER BY name",
     )
     .fetch_all(p).await)
     .sql_context("reading circuit breakers")?;
@@ -50,7 +53,8 @@ pub async fn all(db: &Database) -> Result<Vec<CircuitBreaker>> {
 /// Fails on a database error.
 pub async fn counter_value(db: &Database, counter: &str) -> Result<i64> {
     on!(db, p => sqlx::query_scalar(
-        "/* circuit_breakers::counter_value */ SELECT COALESCE((SELECT value FROM counters WHERE name = $1), 0)",
+        "/* circuit_breakers::counter_value */ SELECT COALESCE((SELECT value FROM counters \
+         WHERE name = $1), 0)",
     )
     .bind(counter).fetch_one(p).await)
     .sql_context("reading a counter")
@@ -73,12 +77,18 @@ async fn try_observe(db: &Database, observations: &[(String, BreakerObservation)
 }
 
 /// Applies one observation and returns the breaker's new state.
-pub(super) async fn apply_observation(tx: &mut Tx, name: &str, observation: &BreakerObservation) -> Result<Option<CircuitBreaker>> {
+pub(super) async fn apply_observation(
+    tx: &mut Tx,
+    name: &str,
+    observation: &BreakerObservation,
+) -> Result<Option<CircuitBreaker>> {
     let sql = tx.engine().sql(
-        "/* circuit_breakers::find, sqlite */ SELECT name, since, reason, clear, clear_since, approved, holds \
-           FROM brakes WHERE name = $1",
-        "/* circuit_breakers::find, postgres */ SELECT name, since, reason, clear, clear_since, approved, holds \
-           FROM brakes WHERE name = $1 FOR UPDATE",
+        "/* circuit_breakers::find, sqlite */ \
+         SELECT name, since, reason, clear_count, clear_since, approved_at, tripped \
+         FROM circuit_breakers WHERE name = $1",
+        "/* circuit_breakers::find, postgres */ \
+         SELECT name, since, reason, clear_count, clear_since, approved_at, tripped \
+         FROM circuit_breakers WHERE name = $1 FOR UPDATE",
     );
     let row: Option<BreakerRow> =
         within!(&mut *tx, c => sqlx::query_as(sql).bind(name).fetch_optional(c).await)
@@ -96,10 +106,11 @@ pub(super) async fn apply_observation(tx: &mut Tx, name: &str, observation: &Bre
 
 async fn write(tx: &mut Tx, breaker: &CircuitBreaker) -> Result<()> {
     within!(tx, c => sqlx::query(
-        "/* circuit_breakers::write */ INSERT INTO brakes (name, since, reason, clear, clear_since, approved, holds) \
-         VALUES ($1, $2, $3, $4, $5, $6, $7) \
-         ON CONFLICT (name) DO UPDATE SET since = excluded.since, reason = excluded.reason, clear = excluded.clear, \
-            clear_since = excluded.clear_since, approved = excluded.approved, holds = excluded.holds",
+        "/* circuit_breakers::write */ INSERT INTO circuit_breakers (name, since, reason, \
+         clear_count, clear_since, approved_at, tripped) VALUES ($1, $2, $3, $4, $5, $6, $7) \
+         ON CONFLICT (name) DO UPDATE SET since = excluded.since, reason = excluded.reason, \
+         clear_count = excluded.clear_count, clear_since = excluded.clear_since, approved_at = \
+         excluded.approved_at, tripped = excluded.tripped",
     )
     .bind(&breaker.name).bind(breaker.since).bind(&breaker.reason).bind(breaker.clear_count).bind(breaker.clear_since)
     .bind(breaker.approved_at).bind(breaker.tripped)
@@ -112,33 +123,44 @@ async fn write(tx: &mut Tx, breaker: &CircuitBreaker) -> Result<()> {
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn approve(db: &Database, names: &[String], actor: &str, reason: &str) -> Result<Vec<String>> {
+pub async fn approve(
+    db: &Database,
+    names: &[String],
+    actor: &str,
+    reason: &str,
+) -> Result<Vec<String>> {
     retrying!(try_approve(db, names, actor, reason).await)
 }
 
-async fn try_approve(db: &Database, names: &[String], actor: &str, reason: &str) -> Result<Vec<String>> {
+async fn try_approve(
+    db: &Database,
+    names: &[String],
+    actor: &str,
+    reason: &str,
+) -> Result<Vec<String>> {
     let context = "approving a circuit breaker";
     let mut tx = Tx::begin(db).await?;
-    let mut released = Vec::new();
+    let mut approved = Vec::new();
     for name in names {
-        let row: Option<(Millis, String)> = within!(&mut tx, c => sqlx::query_as(
-            "/* circuit_breakers::approve */ UPDATE brakes SET holds = FALSE, approved = (SELECT now FROM clock) \
-              WHERE name = $1 AND holds RETURNING since, reason",
+        let row: Option<(Timestamp, String)> = within!(&mut tx, c => sqlx::query_as(
+            "/* circuit_breakers::approve */ UPDATE circuit_breakers \
+             SET tripped = FALSE, approved_at = (SELECT now FROM clock) WHERE name = $1 \
+             AND tripped RETURNING since, reason",
         )
         .bind(name).fetch_optional(c).await)
         .sql_context(context)?;
         let Some((since, cause)) = row else { continue };
         let detail = serde_json::json!({ "since": since, "saw": cause });
         within!(&mut tx, c => sqlx::query(
-            "/* circuit_breakers::audit */ INSERT INTO audit (at, who, what, subject, reason, detail) \
-             SELECT now, $1, 'brake.approve', $2, $3, $4 FROM clock",
+            "/* circuit_breakers::audit */ INSERT INTO audit_log (at, actor, action, subject, \
+             reason, detail) SELECT now, $1, 'breaker.approve', $2, $3, $4 FROM clock",
         )
         .bind(actor).bind(name).bind(reason).bind(Json(&detail)).execute(c).await.map(drop))
         .sql_context(context)?;
-        released.push(name.clone());
+        approved.push(name.clone());
     }
     tx.commit().await?;
-    Ok(released)
+    Ok(approved)
 }
 
 /// Holds ready findings if the breaker is still tripped. Returns their number.
@@ -156,16 +178,18 @@ pub async fn hold(db: &Database, name: &str, findings: &[FindingId]) -> Result<u
 async fn try_hold(db: &Database, name: &str, ids: &Ids) -> Result<u64> {
     let mut tx = Tx::begin(db).await?;
     let sql = tx.engine().sql(
-        "/* circuit_breakers::hold, sqlite */ UPDATE findings SET state = 'held', held_by = $2, deferral = $3 \
-          WHERE id IN (SELECT value FROM json_each($1)) AND state = 'ready' \
-            AND EXISTS (SELECT 1 FROM brakes b WHERE b.name = $2 AND b.holds)",
-        "/* circuit_breakers::hold, postgres */ UPDATE findings SET state = 'held', held_by = $2, deferral = $3 \
-          WHERE id = ANY($1) AND state = 'ready' \
-            AND EXISTS (SELECT 1 FROM brakes b WHERE b.name = $2 AND b.holds)",
+        "/* circuit_breakers::hold, sqlite */ UPDATE findings \
+         SET state = 'held', held_by = $2, deferral = $3 WHERE id IN (SELECT value \
+         FROM json_each($1)) AND state = 'ready' AND EXISTS (SELECT 1 FROM circuit_breakers b \
+         WHERE b.name = $2 AND b.tripped)",
+        "/* circuit_breakers::hold, postgres */ UPDATE findings \
+         SET state = 'held', held_by = $2, deferral = $3 WHERE id = ANY($1) AND state = 'ready' \
+         AND EXISTS (SELECT 1 FROM circuit_breakers b WHERE b.name = $2 AND b.tripped)",
     );
-    let held = within!(&mut tx, c => sqlx::query(sql).bind(ids).bind(name).bind(Json(deferral_for(name)))
+    let held =
+        within!(&mut tx, c => sqlx::query(sql).bind(ids).bind(name).bind(Json(deferral_for(name)))
         .execute(c).await.map(|result| result.rows_affected()))
-    .sql_context("holding findings")?;
+        .sql_context("holding findings")?;
     tx.commit().await?;
     Ok(held)
 }
@@ -186,7 +210,8 @@ pub async fn release(db: &Database, limit: i64) -> Result<u64> {
         // An approved breaker may have nothing to release for a long time, so check without a write
         // lock first.
         let any: bool = on!(db, p => sqlx::query_scalar(
-            "/* circuit_breakers::anything_held */ SELECT EXISTS (SELECT 1 FROM findings WHERE state = 'held' AND held_by = $1)",
+            "/* circuit_breakers::anything_held */ SELECT EXISTS (SELECT 1 FROM findings \
+             WHERE state = 'held' AND held_by = $1)",
         )
         .bind(&breaker.name).fetch_one(p).await)
         .sql_context("checking for findings to release")?;
@@ -203,18 +228,20 @@ async fn try_release(db: &Database, breaker: &CircuitBreaker, limit: i64) -> Res
     let context = "releasing findings held by a circuit breaker";
     let mut tx = Tx::begin(db).await?;
     let sql = tx.engine().sql(
-        "/* circuit_breakers::release, sqlite */ UPDATE findings SET state = 'waiting', held_by = NULL, deferral = NULL \
-          WHERE id IN (SELECT id FROM findings WHERE state = 'held' AND held_by = $1 ORDER BY id LIMIT $2)",
-        "/* circuit_breakers::release, postgres */ UPDATE findings SET state = 'waiting', held_by = NULL, deferral = NULL \
-          WHERE id = ANY (ARRAY(SELECT id FROM findings WHERE state = 'held' AND held_by = $1 \
-                          ORDER BY id LIMIT $2 FOR UPDATE))",
+        "/* circuit_breakers::release, sqlite */ UPDATE findings \
+         SET state = 'waiting', held_by = NULL, deferral = NULL WHERE id IN (SELECT id \
+         FROM findings WHERE state = 'held' AND held_by = $1 ORDER BY id LIMIT $2)",
+        "/* circuit_breakers::release, postgres */ UPDATE findings \
+         SET state = 'waiting', held_by = NULL, deferral = NULL WHERE id = ANY (ARRAY(SELECT id \
+         FROM findings WHERE state = 'held' AND held_by = $1 ORDER BY id LIMIT $2 FOR UPDATE))",
     );
     let released = within!(&mut tx, c => sqlx::query(sql).bind(&breaker.name).bind(limit)
         .execute(c).await.map(|result| result.rows_affected()))
     .sql_context(context)?;
     if released == 0 && breaker.is_reset() {
         within!(&mut tx, c => sqlx::query(
-            "/* circuit_breakers::forget */ DELETE FROM brakes WHERE name = $1 AND NOT holds AND approved IS NULL",
+            "/* circuit_breakers::forget */ DELETE FROM circuit_breakers WHERE name = $1 \
+             AND NOT tripped AND approved_at IS NULL",
         )
         .bind(&breaker.name).execute(c).await.map(drop))
         .sql_context(context)?;
@@ -228,12 +255,13 @@ async fn try_release(db: &Database, breaker: &CircuitBreaker, limit: i64) -> Res
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn last_evaluated_at(db: &Database, name: &str) -> Result<Option<Millis>> {
+pub async fn last_evaluated_at(db: &Database, name: &str) -> Result<Option<Timestamp>> {
     // With `=`, PostgreSQL would scan all findings by ID whenever it estimates that many are held.
     on!(db, p => sqlx::query_scalar(
         "/* circuit_breakers::last_evaluated_at */ SELECT COALESCE(g.finished_at, 0) \
-           FROM (SELECT goal, held_by FROM findings WHERE state = 'held' AND held_by >= $1 ORDER BY held_by, id LIMIT 1) n \
-           JOIN goal_states g ON g.goal = n.goal WHERE n.held_by = $1",
+         FROM (SELECT goal, held_by FROM findings WHERE state = 'held' AND held_by >= $1 \
+         ORDER BY held_by, id LIMIT 1) n JOIN goal_states g ON g.goal = n.goal \
+         WHERE n.held_by = $1",
     )
     .bind(name).fetch_optional(p).await)
     .sql_context("reading the last evaluation time of held findings")

@@ -3,12 +3,13 @@
 //! The ID of a revoked component is never reused.
 use super::transaction::{Tx, within};
 use super::values::parse_enum;
-use super::{Database, DatabaseError, SqlContext, Result, on, on_writer};
-use trued_model::Millis;
-use trued_model::grant::{Component, Role};
+use super::{Database, DatabaseError, Result, SqlContext, on, on_writer};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use trued_model::Timestamp;
+use trued_model::grant::{Component, Role};
 
+/// The columns of `components` that the model uses.
 #[derive(sqlx::FromRow)]
 struct ComponentRow {
     id: String,
@@ -32,7 +33,8 @@ impl TryFrom<ComponentRow> for Component {
 /// Fails on a database error.
 pub async fn list(db: &Database) -> Result<Vec<Component>> {
     let rows: Vec<ComponentRow> = on!(db, p => sqlx::query_as(
-        "/* components::list */ SELECT id, role, name, public_key FROM parts WHERE withdrawn_at IS NULL",
+        "/* components::list */ SELECT id, role, name, public_key FROM components \
+         WHERE revoked_at IS NULL",
     )
     .fetch_all(p).await)
     .sql_context("reading components")?;
@@ -51,7 +53,7 @@ pub struct ComponentHeartbeat {
     /// Component role.
     pub role: Role,
     /// Time of the last heartbeat, if any.
-    pub seen_at: Option<Millis>,
+    pub seen_at: Option<Timestamp>,
 }
 
 /// Returns the last heartbeat of every component except agents, ordered by role and ID. Agent
@@ -60,13 +62,15 @@ pub struct ComponentHeartbeat {
 /// # Errors
 /// Fails on a database error.
 pub async fn heartbeats(db: &Database) -> Result<Vec<ComponentHeartbeat>> {
-    let rows: Vec<(String, String, Option<Millis>)> = on!(db, p => sqlx::query_as(
-        "/* components::heartbeats */ SELECT id, role, seen_at FROM parts \
-          WHERE withdrawn_at IS NULL AND role <> 'agent' ORDER BY role, id LIMIT 1000",
+    let rows: Vec<(String, String, Option<Timestamp>)> = on!(db, p => sqlx::query_as(
+        "/* components::heartbeats */ SELECT id, role, seen_at FROM components \
+          WHERE revoked_at IS NULL AND role <> 'agent' ORDER BY role, id LIMIT 1000",
     )
     .fetch_all(p).await)
     .sql_context("reading component heartbeats")?;
-    rows.into_iter().map(|(id, role, seen_at)| Ok(ComponentHeartbeat { id, role: parse_enum(&role)?, seen_at })).collect()
+    rows.into_iter()
+        .map(|(id, role, seen_at)| Ok(ComponentHeartbeat { id, role: parse_enum(&role)?, seen_at }))
+        .collect()
 }
 
 /// Adds a component. Does nothing if it already exists.
@@ -95,9 +99,10 @@ pub async fn enroll(db: &Database, component: &Component) -> Result<()> {
 /// fileserver.
 pub(super) async fn delete_unused(tx: &mut Tx, component: &Component) -> Result<()> {
     within!(tx, c => sqlx::query(
-        "/* components::delete_unused */ DELETE FROM parts WHERE id = $1 AND role = $2 AND withdrawn_at IS NULL \
-            AND started_at IS NULL AND seen_at IS NULL \
-            AND NOT EXISTS (SELECT 1 FROM fileservers f WHERE f.name = parts.id AND f.seen_at IS NOT NULL)",
+        "/* components::delete_unused */ DELETE FROM components WHERE id = $1 AND role = $2 \
+         AND revoked_at IS NULL AND started_at IS NULL AND seen_at IS NULL \
+         AND NOT EXISTS (SELECT 1 FROM fileservers f WHERE f.name = components.id \
+         AND f.seen_at IS NOT NULL)",
     )
     .bind(&component.id).bind(component.role.as_str()).execute(c).await.map(drop))
     .sql_context("deleting unused credentials")
@@ -106,11 +111,17 @@ pub(super) async fn delete_unused(tx: &mut Tx, component: &Component) -> Result<
 /// Like [`add`], within a transaction.
 pub(super) async fn insert(tx: &mut Tx, component: &Component) -> Result<()> {
     let context = "adding a component";
-    let key = STANDARD.decode(&component.public_key).ok().filter(|key| key.len() == 32).ok_or_else(|| {
-        DatabaseError::Rejected(format!("the public key of component {} is not 32 bytes in base64", component.id))
-    })?;
+    let key =
+        STANDARD.decode(&component.public_key).ok().filter(|key| key.len() == 32).ok_or_else(
+            || {
+                DatabaseError::Rejected(format!(
+                    "the public key of component {} is not 32 bytes in base64",
+                    component.id
+                ))
+            },
+        )?;
     let inserted = within!(tx, c => sqlx::query(
-        "/* components::insert */ INSERT INTO parts (id, role, name, public_key, created_at) \
+        "/* components::insert */ INSERT INTO components (id, role, name, public_key, created_at) \
          SELECT $1, $2, $3, $4, now FROM clock WHERE true ON CONFLICT (id) DO NOTHING",
     )
     .bind(&component.id).bind(component.role.as_str()).bind(&component.name).bind(&key)
@@ -120,8 +131,8 @@ pub(super) async fn insert(tx: &mut Tx, component: &Component) -> Result<()> {
         return Ok(());
     }
     let matching: i64 = within!(tx, c => sqlx::query_scalar(
-        "/* components::same */ SELECT count(*) FROM parts \
-          WHERE id = $1 AND role = $2 AND public_key = $3 AND withdrawn_at IS NULL",
+        "/* components::same */ SELECT count(*) FROM components \
+          WHERE id = $1 AND role = $2 AND public_key = $3 AND revoked_at IS NULL",
     )
     .bind(&component.id).bind(component.role.as_str()).bind(&key)
     .fetch_one(c).await)
@@ -129,7 +140,10 @@ pub(super) async fn insert(tx: &mut Tx, component: &Component) -> Result<()> {
     if matching == 1 {
         return Ok(());
     }
-    Err(DatabaseError::Rejected(format!("ID {} is already used by another component or key", component.id)))
+    Err(DatabaseError::Rejected(format!(
+        "ID {} is already used by another component or key",
+        component.id
+    )))
 }
 
 /// Permanently revokes a component. Returns whether it was active.
@@ -139,8 +153,8 @@ pub(super) async fn insert(tx: &mut Tx, component: &Component) -> Result<()> {
 pub async fn revoke(db: &Database, id: &str) -> Result<bool> {
     let mut tx = Tx::begin(db).await?;
     let revoked = within!(&mut tx, c => sqlx::query(
-        "/* components::revoke */ UPDATE parts SET withdrawn_at = (SELECT now FROM clock) \
-          WHERE id = $1 AND withdrawn_at IS NULL",
+        "/* components::revoke */ UPDATE components SET revoked_at = (SELECT now FROM clock) \
+          WHERE id = $1 AND revoked_at IS NULL",
     )
     .bind(id).execute(c).await.map(|result| result.rows_affected()))
     .sql_context("revoking a component")?;
@@ -155,7 +169,8 @@ pub async fn revoke(db: &Database, id: &str) -> Result<bool> {
 /// Fails on a database error.
 pub async fn is_revoked(db: &Database, id: &str) -> Result<bool> {
     let found: i64 = on!(db, p => sqlx::query_scalar(
-        "/* components::is_revoked */ SELECT count(*) FROM parts WHERE id = $1 AND withdrawn_at IS NOT NULL",
+        "/* components::is_revoked */ SELECT count(*) FROM components WHERE id = $1 \
+         AND revoked_at IS NOT NULL",
     )
     .bind(id).fetch_one(p).await)
     .sql_context("checking whether a component was revoked")?;
@@ -168,8 +183,9 @@ pub async fn is_revoked(db: &Database, id: &str) -> Result<bool> {
 /// Fails on a database error.
 pub async fn record_heartbeat(db: &Database, id: &str, started: bool) -> Result<()> {
     on_writer!(db, p => sqlx::query(
-        "/* components::record_heartbeat */ UPDATE parts SET seen_at = (SELECT now FROM clock), \
-           started_at = CASE WHEN $2 THEN (SELECT now FROM clock) ELSE started_at END WHERE id = $1",
+        "/* components::record_heartbeat */ UPDATE components SET seen_at = (SELECT now \
+         FROM clock), started_at = CASE WHEN $2 THEN (SELECT now FROM clock) ELSE started_at END \
+         WHERE id = $1",
     )
     .bind(id).bind(started)
     .execute(p).await.map(drop))

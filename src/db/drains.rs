@@ -4,18 +4,20 @@
 //! rely on the same free space. A lost fileserver is never contacted again. Each of its replica
 //! rows is deleted under the repository lock, and only if enough healthy replicas exist elsewhere
 //! or the repository was removed.
-use super::transaction::{Tx, retrying, within};
-use super::values::Ids;
-use super::{Database, DatabaseError, SqlContext, Result, fileservers, on, on_writer, repositories};
-use trued_model::Millis;
+use std::collections::BTreeSet;
+
+use sqlx::types::Json;
+use trued_model::Timestamp;
 use trued_model::finding::Deferral;
 use trued_model::fleet::Health;
 use trued_model::id::{FileserverId, RepositoryId};
-use sqlx::types::Json;
 
-mod lost;
-
-pub use lost::delete_lost_replicas;
+use super::transaction::{Tx, retrying, within};
+use super::values::Ids;
+use super::{
+    Database, DatabaseError, Result, SqlContext, fileservers, on, on_writer, repositories,
+};
+use crate::purges::tombstone_if_empty;
 
 /// Number of a fileserver's repositories processed per batch.
 const BATCH_SIZE: i64 = 2_000;
@@ -51,19 +53,19 @@ pub struct Drain {
     /// Fileserver health.
     pub health: String,
     /// Start time of the evacuation.
-    pub since: Millis,
+    pub since: Timestamp,
     /// Number of replicas at the start.
     pub replicas: i64,
     /// Number of replicas at the last check.
     pub left: i64,
     /// When that number last changed.
-    pub moved_at: Millis,
+    pub moved_at: Timestamp,
     /// When an operator declared the fileserver lost.
-    pub lost_at: Option<Millis>,
+    pub lost_at: Option<Timestamp>,
     /// Running Git processes in its last status report.
     pub processes: i64,
     /// Time of that report.
-    pub seen_at: Option<Millis>,
+    pub seen_at: Option<Timestamp>,
     /// Whether an attempt is running on a repository that it stores.
     pub working: bool,
 }
@@ -94,8 +96,9 @@ pub async fn evacuate<T, E>(
     write: bool,
     decide: impl FnOnce(&[FileserverId], &EvacuationTotals) -> std::result::Result<T, E>,
 ) -> Result<std::result::Result<T, E>> {
-    let is_leaving =
-        |id: &FileserverId, intent: &str| ids.contains(id) || matches!(intent, "evacuate" | "retire");
+    let is_leaving = |id: &FileserverId, intent: &str| {
+        ids.contains(id) || matches!(intent, "evacuate" | "retire")
+    };
     let mut all = fileservers::all(db).await?;
     all.retain(|fileserver| is_leaving(&fileserver.id, fileserver.intent.as_str()));
     let mut summed: Vec<FileserverId> = all.into_iter().map(|fileserver| fileserver.id).collect();
@@ -103,16 +106,19 @@ pub async fn evacuate<T, E>(
     let mut tx = Tx::begin(db).await?;
     // Sum before locking: this scans all replicas on these fileservers, and the lock would block
     // status updates for the whole fleet.
-    let mut demand = compute_demand(&mut tx, &to_ids(&summed)).await?;
+    let mut totals = compute_totals(&mut tx, &to_ids(&summed)).await?;
     let intents = lock(&mut tx).await?;
-    let leaving: Vec<FileserverId> =
-        intents.into_iter().filter(|(id, intent)| is_leaving(id, intent)).map(|(id, _)| id).collect();
+    let leaving: Vec<FileserverId> = intents
+        .into_iter()
+        .filter(|(id, intent)| is_leaving(id, intent))
+        .map(|(id, _)| id)
+        .collect();
     if leaving != summed {
-        demand = compute_demand(&mut tx, &to_ids(&leaving)).await?;
+        totals = compute_totals(&mut tx, &to_ids(&leaving)).await?;
     }
-    let decision = decide(&leaving, &demand);
+    let decision = decide(&leaving, &totals);
     if decision.is_ok() && write {
-        begin(&mut tx, &to_ids(ids), lost).await?;
+        mark_evacuating(&mut tx, &to_ids(ids), lost).await?;
         tx.commit().await?;
     }
     Ok(decision)
@@ -126,61 +132,77 @@ fn to_ids(ids: &[FileserverId]) -> Ids {
 pub(super) async fn lock(tx: &mut Tx) -> Result<Vec<(FileserverId, String)>> {
     let sql = tx.engine().sql(
         "/* drains::lock, sqlite */ SELECT id, intent FROM fileservers ORDER BY id",
-        "/* drains::lock, postgres */ SELECT id, intent FROM fileservers ORDER BY id FOR NO KEY UPDATE",
+        "/* drains::lock, postgres */ SELECT id, intent FROM fileservers \
+         ORDER BY id FOR NO KEY UPDATE",
     );
     within!(tx, c => sqlx::query_as(sql).fetch_all(c).await).sql_context("locking fileservers")
 }
 
-async fn compute_demand(tx: &mut Tx, leaving: &Ids) -> Result<EvacuationTotals> {
+/// Sums the replicas that must be created if all `leaving` fileservers are evacuated.
+async fn compute_totals(tx: &mut Tx, leaving: &Ids) -> Result<EvacuationTotals> {
     let context = "computing the capacity needed for an evacuation";
     let sql = tx.engine().sql(
-        "/* drains::compute_demand, sqlite */ SELECT count(*), COALESCE(max(wanted), 0), COALESCE(sum(missing * bytes), 0), \
-                COALESCE(sum(bytes), 0), COALESCE(max(bytes), 0) \
-           FROM (SELECT p.wanted, p.bytes, p.wanted - (SELECT count(*) FROM replicas o JOIN fileservers f ON f.id = o.fileserver_id \
-                          WHERE o.repository_id = p.id AND o.state = 'live' AND f.counts \
-                            AND f.id NOT IN (SELECT value FROM json_each($1))) AS missing \
-                   FROM repositories p \
-                  WHERE p.removed_at IS NULL \
-                    AND p.id IN (SELECT repository_id FROM replicas WHERE fileserver_id IN (SELECT value FROM json_each($1)) \
-                                    AND state IN ('live', 'leaving'))) AS short \
-          WHERE missing > 0",
-        "/* drains::compute_demand, postgres */ SELECT count(*), COALESCE(max(wanted), 0), \
-                CAST(COALESCE(sum(missing * bytes), 0) AS BIGINT), CAST(COALESCE(sum(bytes), 0) AS BIGINT), COALESCE(max(bytes), 0) \
-           FROM (SELECT p.wanted, p.bytes, p.wanted - (SELECT count(*) FROM replicas o JOIN fileservers f ON f.id = o.fileserver_id \
-                          WHERE o.repository_id = p.id AND o.state = 'live' AND f.counts AND f.id <> ALL($1)) AS missing \
-                   FROM repositories p \
-                  WHERE p.removed_at IS NULL \
-                    AND p.id IN (SELECT repository_id FROM replicas WHERE fileserver_id = ANY($1) \
-                                    AND state IN ('live', 'leaving'))) AS short \
-          WHERE missing > 0",
+        "/* drains::compute_demand, sqlite */ \
+         SELECT count(*), COALESCE(max(replication_factor), 0), COALESCE(sum(missing * bytes), \
+         0), COALESCE(sum(bytes), 0), COALESCE(max(bytes), 0) \
+         FROM (SELECT p.replication_factor, p.bytes, p.replication_factor - (SELECT count(*) \
+         FROM replicas o JOIN fileservers f ON f.id = o.fileserver_id \
+         WHERE o.repository_id = p.id AND o.state = 'live' AND f.counts_for_replication \
+         AND f.id NOT IN (SELECT value FROM json_each($1))) AS missing FROM repositories p \
+         WHERE p.removed_at IS NULL AND p.id IN (SELECT repository_id FROM replicas \
+         WHERE fileserver_id IN (SELECT value FROM json_each($1)) \
+         AND state IN ('live', 'leaving'))) AS short WHERE missing > 0",
+        "/* drains::compute_demand, postgres */ \
+         SELECT count(*), COALESCE(max(replication_factor), 0), CAST(COALESCE(sum(missing * \
+         bytes), 0) AS BIGINT), CAST(COALESCE(sum(bytes), 0) AS BIGINT), COALESCE(max(bytes), 0) \
+         FROM (SELECT p.replication_factor, p.bytes, p.replication_factor - (SELECT count(*) \
+         FROM replicas o JOIN fileservers f ON f.id = o.fileserver_id \
+         WHERE o.repository_id = p.id AND o.state = 'live' AND f.counts_for_replication \
+         AND f.id <> ALL($1)) AS missing FROM repositories p WHERE p.removed_at IS NULL \
+         AND p.id IN (SELECT repository_id FROM replicas WHERE fileserver_id = ANY($1) \
+         AND state IN ('live', 'leaving'))) AS short WHERE missing > 0",
     );
     let (repositories, max_replication_factor, bytes, unique_bytes, largest_bytes) =
         within!(&mut *tx, c => sqlx::query_as::<_, (i64, i64, i64, i64, i64)>(sql).bind(leaving).fetch_one(c).await)
             .sql_context(context)?;
     let sql = tx.engine().sql(
-        "/* drains::bytes_by_fileserver, sqlite */ SELECT r.fileserver_id, COALESCE(sum(r.bytes), 0) FROM replicas r \
-          WHERE r.fileserver_id IN (SELECT value FROM json_each($1)) AND r.state IN ('live', 'leaving') GROUP BY r.fileserver_id",
-        "/* drains::bytes_by_fileserver, postgres */ SELECT r.fileserver_id, CAST(COALESCE(sum(r.bytes), 0) AS BIGINT) FROM replicas r \
-          WHERE r.fileserver_id = ANY($1) AND r.state IN ('live', 'leaving') GROUP BY r.fileserver_id",
+        "/* drains::bytes_by_fileserver, sqlite */ \
+         SELECT r.fileserver_id, COALESCE(sum(r.bytes), 0) FROM replicas r \
+         WHERE r.fileserver_id IN (SELECT value FROM json_each($1)) \
+         AND r.state IN ('live', 'leaving') GROUP BY r.fileserver_id",
+        "/* drains::bytes_by_fileserver, postgres */ \
+         SELECT r.fileserver_id, CAST(COALESCE(sum(r.bytes), 0) AS BIGINT) FROM replicas r \
+         WHERE r.fileserver_id = ANY($1) AND r.state IN ('live', 'leaving') \
+         GROUP BY r.fileserver_id",
     );
-    let bytes_by_fileserver = within!(tx, c => sqlx::query_as(sql).bind(leaving).fetch_all(c).await).sql_context(context)?;
-    Ok(EvacuationTotals { repositories, max_replication_factor, bytes, unique_bytes, largest_bytes, bytes_by_fileserver })
+    let bytes_by_fileserver =
+        within!(tx, c => sqlx::query_as(sql).bind(leaving).fetch_all(c).await)
+            .sql_context(context)?;
+    Ok(EvacuationTotals {
+        repositories,
+        max_replication_factor,
+        bytes,
+        unique_bytes,
+        largest_bytes,
+        bytes_by_fileserver,
+    })
 }
 
-async fn begin(tx: &mut Tx, ids: &Ids, lost: bool) -> Result<()> {
+async fn mark_evacuating(tx: &mut Tx, ids: &Ids, lost: bool) -> Result<()> {
     let sql = tx.engine().sql(
-        "/* drains::begin, sqlite */ UPDATE fileservers SET intent = 'evacuate', counts = FALSE, \
-           lost_at = CASE WHEN $2 THEN (SELECT now FROM clock) ELSE lost_at END, \
-           drain_since = (SELECT now FROM clock), drain_moved_at = (SELECT now FROM clock), \
-           drain_replicas = (SELECT count(*) FROM replicas r WHERE r.fileserver_id = fileservers.id), \
-           drain_left = (SELECT count(*) FROM replicas r WHERE r.fileserver_id = fileservers.id) \
-          WHERE id IN (SELECT value FROM json_each($1))",
-        "/* drains::begin, postgres */ UPDATE fileservers SET intent = 'evacuate', counts = FALSE, \
-           lost_at = CASE WHEN $2 THEN (SELECT now FROM clock) ELSE lost_at END, \
-           drain_since = (SELECT now FROM clock), drain_moved_at = (SELECT now FROM clock), \
-           drain_replicas = (SELECT count(*) FROM replicas r WHERE r.fileserver_id = fileservers.id), \
-           drain_left = (SELECT count(*) FROM replicas r WHERE r.fileserver_id = fileservers.id) \
-          WHERE id = ANY($1)",
+        "/* drains::begin, sqlite */ UPDATE fileservers \
+         SET intent = 'evacuate', counts_for_replication = FALSE, lost_at = CASE WHEN $2 THEN \
+         (SELECT now FROM clock) ELSE lost_at END, drain_since = (SELECT now \
+         FROM clock), drain_moved_at = (SELECT now FROM clock), drain_replicas = (SELECT count(*) \
+         FROM replicas r WHERE r.fileserver_id = fileservers.id), drain_left = (SELECT count(*) \
+         FROM replicas r WHERE r.fileserver_id = fileservers.id) WHERE id IN (SELECT value \
+         FROM json_each($1))",
+        "/* drains::begin, postgres */ UPDATE fileservers \
+         SET intent = 'evacuate', counts_for_replication = FALSE, lost_at = CASE WHEN $2 THEN \
+         (SELECT now FROM clock) ELSE lost_at END, drain_since = (SELECT now \
+         FROM clock), drain_moved_at = (SELECT now FROM clock), drain_replicas = (SELECT count(*) \
+         FROM replicas r WHERE r.fileserver_id = fileservers.id), drain_left = (SELECT count(*) \
+         FROM replicas r WHERE r.fileserver_id = fileservers.id) WHERE id = ANY($1)",
     );
     within!(tx, c => sqlx::query(sql).bind(ids).bind(lost).execute(c).await.map(drop))
         .sql_context("starting an evacuation")
@@ -194,12 +216,13 @@ pub async fn all(db: &Database) -> Result<Vec<Drain>> {
     // CROSS JOIN makes SQLite start from the few attempts instead of the fileserver's many
     // replicas.
     on!(db, p => sqlx::query_as(
-        "/* drains::all */ SELECT f.id, f.name, f.health, f.drain_since AS since, COALESCE(f.drain_replicas, 0) AS replicas, \
-                COALESCE(f.drain_left, 0) AS \"left\", COALESCE(f.drain_moved_at, f.drain_since) AS moved_at, f.lost_at, \
-                f.processes, f.seen_at, \
-                EXISTS (SELECT 1 FROM attempts a CROSS JOIN replicas r \
-                         WHERE a.state = 'running' AND r.repository_id = a.repository_id AND r.fileserver_id = f.id) AS working \
-           FROM fileservers f WHERE f.intent = 'evacuate' AND f.drain_since IS NOT NULL ORDER BY f.name",
+        "/* drains::all */ SELECT f.id, f.name, f.health, f.drain_since AS since, \
+         COALESCE(f.drain_replicas, 0) AS replicas, COALESCE(f.drain_left, 0) AS \"left\", \
+         COALESCE(f.drain_moved_at, f.drain_since) AS moved_at, f.lost_at, f.processes, \
+         f.seen_at, EXISTS (SELECT 1 FROM attempts a CROSS JOIN replicas r \
+         WHERE a.state = 'running' AND r.repository_id = a.repository_id \
+         AND r.fileserver_id = f.id) AS working FROM fileservers f WHERE f.intent = 'evacuate' \
+         AND f.drain_since IS NOT NULL ORDER BY f.name",
     )
     .fetch_all(p).await)
     .sql_context("reading evacuations")
@@ -220,13 +243,15 @@ pub async fn record_progress(db: &Database) -> Result<u64> {
         return Ok(0);
     }
     on_writer!(db, p => sqlx::query(
-        "/* drains::record_progress */ UPDATE fileservers SET drain_left = c.held, drain_moved_at = (SELECT now FROM clock), \
-           drain_since = COALESCE(drain_since, (SELECT now FROM clock)), drain_replicas = COALESCE(drain_replicas, c.held) \
-          FROM (SELECT f.id, CASE WHEN k.value > $1 THEN k.value \
-                                  ELSE (SELECT count(*) FROM replicas r WHERE r.fileserver_id = f.id) END AS held \
-                  FROM fileservers f LEFT JOIN counters k ON k.name = 'replicas@' || CAST(f.id AS TEXT) \
-                 WHERE f.intent = 'evacuate') AS c \
-         WHERE fileservers.id = c.id AND fileservers.drain_left IS DISTINCT FROM c.held",
+        "/* drains::record_progress */ UPDATE fileservers \
+         SET drain_left = c.held, drain_moved_at = (SELECT now \
+         FROM clock), drain_since = COALESCE(drain_since, (SELECT now \
+         FROM clock)), drain_replicas = COALESCE(drain_replicas, c.held) \
+         FROM (SELECT f.id, CASE WHEN k.value > $1 THEN k.value ELSE (SELECT count(*) \
+         FROM replicas r WHERE r.fileserver_id = f.id) END AS held FROM fileservers f LEFT \
+         JOIN counters k ON k.name = 'replicas@' || CAST(f.id AS TEXT) \
+         WHERE f.intent = 'evacuate') AS c WHERE fileservers.id = c.id \
+         AND fileservers.drain_left IS DISTINCT FROM c.held",
     )
     .bind(EXACT_COUNT_LIMIT).execute(p).await.map(|result| result.rows_affected()))
     .sql_context("recording evacuation progress")
@@ -238,7 +263,8 @@ pub async fn record_progress(db: &Database) -> Result<u64> {
 /// Fails on a database error.
 pub async fn replica_usage(db: &Database, id: FileserverId) -> Result<(i64, i64)> {
     on!(db, p => sqlx::query_as(
-        "/* drains::holds */ SELECT count(*), CAST(COALESCE(sum(bytes), 0) AS BIGINT) FROM replicas WHERE fileserver_id = $1",
+        "/* drains::holds */ SELECT count(*), CAST(COALESCE(sum(bytes), 0) AS BIGINT) \
+         FROM replicas WHERE fileserver_id = $1",
     )
     .bind(id).fetch_one(p).await)
     .sql_context("counting a fileserver's replicas")
@@ -249,16 +275,21 @@ pub async fn replica_usage(db: &Database, id: FileserverId) -> Result<(i64, i64)
 /// # Errors
 /// Fails on a database error.
 pub async fn approximate_replica_count(db: &Database, id: FileserverId) -> Result<Option<i64>> {
-    on!(db, p => sqlx::query_scalar("/* drains::approximate_replica_count */ SELECT value FROM counters WHERE name = $1 AND value > $2")
+    on!(db, p => sqlx::query_scalar("/* drains::approximate_replica_count */ SELECT value FROM counters WHERE name = $1 \
+         AND value > $2")
         .bind(format!("replicas@{id}")).bind(EXACT_COUNT_LIMIT).fetch_optional(p).await)
     .sql_context("reading a fileserver's replica counter")
 }
 
 /// Returns the next batch of repositories on a fileserver, ordered by ID.
-async fn repositories_page(db: &Database, id: FileserverId, after: RepositoryId) -> Result<Vec<RepositoryId>> {
+async fn repositories_page(
+    db: &Database,
+    id: FileserverId,
+    after: RepositoryId,
+) -> Result<Vec<RepositoryId>> {
     on!(db, p => sqlx::query_scalar(
-        "/* drains::repositories_page */ SELECT repository_id FROM replicas WHERE fileserver_id = $1 AND repository_id > $2 \
-          ORDER BY repository_id LIMIT $3",
+        "/* drains::repositories_page */ SELECT repository_id FROM replicas \
+         WHERE fileserver_id = $1 AND repository_id > $2 ORDER BY repository_id LIMIT $3",
     )
     .bind(id).bind(after).bind(BATCH_SIZE).fetch_all(p).await)
     .sql_context("listing a fileserver's repositories")
@@ -272,9 +303,9 @@ async fn repositories_page(db: &Database, id: FileserverId, after: RepositoryId)
 pub async fn count_removed(db: &Database, id: FileserverId) -> Result<i64> {
     // The first condition matches a small partial index.
     on!(db, p => sqlx::query_scalar(
-        "/* drains::count_removed */ SELECT count(*) FROM replicas r JOIN repositories p ON p.id = r.repository_id \
-          WHERE r.state IN ('leaving', 'removing') AND r.fileserver_id = $1 AND r.state = 'removing' \
-            AND p.removed_at IS NOT NULL",
+        "/* drains::count_removed */ SELECT count(*) FROM replicas r \
+         JOIN repositories p ON p.id = r.repository_id WHERE r.state IN ('leaving', 'removing') \
+         AND r.fileserver_id = $1 AND r.state = 'removing' AND p.removed_at IS NOT NULL",
     )
     .bind(id).fetch_one(p).await)
     .sql_context("counting replicas of removed repositories")
@@ -287,7 +318,7 @@ pub async fn count_removed(db: &Database, id: FileserverId) -> Result<i64> {
 /// # Errors
 /// Fails if the storage root has not changed, or on a database error.
 pub async fn accept_empty(db: &Database, id: FileserverId) -> Result<u64> {
-    let empty: Option<Option<Millis>> = on!(db, p => sqlx::query_scalar(
+    let empty: Option<Option<Timestamp>> = on!(db, p => sqlx::query_scalar(
         "/* drains::empty_since */ SELECT empty_since FROM fileservers WHERE id = $1",
     )
     .bind(id).fetch_optional(p).await)
@@ -304,8 +335,9 @@ pub async fn accept_empty(db: &Database, id: FileserverId) -> Result<u64> {
         after = last;
     }
     on_writer!(db, p => sqlx::query(
-        "/* drains::accept_root */ UPDATE fileservers SET root_id = seen_root_id, empty_since = NULL, compared_start_id = NULL \
-          WHERE id = $1 AND empty_since IS NOT NULL AND seen_root_id IS NOT NULL",
+        "/* drains::accept_root */ UPDATE fileservers \
+         SET root_id = seen_root_id, empty_since = NULL, compared_start_id = NULL WHERE id = $1 \
+         AND empty_since IS NOT NULL AND seen_root_id IS NOT NULL",
     )
     .bind(id).execute(p).await.map(drop))
     .sql_context("accepting a fileserver's new storage root")?;
@@ -317,12 +349,14 @@ async fn try_invalidate(db: &Database, id: FileserverId, page: &Ids) -> Result<u
     let mut tx = Tx::begin(db).await?;
     repositories::lock_all(&mut tx, page).await?;
     let sql = tx.engine().sql(
-        "/* drains::mark, sqlite */ UPDATE replicas SET checksum = NULL, checksum_key = NULL, in_sync = FALSE, \
-           out_of_sync_since = COALESCE(out_of_sync_since, (SELECT now FROM clock)) \
-          WHERE fileserver_id = $1 AND repository_id IN (SELECT value FROM json_each($2)) AND state <> 'creating'",
-        "/* drains::mark, postgres */ UPDATE replicas SET checksum = NULL, checksum_key = NULL, in_sync = FALSE, \
-           out_of_sync_since = COALESCE(out_of_sync_since, (SELECT now FROM clock)) \
-          WHERE fileserver_id = $1 AND repository_id = ANY($2) AND state <> 'creating'",
+        "/* drains::mark, sqlite */ UPDATE replicas \
+         SET checksum = NULL, checksum_key = NULL, in_sync = FALSE, out_of_sync_since = \
+         COALESCE(out_of_sync_since, (SELECT now FROM clock)) WHERE fileserver_id = $1 \
+         AND repository_id IN (SELECT value FROM json_each($2)) AND state <> 'creating'",
+        "/* drains::mark, postgres */ UPDATE replicas \
+         SET checksum = NULL, checksum_key = NULL, in_sync = FALSE, out_of_sync_since = \
+         COALESCE(out_of_sync_since, (SELECT now FROM clock)) WHERE fileserver_id = $1 \
+         AND repository_id = ANY($2) AND state <> 'creating'",
     );
     let marked =
         within!(&mut tx, c => sqlx::query(sql).bind(id).bind(page).execute(c).await.map(|result| result.rows_affected()))
@@ -346,6 +380,7 @@ pub struct DrainBlocker {
     pub failure: Option<String>,
 }
 
+/// The fields of [`DrainBlocker`], in order.
 type DrainBlockerRow = (String, String, String, Option<Json<Deferral>>, Option<String>);
 
 /// Returns deferred or failing findings for the repositories on a fileserver. Findings that need an
@@ -355,16 +390,16 @@ type DrainBlockerRow = (String, String, String, Option<Json<Deferral>>, Option<S
 /// Fails on a database error.
 pub async fn blockers(db: &Database, id: FileserverId, limit: i64) -> Result<Vec<DrainBlocker>> {
     let rows: Vec<DrainBlockerRow> = on!(db, p => sqlx::query_as(
-        "/* drains::blockers */ SELECT p.name, f.goal, f.state, f.deferral, \
-                CASE WHEN f.tries > 0 AND f.repaired_at IS NULL THEN \
-                  COALESCE((SELECT h.message FROM attempt_history h WHERE h.finding_id = f.id AND h.outcome = 'failed' \
-                             ORDER BY h.id DESC LIMIT 1), '') END AS failure \
-           FROM findings f JOIN repositories p ON p.id = f.repository_id \
-          WHERE f.repair IS NOT NULL \
-            AND (f.state IN ('stuck', 'held') OR f.deferral IS NOT NULL OR f.tries > 0 AND f.repaired_at IS NULL) \
-            AND EXISTS (SELECT 1 FROM replicas r WHERE r.repository_id = f.repository_id AND r.fileserver_id = $1) \
-          ORDER BY CASE WHEN f.state = 'stuck' THEN 0 WHEN f.state = 'held' THEN 1 WHEN f.tries > 0 THEN 2 ELSE 3 END, \
-                   f.id LIMIT $2",
+        "/* drains::blockers */ SELECT p.name, f.goal, f.state, f.deferral, CASE WHEN f.tries > 0 \
+         AND f.repaired_at IS NULL THEN COALESCE((SELECT h.message FROM attempt_history h \
+         WHERE h.finding_id = f.id AND h.outcome = 'failed' \
+         ORDER BY h.id DESC LIMIT 1), '') END AS failure FROM findings f \
+         JOIN repositories p ON p.id = f.repository_id WHERE f.repair IS NOT NULL \
+         AND (f.state IN ('stuck', 'held') OR f.deferral IS NOT NULL OR f.tries > 0 \
+         AND f.repaired_at IS NULL) AND EXISTS (SELECT 1 FROM replicas r \
+         WHERE r.repository_id = f.repository_id AND r.fileserver_id = $1) \
+         ORDER BY CASE WHEN f.state = 'stuck' THEN 0 WHEN f.state = 'held' THEN 1 WHEN f.tries > \
+         0 THEN 2 ELSE 3 END, f.id LIMIT $2",
     )
     .bind(id).bind(limit).fetch_all(p).await)
     .sql_context("reading evacuation blockers")?;
@@ -373,4 +408,114 @@ pub async fn blockers(db: &Database, id: FileserverId, limit: i64) -> Result<Vec
         DrainBlocker { repository, goal, state, deferral, failure }
     };
     Ok(rows.into_iter().map(to_blocker).collect())
+}
+
+/// Deletes replica rows of lost fileservers for one batch of repositories with IDs above `after`. A
+/// row is deleted only if the repository was removed, or if its replication factor is met by live,
+/// in-sync, verified replicas on countable online fileservers. Returns the number deleted and the
+/// next cursor (`None` to start over).
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn delete_lost_replicas(
+    db: &Database,
+    after: RepositoryId,
+) -> Result<(u64, Option<RepositoryId>)> {
+    let lost: Vec<FileserverId> = on!(db, p => sqlx::query_scalar(
+        "/* drains::lost */ SELECT id FROM fileservers WHERE lost_at IS NOT NULL \
+         AND intent = 'evacuate'",
+    )
+    .fetch_all(p).await)
+    .sql_context("listing lost fileservers")?;
+    // Query each fileserver separately: a single query scanned all replicas, even though usually no
+    // fileserver is lost.
+    let mut stored = BTreeSet::new();
+    for id in lost {
+        stored.extend(repositories_page(db, id, after).await?);
+    }
+    let batch_size = usize::try_from(BATCH_SIZE).unwrap_or(usize::MAX);
+    let window: Vec<RepositoryId> = stored.into_iter().take(batch_size).collect();
+    let Some(end) = window.last().copied() else { return Ok((0, None)) };
+    let ids = select_deletable(db, &Ids(window.iter().map(|id| id.0).collect())).await?;
+    let deleted = if ids.0.is_empty() { 0 } else { retrying!(try_delete(db, &ids).await)? };
+    Ok((deleted, (window.len() >= batch_size).then_some(end)))
+}
+
+/// Selects, without locking, the repositories whose lost replica appears deletable. After a large
+/// loss few qualify for days. Locking them all on every pass would delay pushes and write a row per
+/// lock.
+async fn select_deletable(db: &Database, ids: &Ids) -> Result<Ids> {
+    let sql = db.engine().sql(
+        "/* drains::select_deletable, sqlite */ SELECT p.id FROM repositories p \
+         WHERE p.id IN (SELECT value FROM json_each($1)) \
+         AND (p.removed_at IS NOT NULL OR p.replication_factor <= (SELECT count(*) \
+         FROM replicas o JOIN fileservers g ON g.id = o.fileserver_id \
+         WHERE o.repository_id = p.id AND o.state = 'live' AND o.in_sync \
+         AND o.verified_at IS NOT NULL AND g.counts_for_replication AND g.health = 'online'))",
+        "/* drains::select_deletable, postgres */ SELECT p.id FROM repositories p \
+         WHERE p.id = ANY($1) AND (p.removed_at IS NOT NULL OR p.replication_factor <= (SELECT \
+         count(*) FROM replicas o JOIN fileservers g ON g.id = o.fileserver_id \
+         WHERE o.repository_id = p.id AND o.state = 'live' AND o.in_sync \
+         AND o.verified_at IS NOT NULL AND g.counts_for_replication AND g.health = 'online'))",
+    );
+    on!(db, p => sqlx::query_scalar(sql).bind(ids).fetch_all(p).await)
+        .sql_context("selecting lost replicas that already have replacements")
+        .map(Ids)
+}
+
+/// Rechecks the conditions of [`delete_lost_replicas`] under the repository locks and deletes.
+async fn try_delete(db: &Database, ids: &Ids) -> Result<u64> {
+    let mut tx = Tx::begin(db).await?;
+    repositories::lock_all(&mut tx, ids).await?;
+    let sql = tx.engine().sql(
+        "/* drains::forget, sqlite */ DELETE FROM replicas WHERE repository_id IN (SELECT value \
+         FROM json_each($1)) AND fileserver_id IN (SELECT id FROM fileservers \
+         WHERE lost_at IS NOT NULL AND intent = 'evacuate' AND health <> 'online') \
+         AND (EXISTS (SELECT 1 FROM repositories p WHERE p.id = replicas.repository_id \
+         AND p.removed_at IS NOT NULL) OR (NOT EXISTS (SELECT 1 FROM pushes u \
+         WHERE u.repository_id = replicas.repository_id AND u.state = 'open') \
+         AND (SELECT count(*) FROM replicas o JOIN fileservers g ON g.id = o.fileserver_id \
+         WHERE o.repository_id = replicas.repository_id AND o.state = 'live' AND o.in_sync \
+         AND o.verified_at IS NOT NULL AND g.counts_for_replication \
+         AND g.health = 'online') >= (SELECT p.replication_factor FROM repositories p \
+         WHERE p.id = replicas.repository_id)))",
+        "/* drains::forget, postgres */ DELETE FROM replicas WHERE repository_id = ANY($1) \
+         AND fileserver_id IN (SELECT id FROM fileservers WHERE lost_at IS NOT NULL \
+         AND intent = 'evacuate' AND health <> 'online') AND (EXISTS (SELECT 1 \
+         FROM repositories p WHERE p.id = replicas.repository_id \
+         AND p.removed_at IS NOT NULL) OR (NOT EXISTS (SELECT 1 FROM pushes u \
+         WHERE u.repository_id = replicas.repository_id AND u.state = 'open') \
+         AND (SELECT count(*) FROM replicas o JOIN fileservers g ON g.id = o.fileserver_id \
+         WHERE o.repository_id = replicas.repository_id AND o.state = 'live' AND o.in_sync \
+         AND o.verified_at IS NOT NULL AND g.counts_for_replication \
+         AND g.health = 'online') >= (SELECT p.replication_factor FROM repositories p \
+         WHERE p.id = replicas.repository_id)))",
+    );
+    let deleted =
+        within!(&mut tx, c => sqlx::query(sql).bind(ids).execute(c).await.map(|result| result.rows_affected()))
+            .sql_context("deleting replicas of lost fileservers")?;
+    if deleted > 0 {
+        tombstone_empty_repositories(&mut tx, ids).await?;
+    }
+    tx.commit().await?;
+    Ok(deleted)
+}
+
+/// Replaces removed repositories that have no replicas left with tombstones, as a purge does.
+async fn tombstone_empty_repositories(tx: &mut Tx, ids: &Ids) -> Result<()> {
+    let sql = tx.engine().sql(
+        "/* drains::emptied, sqlite */ SELECT p.id FROM repositories p \
+         WHERE p.id IN (SELECT value FROM json_each($1)) AND p.removed_at IS NOT NULL \
+         AND NOT EXISTS (SELECT 1 FROM replicas r WHERE r.repository_id = p.id)",
+        "/* drains::emptied, postgres */ SELECT p.id FROM repositories p WHERE p.id = ANY($1) \
+         AND p.removed_at IS NOT NULL AND NOT EXISTS (SELECT 1 FROM replicas r \
+         WHERE r.repository_id = p.id)",
+    );
+    let emptied: Vec<RepositoryId> =
+        within!(&mut *tx, c => sqlx::query_scalar(sql).bind(ids).fetch_all(c).await)
+            .sql_context("selecting removed repositories without replicas")?;
+    for id in emptied {
+        tombstone_if_empty(tx, id).await?;
+    }
+    Ok(())
 }

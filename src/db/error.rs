@@ -35,17 +35,17 @@ mod tests {
     #[test]
     fn omits_repeated_cause() {
         let source = sqlx::Error::Io(std::io::Error::other("connection reset"));
-        let error = DatabaseError::Sql { doing: "asking", source };
+        let error = DatabaseError::Sql { context: "reading rows", source };
         let message = format_chain(&error);
         assert_eq!(message.matches("connection reset").count(), 1, "{message}");
-        assert!(message.starts_with("asking: "), "{message}");
+        assert!(message.starts_with("reading rows: "), "{message}");
     }
 
     #[tokio::test]
     async fn strips_sqlx_prefix_from_engine_message() {
         let pool = sqlx::SqlitePool::connect("sqlite::memory:").await.unwrap();
         let source = sqlx::query("SELECT no_such").execute(&pool).await.unwrap_err();
-        let message = format_chain(&DatabaseError::Sql { doing: "asking", source });
-        assert_eq!(message, "asking: no such column: no_such");
+        let message = format_chain(&DatabaseError::Sql { context: "reading rows", source });
+        assert_eq!(message, "reading rows: no such column: no_such");
     }
 }

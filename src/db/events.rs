@@ -1,8 +1,8 @@
 //! Derives recent events for webhooks from the newest index entries of existing tables. The control
 //! loops write nothing extra for this.
 
-use super::{Database, SqlContext, Result, on};
-use trued_model::Millis;
+use super::{Database, Result, SqlContext, on};
+use trued_model::Timestamp;
 use trued_model::event::EventFinding;
 
 /// Number of newest findings searched for those that an evaluation opened.
@@ -16,7 +16,7 @@ pub struct EvaluationChange {
     /// Goal name.
     pub goal: String,
     /// Start time of the evaluation.
-    pub started_at: Millis,
+    pub started_at: Timestamp,
     /// Number of findings opened.
     pub opened: i64,
     /// Number of findings closed.
@@ -29,13 +29,14 @@ pub struct EvaluationChange {
 /// Fails on a database error.
 pub async fn changes(db: &Database, after: i64, limit: i64) -> Result<Vec<EvaluationChange>> {
     on!(db, p => sqlx::query_as(
-        "/* events::changes */ SELECT id, goal, began_at, opened, closed FROM evaluations \
+        "/* events::changes */ SELECT id, goal, started_at, opened, closed FROM evaluations \
           WHERE id > $1 AND (opened > 0 OR closed > 0) ORDER BY id LIMIT $2",
     )
     .bind(after).bind(limit).fetch_all(p).await)
     .sql_context("reading evaluations that changed findings")
 }
 
+/// A finding with the names of its repository and fileserver.
 #[derive(sqlx::FromRow)]
 struct FindingEventRow {
     id: i64,
@@ -45,6 +46,7 @@ struct FindingEventRow {
     reason: Option<String>,
 }
 
+/// A stuck finding and its goal.
 #[derive(sqlx::FromRow)]
 struct StuckFindingRow {
     goal: String,
@@ -63,13 +65,18 @@ impl From<FindingEventRow> for EventFinding {
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn opened(db: &Database, change: &EvaluationChange, limit: i64) -> Result<Vec<EventFinding>> {
+pub async fn opened(
+    db: &Database,
+    change: &EvaluationChange,
+    limit: i64,
+) -> Result<Vec<EventFinding>> {
     let rows: Vec<FindingEventRow> = on!(db, p => sqlx::query_as(
-        "/* events::opened */ SELECT n.id, n.subject, r.name AS repository, f.name AS fileserver, n.reason \
-           FROM (SELECT id, goal, subject, repository_id, fileserver_id, reason, opened_evaluation \
-                   FROM findings ORDER BY id DESC LIMIT $4) AS n \
-           LEFT JOIN repositories r ON r.id = n.repository_id LEFT JOIN fileservers f ON f.id = n.fileserver_id \
-          WHERE n.goal = $1 AND n.opened_evaluation = $2 ORDER BY n.id LIMIT $3",
+        "/* events::opened */ SELECT n.id, n.subject, r.name AS repository, f.name AS fileserver, \
+         n.reason FROM (SELECT id, goal, subject, repository_id, fileserver_id, reason, \
+         opened_evaluation FROM findings ORDER BY id DESC LIMIT $4) AS n LEFT \
+         JOIN repositories r ON r.id = n.repository_id LEFT \
+         JOIN fileservers f ON f.id = n.fileserver_id WHERE n.goal = $1 \
+         AND n.opened_evaluation = $2 ORDER BY n.id LIMIT $3",
     )
     .bind(&change.goal).bind(change.id).bind(limit).bind(RECENT_FINDINGS_LIMIT).fetch_all(p).await)
     .sql_context("reading opened findings")?;
@@ -80,12 +87,16 @@ pub async fn opened(db: &Database, change: &EvaluationChange, limit: i64) -> Res
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn closed(db: &Database, change: &EvaluationChange, limit: i64) -> Result<Vec<EventFinding>> {
+pub async fn closed(
+    db: &Database,
+    change: &EvaluationChange,
+    limit: i64,
+) -> Result<Vec<EventFinding>> {
     let rows: Vec<FindingEventRow> = on!(db, p => sqlx::query_as(
-        "/* events::closed */ SELECT h.id, h.subject, r.name AS repository, f.name AS fileserver, h.reason \
-           FROM finding_history h \
-           LEFT JOIN repositories r ON r.id = h.repository_id LEFT JOIN fileservers f ON f.id = h.fileserver_id \
-          WHERE h.closed_at >= $2 AND h.goal = $1 ORDER BY h.closed_at, h.id LIMIT $3",
+        "/* events::closed */ SELECT h.id, h.subject, r.name AS repository, f.name AS fileserver, \
+         h.reason FROM finding_history h LEFT JOIN repositories r ON r.id = h.repository_id LEFT \
+         JOIN fileservers f ON f.id = h.fileserver_id WHERE h.closed_at >= $2 AND h.goal = $1 \
+         ORDER BY h.closed_at, h.id LIMIT $3",
     )
     .bind(&change.goal).bind(change.started_at).bind(limit).fetch_all(p).await)
     .sql_context("reading closed findings")?;
@@ -99,10 +110,10 @@ pub async fn closed(db: &Database, change: &EvaluationChange, limit: i64) -> Res
 /// Fails on a database error.
 pub async fn stuck(db: &Database, limit: i64) -> Result<Vec<(String, EventFinding)>> {
     let rows: Vec<StuckFindingRow> = on!(db, p => sqlx::query_as(
-        "/* events::stuck */ SELECT n.goal, n.id, n.subject, r.name AS repository, f.name AS fileserver, n.reason \
-           FROM findings n LEFT JOIN repositories r ON r.id = n.repository_id \
-           LEFT JOIN fileservers f ON f.id = n.fileserver_id \
-          WHERE n.state = 'stuck' ORDER BY n.id LIMIT $1",
+        "/* events::stuck */ SELECT n.goal, n.id, n.subject, r.name AS repository, f.name AS \
+         fileserver, n.reason FROM findings n LEFT JOIN repositories r ON r.id = n.repository_id \
+         LEFT JOIN fileservers f ON f.id = n.fileserver_id WHERE n.state = 'stuck' \
+         ORDER BY n.id LIMIT $1",
     )
     .bind(limit).fetch_all(p).await)
     .sql_context("reading stuck findings")?;

@@ -1,17 +1,18 @@
 //! Fileservers and racks.
 //!
 //! A change of health or intent updates one row and never rewrites replicas. Desired state
-//! (`intent`) and observed state (`health`, `counts`) are written by separate functions.
+//! (`intent`) and observed state (`health`, `counts_for_replication`) are written by separate
+//! functions.
 use super::rows::{self, FileserverRow};
 use super::transaction::{Tx, within};
 use super::values::Ids;
-use super::{Database, DatabaseError, SqlContext, Result, on, on_writer, components};
-use trued_model::Millis;
+use super::{Database, DatabaseError, Result, SqlContext, components, on, on_writer};
+use sqlx::types::Json;
 use trued_model::fleet::{Fileserver, Health, Intent};
 use trued_model::grant::Component;
 use trued_model::id::FileserverId;
 use trued_model::wire::AgentStatus;
-use sqlx::types::Json;
+use trued_model::{DurationMs, Timestamp};
 
 /// Returns all fileservers, ordered by name. There are at most a few hundred.
 ///
@@ -19,11 +20,12 @@ use sqlx::types::Json;
 /// Fails on a database error.
 pub async fn all(db: &Database) -> Result<Vec<Fileserver>> {
     let rows: Vec<FileserverRow> = on!(db, p => sqlx::query_as(
-        "/* fileservers::all */ SELECT f.id, f.name, f.rack_id, r.name AS rack, f.url, f.intent, f.health, \
-                f.health_since, f.offline_ms, f.counts, f.empty_since, f.compared_start_id, f.start_id, f.root_id, f.root, \
-                f.capacity, f.disk_used, f.disk_free, f.load, f.processes, f.long_reads, f.weight, f.agent_version, \
-                f.git_version, f.inventory_generation, f.seen_at \
-           FROM fileservers f JOIN racks r ON r.id = f.rack_id ORDER BY f.name",
+        "/* fileservers::all */ SELECT f.id, f.name, f.rack_id, r.name AS rack, f.url, f.intent, \
+         f.health, f.health_since, f.offline_ms, f.counts_for_replication, f.empty_since, \
+         f.compared_start_id, f.start_id, f.root_id, f.root, f.capacity, f.disk_used, \
+         f.disk_free, f.load, f.processes, f.long_reads, f.weight, f.agent_version, \
+         f.git_version, f.inventory_generation, f.seen_at FROM fileservers f \
+         JOIN racks r ON r.id = f.rack_id ORDER BY f.name",
     )
     .fetch_all(p).await)
     .sql_context("reading fileservers")?;
@@ -36,20 +38,24 @@ pub async fn all(db: &Database) -> Result<Vec<Fileserver>> {
 /// Fails on a database error.
 pub async fn by_ids(db: &Database, ids: &[FileserverId]) -> Result<Vec<Fileserver>> {
     let sql = db.engine().sql(
-        "/* fileservers::by_ids, sqlite */ SELECT f.id, f.name, f.rack_id, r.name AS rack, f.url, f.intent, f.health, \
-                f.health_since, f.offline_ms, f.counts, f.empty_since, f.compared_start_id, f.start_id, f.root_id, f.root, \
-                f.capacity, f.disk_used, f.disk_free, f.load, f.processes, f.long_reads, f.weight, f.agent_version, \
-                f.git_version, f.inventory_generation, f.seen_at \
-           FROM fileservers f JOIN racks r ON r.id = f.rack_id WHERE f.id IN (SELECT value FROM json_each($1))",
-        "/* fileservers::by_ids, postgres */ SELECT f.id, f.name, f.rack_id, r.name AS rack, f.url, f.intent, f.health, \
-                f.health_since, f.offline_ms, f.counts, f.empty_since, f.compared_start_id, f.start_id, f.root_id, f.root, \
-                f.capacity, f.disk_used, f.disk_free, f.load, f.processes, f.long_reads, f.weight, f.agent_version, \
-                f.git_version, f.inventory_generation, f.seen_at \
-           FROM fileservers f JOIN racks r ON r.id = f.rack_id WHERE f.id = ANY($1)",
+        "/* fileservers::by_ids, sqlite */ \
+         SELECT f.id, f.name, f.rack_id, r.name AS rack, f.url, f.intent, f.health, \
+         f.health_since, f.offline_ms, f.counts_for_replication, f.empty_since, \
+         f.compared_start_id, f.start_id, f.root_id, f.root, f.capacity, f.disk_used, \
+         f.disk_free, f.load, f.processes, f.long_reads, f.weight, f.agent_version, \
+         f.git_version, f.inventory_generation, f.seen_at FROM fileservers f \
+         JOIN racks r ON r.id = f.rack_id WHERE f.id IN (SELECT value FROM json_each($1))",
+        "/* fileservers::by_ids, postgres */ \
+         SELECT f.id, f.name, f.rack_id, r.name AS rack, f.url, f.intent, f.health, \
+         f.health_since, f.offline_ms, f.counts_for_replication, f.empty_since, \
+         f.compared_start_id, f.start_id, f.root_id, f.root, f.capacity, f.disk_used, \
+         f.disk_free, f.load, f.processes, f.long_reads, f.weight, f.agent_version, \
+         f.git_version, f.inventory_generation, f.seen_at FROM fileservers f \
+         JOIN racks r ON r.id = f.rack_id WHERE f.id = ANY($1)",
     );
     let ids = Ids(ids.iter().map(|id| id.0).collect());
-    let rows: Vec<FileserverRow> =
-        on!(db, p => sqlx::query_as(sql).bind(&ids).fetch_all(p).await).sql_context("reading fileservers by ID")?;
+    let rows: Vec<FileserverRow> = on!(db, p => sqlx::query_as(sql).bind(&ids).fetch_all(p).await)
+        .sql_context("reading fileservers by ID")?;
     rows::convert_all(rows)
 }
 
@@ -58,7 +64,13 @@ pub async fn by_ids(db: &Database, ids: &[FileserverId]) -> Result<Vec<Fileserve
 ///
 /// # Errors
 /// Fails if the name exists with another rack or key, or on a database error.
-pub async fn add(db: &Database, name: &str, rack: &str, url: &str, component: &Component) -> Result<FileserverId> {
+pub async fn add(
+    db: &Database,
+    name: &str,
+    rack: &str,
+    url: &str,
+    component: &Component,
+) -> Result<FileserverId> {
     let mut tx = Tx::begin(db).await?;
     let id = insert(&mut tx, name, rack, url, component).await?;
     tx.commit().await?;
@@ -70,7 +82,13 @@ pub async fn add(db: &Database, name: &str, rack: &str, url: &str, component: &C
 ///
 /// # Errors
 /// See [`add`].
-pub async fn enroll(db: &Database, name: &str, rack: &str, url: &str, component: &Component) -> Result<FileserverId> {
+pub async fn enroll(
+    db: &Database,
+    name: &str,
+    rack: &str,
+    url: &str,
+    component: &Component,
+) -> Result<FileserverId> {
     let mut tx = Tx::begin(db).await?;
     components::delete_unused(&mut tx, component).await?;
     let id = insert(&mut tx, name, rack, url, component).await?;
@@ -78,11 +96,18 @@ pub async fn enroll(db: &Database, name: &str, rack: &str, url: &str, component:
     Ok(id)
 }
 
-async fn insert(tx: &mut Tx, name: &str, rack: &str, url: &str, component: &Component) -> Result<FileserverId> {
+async fn insert(
+    tx: &mut Tx,
+    name: &str,
+    rack: &str,
+    url: &str,
+    component: &Component,
+) -> Result<FileserverId> {
     let context = "adding a fileserver";
     components::insert(tx, component).await?;
     within!(&mut *tx, c => sqlx::query(
-        "/* fileservers::add_rack */ INSERT INTO racks (name) VALUES ($1) ON CONFLICT (name) DO NOTHING",
+        "/* fileservers::add_rack */ INSERT INTO racks (name) VALUES ($1) \
+         ON CONFLICT (name) DO NOTHING",
     )
     .bind(rack).execute(c).await.map(drop))
     .sql_context(context)?;
@@ -95,8 +120,8 @@ async fn insert(tx: &mut Tx, name: &str, rack: &str, url: &str, component: &Comp
     .bind(name).bind(rack).bind(url).execute(c).await.map(drop))
     .sql_context(context)?;
     let (id, actual_rack): (FileserverId, String) = within!(tx, c => sqlx::query_as(
-        "/* fileservers::added */ SELECT f.id, r.name FROM fileservers f JOIN racks r ON r.id = f.rack_id \
-          WHERE f.name = $1",
+        "/* fileservers::added */ SELECT f.id, r.name FROM fileservers f \
+         JOIN racks r ON r.id = f.rack_id WHERE f.name = $1",
     )
     .bind(name).fetch_one(c).await)
     .sql_context(context)?;
@@ -114,11 +139,12 @@ async fn insert(tx: &mut Tx, name: &str, rack: &str, url: &str, component: &Comp
 /// Fails on a database error.
 pub async fn mark_countable(db: &Database, id: FileserverId) -> Result<()> {
     on_writer!(db, p => sqlx::query(
-        "/* fileservers::mark_countable */ UPDATE fileservers SET health = 'online', counts = TRUE, \
-           health_since = (SELECT now FROM clock) WHERE id = $1",
+        "/* fileservers::mark_countable */ UPDATE fileservers \
+         SET health = 'online', counts_for_replication = TRUE, health_since = (SELECT now \
+         FROM clock) WHERE id = $1",
     )
     .bind(id).execute(p).await.map(drop))
-    .sql_context("marking a fileserver as countable")
+    .sql_context("marking a fileserver as counting towards replication")
 }
 
 /// Changes the URL of a fileserver's agent.
@@ -136,7 +162,7 @@ pub async fn set_url(db: &Database, id: FileserverId, url: &str) -> Result<()> {
     tx.commit().await
 }
 
-/// Sets the intent. Evacuating or retiring also clears `counts` immediately.
+/// Sets the intent. Evacuating or retiring also clears `counts_for_replication` immediately.
 ///
 /// # Errors
 /// Fails if the fileserver does not exist or would retire while it has replicas, or on a database
@@ -145,13 +171,14 @@ pub async fn set_intent(db: &Database, id: FileserverId, intent: Intent) -> Resu
     let context = "changing a fileserver's intent";
     let mut tx = Tx::begin(db).await?;
     let changed = within!(&mut tx, c => sqlx::query(
-        "/* fileservers::set_intent */ UPDATE fileservers SET intent = $2, \
-           counts = CASE WHEN $2 IN ('evacuate', 'retire') THEN FALSE ELSE counts END, \
-           drain_since = CASE WHEN $2 = 'evacuate' THEN COALESCE(drain_since, (SELECT now FROM clock)) END, \
-           drain_replicas = CASE WHEN $2 = 'evacuate' THEN drain_replicas END, \
-           drain_left = CASE WHEN $2 = 'evacuate' THEN drain_left END, \
-           drain_moved_at = CASE WHEN $2 = 'evacuate' THEN drain_moved_at END, \
-           lost_at = CASE WHEN $2 = 'evacuate' THEN lost_at END WHERE id = $1",
+        "/* fileservers::set_intent */ UPDATE fileservers \
+         SET intent = $2, counts_for_replication = CASE WHEN $2 IN ('evacuate', 'retire') THEN \
+         FALSE ELSE counts_for_replication END, drain_since = CASE WHEN $2 = 'evacuate' THEN \
+         COALESCE(drain_since, (SELECT now \
+         FROM clock)) END, drain_replicas = CASE WHEN $2 = 'evacuate' THEN drain_replicas END, \
+         drain_left = CASE WHEN $2 = 'evacuate' THEN drain_left END, drain_moved_at = CASE WHEN \
+         $2 = 'evacuate' THEN drain_moved_at END, lost_at = CASE WHEN $2 = 'evacuate' THEN \
+         lost_at END WHERE id = $1",
     )
     .bind(id).bind(intent.as_str()).execute(c).await.map(|result| result.rows_affected()))
     .sql_context(context)?;
@@ -173,7 +200,11 @@ pub async fn set_intent(db: &Database, id: FileserverId, intent: Intent) -> Resu
 }
 
 fn ensure_found(id: FileserverId, rows: u64) -> Result<()> {
-    if rows == 1 { Ok(()) } else { Err(DatabaseError::Rejected(format!("fileserver {id} does not exist"))) }
+    if rows == 1 {
+        Ok(())
+    } else {
+        Err(DatabaseError::Rejected(format!("fileserver {id} does not exist")))
+    }
 }
 
 /// Records an agent's status report: start ID, root, disk usage, load, versions, problems and
@@ -185,12 +216,18 @@ fn ensure_found(id: FileserverId, rows: u64) -> Result<()> {
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn record_status(db: &Database, id: FileserverId, status: &AgentStatus, at: Millis) -> Result<()> {
+pub async fn record_status(
+    db: &Database,
+    id: FileserverId,
+    status: &AgentStatus,
+    at: Timestamp,
+) -> Result<()> {
     on_writer!(db, p => sqlx::query(
-        "/* fileservers::record_status */ UPDATE fileservers SET start_id = $2, seen_root_id = $3, capacity = $4, \
-           disk_used = $5, disk_free = $6, load = $7, processes = $8, long_reads = $9, agent_version = $10, \
-           git_version = $11, trouble = $12, seen_at = $13, root = $14, locks_removed = $15, \
-           whole_disk = $16 WHERE id = $1",
+        "/* fileservers::record_status */ UPDATE fileservers \
+         SET start_id = $2, seen_root_id = $3, capacity = $4, disk_used = $5, disk_free = $6, \
+         load = $7, processes = $8, long_reads = $9, agent_version = $10, git_version = $11, \
+         self_test_error = $12, seen_at = $13, root = $14, locks_removed = $15, whole_disk = $16 \
+         WHERE id = $1",
     )
     .bind(id).bind(&status.start_id).bind(&status.root_id).bind(status.capacity)
     .bind(status.disk_used).bind(status.disk_free).bind(status.load).bind(status.processes)
@@ -208,23 +245,24 @@ pub struct HealthAssessment {
     /// Assessed health.
     pub health: Health,
     /// When the health last changed.
-    pub health_since: Millis,
+    pub health_since: Timestamp,
     /// Accumulated offline time.
-    pub offline_ms: Millis,
+    pub offline_ms: DurationMs,
     /// Whether its replicas count towards the replication factor.
     pub counts: bool,
     /// Since when its storage root has differed from the one that stored its replicas.
-    pub empty_since: Option<Millis>,
+    pub empty_since: Option<Timestamp>,
 }
 
+/// JSON form of a [`HealthAssessment`], for the bulk update.
 #[derive(serde::Serialize)]
 struct HealthAssessmentRow {
     id: i64,
     health: &'static str,
-    health_since: Millis,
-    offline_ms: Millis,
+    health_since: Timestamp,
+    offline_ms: DurationMs,
     counts_for_replication: bool,
-    empty_since: Option<Millis>,
+    empty_since: Option<Timestamp>,
 }
 
 /// Stores the assessments that differ from the current rows and returns their number. An assessment
@@ -236,27 +274,32 @@ pub async fn record_assessments(db: &Database, assessments: &[HealthAssessment])
     if assessments.is_empty() {
         return Ok(0);
     }
-    let rows: Vec<HealthAssessmentRow> = assessments.iter().map(HealthAssessmentRow::from).collect();
+    let rows: Vec<HealthAssessmentRow> =
+        assessments.iter().map(HealthAssessmentRow::from).collect();
     let sql = db.engine().sql(
-        "/* fileservers::record_assessments, sqlite */ UPDATE fileservers SET health = v.health, \
-           health_since = v.health_since, offline_ms = v.offline_ms, empty_since = v.empty_since, \
-           counts = v.counts AND fileservers.intent IN ('serve', 'quiesce') \
-          FROM (SELECT value->>'id' AS id, value->>'health' AS health, value->>'health_since' AS health_since, \
-                       value->>'offline_ms' AS offline_ms, value->>'counts' AS counts, \
-                       value->>'empty_since' AS empty_since FROM json_each($1)) AS v \
-         WHERE fileservers.id = v.id AND (fileservers.health <> v.health \
-            OR fileservers.health_since <> v.health_since OR fileservers.offline_ms <> v.offline_ms \
-            OR fileservers.counts <> (v.counts AND fileservers.intent IN ('serve', 'quiesce')) \
-            OR fileservers.empty_since IS DISTINCT FROM v.empty_since)",
-        "/* fileservers::record_assessments, postgres */ UPDATE fileservers SET health = v.health, \
-           health_since = v.health_since, offline_ms = v.offline_ms, empty_since = v.empty_since, \
-           counts = v.counts AND fileservers.intent IN ('serve', 'quiesce') \
-          FROM jsonb_to_recordset($1) AS v (id BIGINT, health TEXT, health_since BIGINT, offline_ms BIGINT, \
-                       counts BOOLEAN, empty_since BIGINT) \
-         WHERE fileservers.id = v.id AND (fileservers.health <> v.health \
-            OR fileservers.health_since <> v.health_since OR fileservers.offline_ms <> v.offline_ms \
-            OR fileservers.counts <> (v.counts AND fileservers.intent IN ('serve', 'quiesce')) \
-            OR fileservers.empty_since IS DISTINCT FROM v.empty_since)",
+        "/* fileservers::record_assessments, sqlite */ UPDATE fileservers \
+         SET health = v.health, health_since = v.health_since, offline_ms = v.offline_ms, \
+         empty_since = v.empty_since, counts_for_replication = v.counts_for_replication \
+         AND fileservers.intent IN ('serve', 'quiesce') \
+         FROM (SELECT value->>'id' AS id, value->>'health' AS health, value->>'health_since' AS \
+         health_since, value->>'offline_ms' AS offline_ms, value->>'counts_for_replication' AS \
+         counts_for_replication, value->>'empty_since' AS empty_since FROM json_each($1)) AS v \
+         WHERE fileservers.id = v.id AND (fileservers.health <> v.health OR \
+         fileservers.health_since <> v.health_since OR fileservers.offline_ms <> v.offline_ms OR \
+         fileservers.counts_for_replication <> (v.counts_for_replication \
+         AND fileservers.intent IN ('serve', 'quiesce')) OR fileservers.empty_since IS DISTINCT \
+         FROM v.empty_since)",
+        "/* fileservers::record_assessments, postgres */ UPDATE fileservers \
+         SET health = v.health, health_since = v.health_since, offline_ms = v.offline_ms, \
+         empty_since = v.empty_since, counts_for_replication = v.counts_for_replication \
+         AND fileservers.intent IN ('serve', 'quiesce') \
+         FROM jsonb_to_recordset($1) AS v (id BIGINT, health TEXT, health_since BIGINT, \
+         offline_ms BIGINT, counts_for_replication BOOLEAN, empty_since BIGINT) \
+         WHERE fileservers.id = v.id AND (fileservers.health <> v.health OR \
+         fileservers.health_since <> v.health_since OR fileservers.offline_ms <> v.offline_ms OR \
+         fileservers.counts_for_replication <> (v.counts_for_replication \
+         AND fileservers.intent IN ('serve', 'quiesce')) OR fileservers.empty_since IS DISTINCT \
+         FROM v.empty_since)",
     );
     on_writer!(db, p => sqlx::query(sql).bind(Json(&rows)).execute(p).await.map(|result| result.rows_affected()))
         .sql_context("recording fileserver health")
@@ -275,9 +318,9 @@ impl From<&HealthAssessment> for HealthAssessmentRow {
     }
 }
 
-/// Records the agent start and generation up to which the inventory was compared, and adopts the
-/// reported `root_id`. Caps flags from an earlier start at this generation, because verification
-/// could otherwise never clear them.
+/// Records the agent's start ID and the inventory generation that was compared, and adopts the
+/// reported `root_id`. Lowers `inventory_drift` rows with a higher generation, left from before an
+/// agent restart, because verification could otherwise never clear them.
 ///
 /// # Errors
 /// Fails on a database error.
@@ -290,13 +333,14 @@ pub async fn record_inventory_comparison(
     let context = "recording an inventory comparison";
     let mut tx = Tx::begin(db).await?;
     within!(&mut tx, c => sqlx::query(
-        "/* fileservers::record_inventory_comparison */ UPDATE fileservers SET compared_start_id = $2, \
-           inventory_generation = $3, root_id = COALESCE(seen_root_id, root_id) WHERE id = $1",
+        "/* fileservers::record_inventory_comparison */ UPDATE fileservers \
+         SET compared_start_id = $2, inventory_generation = $3, root_id = COALESCE(seen_root_id, \
+         root_id) WHERE id = $1",
     )
     .bind(id).bind(start_id).bind(generation).execute(c).await.map(drop))
     .sql_context(context)?;
     within!(&mut tx, c => sqlx::query(
-        "/* fileservers::lower_flags */ UPDATE inventory SET generation = $2 \
+        "/* fileservers::lower_flags */ UPDATE inventory_drift SET generation = $2 \
           WHERE fileserver_id = $1 AND generation > $2",
     )
     .bind(id).bind(generation).execute(c).await.map(drop))
@@ -310,8 +354,9 @@ pub async fn record_inventory_comparison(
 /// Fails on a database error.
 pub async fn replica_counts(db: &Database) -> Result<Vec<(FileserverId, i64)>> {
     on!(db, p => sqlx::query_as(
-        "/* fileservers::replica_counts */ SELECT CAST(substr(name, 10) AS BIGINT) AS fileserver_id, value FROM counters \
-          WHERE name LIKE 'replicas@%' AND value > 0 ORDER BY fileserver_id",
+        "/* fileservers::replica_counts */ \
+         SELECT CAST(substr(name, 10) AS BIGINT) AS fileserver_id, value FROM counters \
+         WHERE name LIKE 'replicas@%' AND value > 0 ORDER BY fileserver_id",
     )
     .fetch_all(p).await)
     .sql_context("counting replicas by fileserver")

@@ -1,7 +1,7 @@
 //! The singleton row with the fleet ID and checksum key.
 //!
 //! The row is created once. If two processes start on a new database, the first insert wins.
-use super::{Database, DatabaseError, SqlContext, Result, on, on_writer};
+use super::{Database, DatabaseError, Result, SqlContext, on, on_writer};
 use trued_model::checksum::ChecksumKey;
 
 /// The fleet's identity.
@@ -22,13 +22,15 @@ pub async fn ensure(db: &Database, new: &FleetIdentity) -> Result<FleetIdentity>
         return Ok(fleet);
     }
     on_writer!(db, p => sqlx::query(
-        "/* fleet::ensure */ INSERT INTO fleet (id, fleet_id, checksum_key_id, checksum_key, created_at) \
-         SELECT 1, $1, $2, $3, now FROM clock WHERE true ON CONFLICT (id) DO NOTHING",
+        "/* fleet::ensure */ INSERT INTO fleet (id, fleet_id, checksum_key_id, checksum_key, \
+         created_at) SELECT 1, $1, $2, $3, now FROM clock WHERE true ON CONFLICT (id) DO NOTHING",
     )
     .bind(&new.fleet_id).bind(new.checksum_key.id).bind(new.checksum_key.secret.to_vec())
     .execute(p).await.map(drop))
     .sql_context("creating the fleet identity")?;
-    find(db).await?.ok_or_else(|| DatabaseError::InvalidData("the fleet identity row is missing".to_owned()))
+    find(db)
+        .await?
+        .ok_or_else(|| DatabaseError::InvalidData("the fleet identity row is missing".to_owned()))
 }
 
 /// Returns the fleet identity, if one exists.
@@ -42,9 +44,9 @@ pub async fn find(db: &Database) -> Result<Option<FleetIdentity>> {
     .fetch_optional(p).await)
     .sql_context("reading the fleet identity")?;
     row.map(|(fleet_id, id, secret)| {
-        let secret = secret
-            .try_into()
-            .map_err(|_| DatabaseError::InvalidData("the checksum key is not 32 bytes long".to_owned()))?;
+        let secret = secret.try_into().map_err(|_| {
+            DatabaseError::InvalidData("the checksum key is not 32 bytes long".to_owned())
+        })?;
         Ok(FleetIdentity { fleet_id, checksum_key: ChecksumKey { id, secret } })
     })
     .transpose()

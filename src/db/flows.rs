@@ -2,7 +2,7 @@
 //!
 //! There is no counter that could drift: the `fileserver_flows` view sums current rows using small
 //! indexes.
-use super::{Database, SqlContext, Result, on};
+use super::{Database, Result, SqlContext, on};
 use trued_model::id::FileserverId;
 
 /// Data moving to and from one fileserver.
@@ -37,11 +37,12 @@ pub async fn all(db: &Database) -> Result<Vec<FileserverFlow>> {
 /// Fails on a database error.
 pub async fn unreported_bytes(db: &Database) -> Result<Vec<(FileserverId, i64)>> {
     on!(db, p => sqlx::query_as(
-        "/* flows::unreported_bytes */ SELECT g.id, CAST(COALESCE((SELECT sum(h.bytes) FROM attempt_history h \
-                 WHERE h.destination_id = g.id AND h.finished_at > g.seen_at - 3000 \
-                   AND h.finished_at > (SELECT now FROM clock) - 120000 \
-                   AND h.outcome = 'succeeded' AND h.step IN ('replicate', 'move')), 0) AS BIGINT) AS landed \
-           FROM fileservers g ORDER BY g.id",
+        "/* flows::unreported_bytes */ SELECT g.id, CAST(COALESCE((SELECT sum(h.bytes) \
+         FROM attempt_history h WHERE h.destination_id = g.id \
+         AND h.finished_at > g.seen_at - 3000 AND h.finished_at > (SELECT now \
+         FROM clock) - 120000 AND h.outcome = 'succeeded' \
+         AND h.step IN ('replicate', 'move')), 0) AS BIGINT) AS landed FROM fileservers g \
+         ORDER BY g.id",
     )
     .fetch_all(p).await)
     .sql_context("summing recently replicated bytes")

@@ -2,15 +2,15 @@
 use super::audit::PendingAuditEntry;
 use super::transaction::{Tx, within};
 use super::values::Strings;
-use super::{Database, SqlContext, Result, on};
-use trued_model::Millis;
+use super::{Database, Result, SqlContext, on};
+use trued_model::Timestamp;
 
 /// One override of a value in a goal's file.
 #[derive(Debug, Clone, PartialEq, Eq, sqlx::FromRow)]
 pub struct GoalOverride {
     /// Goal name.
     pub goal: String,
-    /// `mode`, `schedule`, `brake` or `param.<name>`.
+    /// `mode`, `schedule`, `breaker` or `param.<name>`.
     pub name: String,
     /// The value, in the file's syntax.
     pub value: String,
@@ -19,7 +19,7 @@ pub struct GoalOverride {
     /// The reason given.
     pub reason: String,
     /// When it was set.
-    pub at: Millis,
+    pub at: Timestamp,
 }
 
 /// Returns all overrides, ordered by goal and name. The table is small.
@@ -28,7 +28,7 @@ pub struct GoalOverride {
 /// Fails on a database error.
 pub async fn all(db: &Database) -> Result<Vec<GoalOverride>> {
     on!(db, p => sqlx::query_as(
-        "/* goal_overrides::all */ SELECT goal, name, value, who, reason, at FROM goal_settings \
+        "/* goal_overrides::all */ SELECT goal, name, value, actor, reason, at FROM goal_settings \
           ORDER BY goal, name LIMIT 10000",
     )
     .fetch_all(p).await)
@@ -39,12 +39,21 @@ pub async fn all(db: &Database) -> Result<Vec<GoalOverride>> {
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn put(db: &Database, goal: &str, name: &str, value: &str, actor: &str, reason: &str) -> Result<()> {
+pub async fn put(
+    db: &Database,
+    goal: &str,
+    name: &str,
+    value: &str,
+    actor: &str,
+    reason: &str,
+) -> Result<()> {
     let mut tx = Tx::begin(db).await?;
     within!(&mut tx, c => sqlx::query(
-        "/* goal_overrides::put */ INSERT INTO goal_settings (goal, name, value, who, reason, at) \
-         SELECT $1, $2, $3, $4, $5, now FROM clock WHERE true ON CONFLICT (goal, name) DO UPDATE \
-            SET value = excluded.value, who = excluded.who, reason = excluded.reason, at = excluded.at",
+        "/* goal_overrides::put */ INSERT INTO goal_settings (goal, name, value, actor, reason, \
+         at) SELECT $1, $2, $3, $4, $5, now FROM clock WHERE true \
+         ON CONFLICT (goal, name) DO UPDATE \
+         SET value = excluded.value, actor = excluded.actor, reason = excluded.reason, at = \
+         excluded.at",
     )
     .bind(goal).bind(name).bind(value).bind(actor).bind(reason).execute(c).await.map(drop))
     .sql_context("setting a goal override")?;

@@ -1,13 +1,18 @@
-//! Stored state of goals and their evaluations.
+//! Stored state of goals: registration, definitions, status and evaluation history.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use trued_model::goal::GoalStatus;
+use trued_model::id::EvaluationId;
+use trued_model::{DurationMs, Timestamp};
+
 use super::rows::{self, GoalStateRow};
 use super::transaction::{Tx, retrying, within};
 use super::values::Strings;
-use super::{Database, DatabaseError, SqlContext, Result, on, on_writer, pauses, goal_overrides};
-use trued_model::Millis;
-use trued_model::goal::GoalStatus;
-use trued_model::id::EvaluationId;
-use std::collections::BTreeMap;
-use std::sync::Arc;
+use super::{Database, DatabaseError, Result, SqlContext, goal_overrides, on, on_writer, pauses};
+
+pub use trued_api_types::EvaluationRow;
 
 /// Returns the latest status of each goal, ordered by name.
 ///
@@ -15,8 +20,9 @@ use std::sync::Arc;
 /// Fails on a database error.
 pub async fn states(db: &Database) -> Result<Vec<GoalStatus>> {
     let rows: Vec<GoalStateRow> = on!(db, p => sqlx::query_as(
-        "/* goals::states */ SELECT goal, state, findings, at_least, evaluated_at, finished_at, took_ms, error, \
-                failures, file_error, digest, ended, gave_way, gave_way_at FROM goal_states ORDER BY goal",
+        "/* goals::states */ SELECT goal, state, findings, is_lower_bound, evaluated_at, \
+         finished_at, duration_ms, error, failures, file_error, digest, completed_digest, \
+         rolled_back_digest, rolled_back_at FROM goal_states ORDER BY goal",
     )
     .fetch_all(p).await)
     .sql_context("reading goal states")?;
@@ -34,7 +40,8 @@ pub async fn states(db: &Database) -> Result<Vec<GoalStatus>> {
 /// Fails on a database error.
 pub async fn register(db: &Database, goals: &[GoalRegistration]) -> Result<()> {
     let known = states(db).await?.into_iter().map(|state| state.goal);
-    let removed: Vec<_> = known.filter(|name| goals.iter().all(|goal| goal.goal != *name)).collect();
+    let removed: Vec<_> =
+        known.filter(|name| goals.iter().all(|goal| goal.goal != *name)).collect();
     register_partial(db, goals, &removed).await
 }
 
@@ -43,7 +50,11 @@ pub async fn register(db: &Database, goals: &[GoalRegistration]) -> Result<()> {
 ///
 /// # Errors
 /// See [`register`].
-pub async fn register_partial(db: &Database, goals: &[GoalRegistration], removed: &[String]) -> Result<()> {
+pub async fn register_partial(
+    db: &Database,
+    goals: &[GoalRegistration],
+    removed: &[String],
+) -> Result<()> {
     retrying!(try_register(db, goals, removed).await)
 }
 
@@ -53,27 +64,30 @@ async fn try_register(db: &Database, goals: &[GoalRegistration], removed: &[Stri
     let mut tx = Tx::begin(db).await?;
     for goal in goals {
         within!(&mut tx, c => sqlx::query(
-            "/* goals::register */ INSERT INTO goal_states (goal, state, digest, file_error, gave_way, gave_way_at, text) \
-             SELECT $1, 'unknown', $2, $3, $4, CASE WHEN CAST($4 AS TEXT) IS NULL THEN NULL ELSE now END, $5 \
-               FROM clock WHERE true \
-             ON CONFLICT (goal) DO UPDATE SET digest = excluded.digest, file_error = excluded.file_error, \
-                gave_way = excluded.gave_way, text = COALESCE(excluded.text, goal_states.text), \
-                gave_way_at = CASE WHEN goal_states.gave_way IS DISTINCT FROM excluded.gave_way \
-                                   THEN excluded.gave_way_at ELSE goal_states.gave_way_at END, \
-                state = CASE WHEN excluded.digest IS NULL THEN 'unknown' ELSE goal_states.state END, \
-                error = CASE WHEN excluded.digest IS NULL THEN excluded.file_error ELSE goal_states.error END \
-              WHERE goal_states.digest IS DISTINCT FROM excluded.digest \
-                 OR goal_states.file_error IS DISTINCT FROM excluded.file_error \
-                 OR goal_states.gave_way IS DISTINCT FROM excluded.gave_way \
-                 OR (excluded.digest IS NULL AND goal_states.state <> 'unknown') \
-                 OR (goal_states.text IS NULL AND excluded.text IS NOT NULL)",
+            "/* goals::register */ INSERT INTO goal_states (goal, state, digest, file_error, \
+             rolled_back_digest, rolled_back_at, text) \
+             SELECT $1, 'unknown', $2, $3, $4, CASE WHEN CAST($4 AS TEXT) IS NULL THEN NULL ELSE \
+             now END, $5 FROM clock WHERE true ON CONFLICT (goal) DO UPDATE \
+             SET digest = excluded.digest, file_error = excluded.file_error, rolled_back_digest = \
+             excluded.rolled_back_digest, text = COALESCE(excluded.text, goal_states.text), \
+             rolled_back_at = CASE WHEN goal_states.rolled_back_digest IS DISTINCT \
+             FROM excluded.rolled_back_digest THEN excluded.rolled_back_at ELSE \
+             goal_states.rolled_back_at END, state = CASE WHEN excluded.digest IS NULL THEN \
+             'unknown' ELSE goal_states.state END, error = CASE WHEN excluded.digest IS NULL THEN \
+             excluded.file_error ELSE goal_states.error END WHERE goal_states.digest IS DISTINCT \
+             FROM excluded.digest OR goal_states.file_error IS DISTINCT \
+             FROM excluded.file_error OR goal_states.rolled_back_digest IS DISTINCT \
+             FROM excluded.rolled_back_digest OR (excluded.digest IS NULL \
+             AND goal_states.state <> 'unknown') OR (goal_states.text IS NULL \
+             AND excluded.text IS NOT NULL)",
         )
         .bind(&goal.goal).bind(&goal.digest).bind(&goal.file_error).bind(&goal.rolled_back_digest).bind(goal.definition.as_deref())
         .execute(c).await.map(drop))
         .sql_context(context)?;
     }
     for sql in removal_statements(tx.engine()) {
-        within!(&mut tx, c => sqlx::query(sql).bind(&removed).execute(c).await.map(drop)).sql_context(context)?;
+        within!(&mut tx, c => sqlx::query(sql).bind(&removed).execute(c).await.map(drop))
+            .sql_context(context)?;
     }
     Box::pin(goal_overrides::delete_for_goals(&mut tx, &removed)).await?;
     Box::pin(pauses::delete_for_goals(&mut tx, &removed)).await?;
@@ -87,14 +101,16 @@ async fn try_register(db: &Database, goals: &[GoalRegistration], removed: &[Stri
 /// Fails on a database error.
 pub async fn definitions(db: &Database, goals: Vec<String>) -> Result<BTreeMap<String, String>> {
     let sql = db.engine().sql(
-        "/* goals::definitions, sqlite */ SELECT goal, text FROM goal_states WHERE text IS NOT NULL \
-            AND (gave_way IS NOT NULL OR goal IN (SELECT value FROM json_each($1)))",
-        "/* goals::definitions, postgres */ SELECT goal, text FROM goal_states WHERE text IS NOT NULL \
-            AND (gave_way IS NOT NULL OR goal = ANY($1))",
+        "/* goals::definitions, sqlite */ SELECT goal, text FROM goal_states \
+         WHERE text IS NOT NULL AND (rolled_back_digest IS NOT NULL OR goal IN (SELECT value \
+         FROM json_each($1)))",
+        "/* goals::definitions, postgres */ SELECT goal, text FROM goal_states \
+         WHERE text IS NOT NULL AND (rolled_back_digest IS NOT NULL OR goal = ANY($1))",
     );
     let goals = Strings(goals);
-    let rows: Vec<(String, String)> = on!(db, p => sqlx::query_as(sql).bind(&goals).fetch_all(p).await)
-        .sql_context("reading stored goal definitions")?;
+    let rows: Vec<(String, String)> =
+        on!(db, p => sqlx::query_as(sql).bind(&goals).fetch_all(p).await)
+            .sql_context("reading stored goal definitions")?;
     Ok(rows.into_iter().collect())
 }
 
@@ -131,26 +147,28 @@ pub async fn record_population(db: &Database, goal: &str, population: Option<i64
 const fn removal_statements(engine: super::Engine) -> [&'static str; 6] {
     [
         engine.sql(
-            "/* goals::note_removal, sqlite */ INSERT INTO counters (name, value) \
+            "/* goals::record_removal, sqlite */ INSERT INTO counters (name, value) \
              SELECT 'goals_removed_at', now FROM clock WHERE EXISTS \
                (SELECT 1 FROM goal_states WHERE goal IN (SELECT value FROM json_each($1))) \
              ON CONFLICT (name) DO UPDATE SET value = excluded.value",
-            "/* goals::note_removal, postgres */ INSERT INTO counters (name, value) \
+            "/* goals::record_removal, postgres */ INSERT INTO counters (name, value) \
              SELECT 'goals_removed_at', now FROM clock WHERE EXISTS \
                (SELECT 1 FROM goal_states WHERE goal = ANY($1)) \
              ON CONFLICT (name) DO UPDATE SET value = excluded.value",
         ),
         engine.sql(
-            "/* goals::close, sqlite */ INSERT INTO finding_history (id, goal, subject, repository_id, \
-                    fileserver_id, repair, priority, reason, evidence, opened_at, closed_at, tries, ineffective) \
-             SELECT id, goal, subject, repository_id, fileserver_id, repair, priority, reason, evidence, opened_at, \
-                    (SELECT now FROM clock), tries, ineffective \
-               FROM findings WHERE goal IN (SELECT value FROM json_each($1))",
-            "/* goals::close, postgres */ INSERT INTO finding_history (id, goal, subject, repository_id, \
-                    fileserver_id, repair, priority, reason, evidence, opened_at, closed_at, tries, ineffective) \
-             SELECT id, goal, subject, repository_id, fileserver_id, repair, priority, reason, evidence, opened_at, \
-                    (SELECT now FROM clock), tries, ineffective \
-               FROM findings WHERE goal = ANY($1)",
+            "/* goals::close, sqlite */ INSERT INTO finding_history (id, goal, subject, \
+             repository_id, fileserver_id, repair, priority, reason, evidence, opened_at, \
+             closed_at, tries, ineffective) \
+             SELECT id, goal, subject, repository_id, fileserver_id, repair, priority, reason, \
+             evidence, opened_at, (SELECT now FROM clock), tries, ineffective FROM findings \
+             WHERE goal IN (SELECT value FROM json_each($1))",
+            "/* goals::close, postgres */ INSERT INTO finding_history (id, goal, subject, \
+             repository_id, fileserver_id, repair, priority, reason, evidence, opened_at, \
+             closed_at, tries, ineffective) \
+             SELECT id, goal, subject, repository_id, fileserver_id, repair, priority, reason, \
+             evidence, opened_at, (SELECT now FROM clock), tries, ineffective FROM findings \
+             WHERE goal = ANY($1)",
         ),
         engine.sql(
             "/* goals::close_live, sqlite */ DELETE FROM findings \
@@ -163,20 +181,22 @@ const fn removal_statements(engine: super::Engine) -> [&'static str; 6] {
             "/* goals::forget, postgres */ DELETE FROM goal_states WHERE goal = ANY($1)",
         ),
         engine.sql(
-            "/* goals::audit_brakes, sqlite */ INSERT INTO audit (at, who, what, subject, reason, detail) \
-             SELECT now, 'trued', 'brake.clear', name, 'the goal went with its file', '{}' FROM brakes, clock \
-              WHERE holds AND (name LIKE 'goal:%' OR name LIKE 'removals:%') \
-                AND substr(name, instr(name, ':') + 1) IN (SELECT value FROM json_each($1))",
-            "/* goals::audit_brakes, postgres */ INSERT INTO audit (at, who, what, subject, reason, detail) \
-             SELECT now, 'trued', 'brake.clear', name, 'the goal went with its file', '{}' FROM brakes, clock \
-              WHERE holds AND (name LIKE 'goal:%' OR name LIKE 'removals:%') \
-                AND substr(name, strpos(name, ':') + 1) = ANY($1)",
+            "/* goals::audit_breakers, sqlite */ INSERT INTO audit_log (at, actor, action, \
+             subject, reason, detail) SELECT now, 'trued', 'breaker.clear', name, 'goal file \
+             removed', '{}' FROM circuit_breakers, clock WHERE tripped \
+             AND (name LIKE 'goal:%' OR name LIKE 'removals:%') \
+             AND substr(name, instr(name, ':') + 1) IN (SELECT value FROM json_each($1))",
+            "/* goals::audit_breakers, postgres */ INSERT INTO audit_log (at, actor, action, \
+             subject, reason, detail) SELECT now, 'trued', 'breaker.clear', name, 'goal file \
+             removed', '{}' FROM circuit_breakers, clock WHERE tripped \
+             AND (name LIKE 'goal:%' OR name LIKE 'removals:%') \
+             AND substr(name, strpos(name, ':') + 1) = ANY($1)",
         ),
         engine.sql(
-            "/* goals::forget_brakes, sqlite */ DELETE FROM brakes \
+            "/* goals::delete_breakers, sqlite */ DELETE FROM circuit_breakers \
               WHERE (name LIKE 'goal:%' OR name LIKE 'removals:%') \
                 AND substr(name, instr(name, ':') + 1) IN (SELECT value FROM json_each($1))",
-            "/* goals::forget_brakes, postgres */ DELETE FROM brakes \
+            "/* goals::delete_breakers, postgres */ DELETE FROM circuit_breakers \
               WHERE (name LIKE 'goal:%' OR name LIKE 'removals:%') \
                 AND substr(name, strpos(name, ':') + 1) = ANY($1)",
         ),
@@ -199,34 +219,46 @@ pub struct GoalRegistration {
     pub rolled_back_digest: Option<String>,
 }
 
-/// Locks a goal's row to record an evaluation that started at `began_at`, creating the row if the
-/// goal was never registered. Returns the start time of the last completed evaluation, the database
-/// time and the number of completed evaluations.
+/// A goal's state, read while locking its row.
+pub(super) struct LockedGoal {
+    /// Start time of the last completed evaluation.
+    pub(super) finished_at: Option<Timestamp>,
+    /// The database time.
+    pub(super) now: Timestamp,
+    /// Number of completed evaluations.
+    pub(super) finished_count: i64,
+}
+
+/// Locks a goal's row to record an evaluation that started at `started_at`, creating the row if the
+/// goal was never registered.
 ///
 /// # Errors
-/// Fails if the goal was removed after `began_at`, since a recreated row would never be deleted.
+/// Fails if the goal was removed after `started_at`, since a recreated row would never be deleted.
 /// Also fails on a database error.
-pub(super) async fn lock(tx: &mut Tx, goal: &str, began_at: Millis) -> Result<(Option<Millis>, Millis, i64)> {
+pub(super) async fn lock(tx: &mut Tx, goal: &str, started_at: Timestamp) -> Result<LockedGoal> {
     let context = "locking a goal";
     let existing = within!(&mut *tx, c => sqlx::query_as(
         "/* goals::lock */ UPDATE goal_states SET goal = goal WHERE goal = $1 \
-         RETURNING finished_at, (SELECT now FROM clock), finished",
+         RETURNING finished_at, (SELECT now FROM clock), finished_count",
     )
     .bind(goal).fetch_optional(c).await)
     .sql_context(context)?;
-    if let Some(existing) = existing {
-        return Ok(existing);
+    if let Some((finished_at, now, finished_count)) = existing {
+        return Ok(LockedGoal { finished_at, now, finished_count });
     }
     // A separate statement, so that it sees a removal that the previous one waited for.
     let created = within!(tx, c => sqlx::query_as(
-        "/* goals::make */ INSERT INTO goal_states (goal, state) SELECT $1, 'unknown' FROM clock \
-          WHERE NOT EXISTS (SELECT 1 FROM counters WHERE name = 'goals_removed_at' AND value >= $2) \
-         ON CONFLICT (goal) DO UPDATE SET goal = excluded.goal \
-         RETURNING finished_at, (SELECT now FROM clock), finished",
+        "/* goals::insert_state */ INSERT INTO goal_states (goal, state) SELECT $1, 'unknown' \
+         FROM clock WHERE NOT EXISTS (SELECT 1 FROM counters WHERE name = 'goals_removed_at' \
+         AND value >= $2) ON CONFLICT (goal) DO UPDATE SET goal = excluded.goal \
+         RETURNING finished_at, (SELECT now FROM clock), finished_count",
     )
-    .bind(goal).bind(began_at).fetch_optional(c).await)
+    .bind(goal).bind(started_at).fetch_optional(c).await)
     .sql_context(context)?;
-    created.ok_or_else(|| DatabaseError::Rejected(format!("goal {goal} was removed during its evaluation")))
+    let (finished_at, now, finished_count) = created.ok_or_else(|| {
+        DatabaseError::Rejected(format!("goal {goal} was removed during its evaluation"))
+    })?;
+    Ok(LockedGoal { finished_at, now, finished_count })
 }
 
 /// Records a failed evaluation and sets the goal's state to unknown. Findings are unchanged.
@@ -236,28 +268,47 @@ pub(super) async fn lock(tx: &mut Tx, goal: &str, began_at: Millis) -> Result<(O
 pub async fn record_failure(
     db: &Database,
     goal: &str,
-    began_at: Millis,
-    took_ms: Millis,
+    started_at: Timestamp,
+    duration_ms: DurationMs,
     error: &str,
 ) -> Result<EvaluationId> {
     let context = "recording a failed evaluation";
     let mut tx = Tx::begin(db).await?;
-    lock(&mut tx, goal, began_at).await?;
+    lock(&mut tx, goal, started_at).await?;
     within!(&mut tx, c => sqlx::query(
-        "/* goals::record_failure */ UPDATE goal_states SET state = 'unknown', evaluated_at = $2, took_ms = $3, \
-            error = $4, failures = failures + 1 WHERE goal = $1",
+        "/* goals::record_failure */ UPDATE goal_states \
+         SET state = 'unknown', evaluated_at = $2, duration_ms = $3, error = $4, failures = \
+         failures + 1 WHERE goal = $1",
     )
-    .bind(goal).bind(began_at).bind(took_ms).bind(error)
+    .bind(goal).bind(started_at).bind(duration_ms).bind(error)
     .execute(c).await.map(drop))
     .sql_context(context)?;
     let id = within!(&mut tx, c => sqlx::query_scalar(
         "/* goals::failed_evaluation */ INSERT INTO evaluations \
-           (goal, began_at, took_ms, findings, opened, closed, changed, error) \
+           (goal, started_at, duration_ms, findings, opened, closed, changed, error) \
          VALUES ($1, $2, $3, 0, 0, 0, 0, $4) RETURNING id",
     )
-    .bind(goal).bind(began_at).bind(took_ms).bind(error)
+    .bind(goal).bind(started_at).bind(duration_ms).bind(error)
     .fetch_one(c).await)
     .sql_context(context)?;
     tx.commit().await?;
     Ok(id)
+}
+
+/// Returns up to `limit` evaluations of a goal with IDs below `before`, newest first.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn evaluation_history(
+    db: &Database,
+    goal: &str,
+    before: i64,
+    limit: i64,
+) -> Result<Vec<EvaluationRow>> {
+    on!(db, p => sqlx::query_as(
+        "/* evaluations::history */ SELECT id, started_at, duration_ms, findings, opened, closed, \
+         changed, error FROM evaluations WHERE goal = $1 AND id < $2 ORDER BY id DESC LIMIT $3",
+    )
+    .bind(goal).bind(before).bind(limit).fetch_all(p).await)
+    .sql_context("reading a goal's evaluations")
 }

@@ -4,14 +4,17 @@
 //! password that only the main role can read, because `RESET ROLE` would escape a `SET ROLE`. Roles
 //! are cluster-wide, so its name includes the database OID. Privileges that only a superuser can
 //! revoke are probed and reported by [`verify`].
-use super::{Database, SqlContext, Pools, Result, on, on_writer};
-use trued_model::published::PUBLISHED;
+use std::str::FromStr;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use sqlx::postgres::{PgConnectOptions, PgPool};
 use sqlx::types::Json;
 use sqlx::{Acquire as _, ConnectOptions as _};
-use std::str::FromStr;
+use trued_model::published::PUBLISHED;
 
-mod scram;
+use super::{Database, Pools, Result, SqlContext, on, on_writer};
+
 mod verify;
 
 /// State of a restricted role after `trued migrate`.
@@ -52,7 +55,7 @@ pub struct RoleCredentials {
 /// Omits the password.
 impl std::fmt::Debug for RoleCredentials {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Login").field("role", &self.role).finish_non_exhaustive()
+        f.debug_struct("RoleCredentials").field("role", &self.role).finish_non_exhaustive()
     }
 }
 
@@ -80,15 +83,17 @@ pub async fn ensure(db: &Database, secret: &[u8; 32], url: Option<&str>) -> Resu
     let managed = url.is_none();
     let (role, options) = match url {
         Some(url) => {
-            let options = PgConnectOptions::from_str(url).sql_context("parsing the database URL for goals")?;
+            let options = PgConnectOptions::from_str(url)
+                .sql_context("parsing the database URL for goals")?;
             (options.get_username().to_owned(), options)
         }
         None => (managed_role_name(pool).await?, server.address(server.address_index())),
     };
-    let stored_password = stored.filter(|stored| managed && stored.role == role).and_then(|stored| stored.password);
+    let stored_password =
+        stored.filter(|stored| managed && stored.role == role).and_then(|stored| stored.password);
     let reuses_password = stored_password.is_some();
-    let password = stored_password.unwrap_or_else(|| scram::password(secret));
-    let verifier = managed.then(|| scram::verifier(&password, secret));
+    let password = stored_password.unwrap_or_else(|| encode_password(secret));
+    let verifier = managed.then(|| scram_verifier(&password));
     let options = if managed { options.username(&role).password(&password) } else { options };
     let options = options.disable_statement_logging();
     let probed = match grant_privileges(pool, &role, verifier.as_deref(), reuses_password).await {
@@ -97,14 +102,17 @@ pub async fn ensure(db: &Database, secret: &[u8; 32], url: Option<&str>) -> Resu
     };
     let error = match probed {
         Ok(extra_privileges) => {
-            store_credentials(db, &role, managed.then_some(password.as_str()), &extra_privileges).await?;
+            store_credentials(db, &role, managed.then_some(password.as_str()), &extra_privileges)
+                .await?;
             return Ok(RoleStatus::Ready { role, extra_privileges });
         }
         Err(error) => error,
     };
     let reason = error_message(&error);
     // Running components use these credentials, so delete them only if login fails.
-    if reuses_password && verify::can_log_in(&options).await.sql_context("testing login as the goals role")? {
+    if reuses_password
+        && verify::can_log_in(&options).await.sql_context("testing login as the goals role")?
+    {
         return Ok(RoleStatus::Outdated { role, reason });
     }
     delete_credentials(db).await?;
@@ -117,8 +125,8 @@ pub(super) fn error_message(error: &sqlx::Error) -> String {
 
 async fn managed_role_name(pool: &PgPool) -> Result<String> {
     sqlx::query_scalar(
-        "/* goals_role::managed_role_name, postgres */ SELECT 'trued_goals_' || oid FROM pg_database \
-          WHERE datname = current_database()",
+        "/* goals_role::managed_role_name, postgres */ SELECT 'trued_goals_' || oid \
+         FROM pg_database WHERE datname = current_database()",
     )
     .fetch_one(pool)
     .await
@@ -128,52 +136,49 @@ async fn managed_role_name(pool: &PgPool) -> Result<String> {
 /// Matches functions that affect other sessions or the server, have effects beyond the statement,
 /// or execute text as SQL. All are callable from `SELECT` by any role unless a superuser revokes
 /// them.
-const UNSAFE_FUNCTIONS: &str = "^(set_config|lo_.*|loread|lowrite|pg_(try_)?advisory.*|pg_notify|pg_sleep.*\
-    |pg_terminate_backend|pg_cancel_backend|.*_to_xml.*|ts_stat|ts_rewrite|txid_current|pg_current_xact_id\
-    |pg_export_snapshot|pg_logical_emit_message|pg_stat_reset.*|pg_(read|ls|stat_file|reload|rotate|switch|create\
-    |drop|promote|backup).*|dblink.*|brin_.*|gin_clean.*)$";
+const UNSAFE_FUNCTIONS: &str = "^(set_config|lo_.*|loread|lowrite|pg_(try_)?advisory.*|pg_notify|pg_sleep.*|pg_terminate_backend|pg_cancel_backend|.*_to_xml.*|ts_stat|ts_rewrite|txid_current|pg_current_xact_id|pg_export_snapshot|pg_logical_emit_message|pg_stat_reset.*|pg_(read|ls|stat_file|reload|rotate|switch|create|drop|promote|backup).*|dblink.*|brin_.*|gin_clean.*)$";
 
 /// Generates the setup statements on the server, so that identifiers are quoted correctly. The
 /// first column marks statements that must succeed; the others need privileges that the caller may
 /// lack.
-const STATEMENTS: &str = "/* goals_role::statements, postgres */ \
-    WITH me AS (SELECT CAST($1 AS TEXT) AS role, CAST($2 AS TEXT) AS verifier, CAST($5 AS BOOLEAN) AS kept, \
-                       current_schema()::text AS place, \
-                       current_database()::text AS base, \
-                       (SELECT rolsuper FROM pg_roles WHERE rolname = current_user) AS super, \
-                       (SELECT pg_get_userbyid(relowner)::text FROM pg_class WHERE oid = to_regclass('fleet')) AS owner), \
-         acting AS (SELECT p.oid::regprocedure::text AS name FROM pg_proc p \
-                     WHERE p.proname ~ $3 AND p.prokind = 'f' AND pg_has_role(p.proowner, 'USAGE') \
-                       AND (p.pronamespace = 'pg_catalog'::regnamespace OR p.proname ~ '^dblink') \
-                       AND EXISTS (SELECT 1 FROM aclexplode(coalesce(p.proacl, acldefault('f', p.proowner))) a \
-                                    WHERE a.grantee = 0)), \
-         published AS (SELECT c.relname FROM pg_class c \
-                        WHERE c.relnamespace = current_schema()::regnamespace AND c.relname = ANY($4)) \
-    SELECT must, statement FROM ( \
-      SELECT 1, TRUE, format('CREATE ROLE %I LOGIN', role) FROM me \
-       WHERE verifier IS NOT NULL AND NOT EXISTS (SELECT 1 FROM pg_roles WHERE rolname = role) \
-      UNION ALL SELECT 2, NOT kept, format('ALTER ROLE %I LOGIN PASSWORD %L', role, verifier) FROM me \
-       WHERE verifier IS NOT NULL \
-      UNION ALL SELECT 3, FALSE, format('ALTER ROLE %I SET default_transaction_read_only = on', role) FROM me \
-       WHERE verifier IS NOT NULL \
-      UNION ALL SELECT 3, FALSE, format('REVOKE %I FROM %I', g.rolname, role) FROM me, pg_auth_members m, pg_roles g, \
-             pg_roles r WHERE g.oid = m.roleid AND r.oid = m.member AND r.rolname = role \
-      UNION ALL SELECT 3, FALSE, format('GRANT %I TO %I', role, current_user) FROM me \
-       WHERE verifier IS NOT NULL AND NOT super \
-      UNION ALL SELECT 4, FALSE, format('GRANT TEMPORARY ON DATABASE %I TO %I, %I', base, owner, current_user) FROM me \
-      UNION ALL SELECT 5, FALSE, format('REVOKE TEMPORARY, CREATE ON DATABASE %I FROM PUBLIC', base) FROM me \
-      UNION ALL SELECT 5, FALSE, format('REVOKE ALL ON DATABASE %I FROM %I', base, role) FROM me \
-      UNION ALL SELECT 6, FALSE, format('GRANT CONNECT ON DATABASE %I TO %I', base, role) FROM me \
-      UNION ALL SELECT 7, FALSE, format('GRANT CREATE, USAGE ON SCHEMA %I TO %I', place, owner) FROM me \
-      UNION ALL SELECT 8, FALSE, format('REVOKE CREATE ON SCHEMA %I FROM PUBLIC, %I', place, role) FROM me \
-      UNION ALL SELECT 8, FALSE, format('GRANT USAGE ON SCHEMA %I TO %I', place, role) FROM me \
-      UNION ALL SELECT 9, TRUE, format('REVOKE ALL ON ALL TABLES IN SCHEMA %I FROM %I', place, role) FROM me \
-      UNION ALL SELECT 9, TRUE, format('REVOKE ALL ON ALL SEQUENCES IN SCHEMA %I FROM %I', place, role) FROM me \
-      UNION ALL SELECT 10, TRUE, format('GRANT SELECT ON %I.%I TO %I', place, relname, role) FROM me, published \
-      UNION ALL SELECT 11, FALSE, format('GRANT EXECUTE ON FUNCTION %s TO %I, %I', name, owner, current_user) \
-             FROM me, acting \
-      UNION ALL SELECT 12, FALSE, format('REVOKE EXECUTE ON FUNCTION %s FROM PUBLIC', name) FROM me, acting \
-    ) AS s (step, must, statement) ORDER BY step, statement";
+const STATEMENTS: &str = "/* goals_role::statements, postgres */ WITH me AS (SELECT CAST($1 AS TEXT) AS role, CAST($2 \
+     AS TEXT) AS verifier, CAST($5 AS BOOLEAN) AS kept, current_schema()::text AS place, \
+     current_database()::text AS base, (SELECT rolsuper FROM pg_roles \
+     WHERE rolname = current_user) AS super, (SELECT pg_get_userbyid(relowner)::text \
+     FROM pg_class WHERE oid = to_regclass('fleet')) AS owner), acting AS (SELECT \
+     p.oid::regprocedure::text AS name FROM pg_proc p WHERE p.proname ~ $3 AND p.prokind = 'f' \
+     AND pg_has_role(p.proowner, 'USAGE') \
+     AND (p.pronamespace = 'pg_catalog'::regnamespace OR p.proname ~ '^dblink') \
+     AND EXISTS (SELECT 1 FROM aclexplode(coalesce(p.proacl, acldefault('f', p.proowner))) a \
+     WHERE a.grantee = 0)), published AS (SELECT c.relname FROM pg_class c \
+     WHERE c.relnamespace = current_schema()::regnamespace AND c.relname = ANY($4)) \
+     SELECT must, statement FROM ( SELECT 1, TRUE, format('CREATE ROLE %I LOGIN', role) FROM me \
+     WHERE verifier IS NOT NULL AND NOT EXISTS (SELECT 1 FROM pg_roles WHERE rolname = role) \
+     UNION ALL SELECT 2, NOT kept, format('ALTER ROLE %I LOGIN PASSWORD %L', role, verifier) \
+     FROM me WHERE verifier IS NOT NULL UNION ALL SELECT 3, FALSE, format('ALTER ROLE %I \
+     SET default_transaction_read_only = on', role) FROM me WHERE verifier IS NOT NULL UNION ALL \
+     SELECT 3, FALSE, format('REVOKE %I FROM %I', g.rolname, role) \
+     FROM me, pg_auth_members m, pg_roles g, pg_roles r WHERE g.oid = m.roleid \
+     AND r.oid = m.member AND r.rolname = role UNION ALL \
+     SELECT 3, FALSE, format('GRANT %I TO %I', role, current_user) FROM me \
+     WHERE verifier IS NOT NULL AND NOT super UNION ALL \
+     SELECT 4, FALSE, format('GRANT TEMPORARY ON DATABASE %I TO %I, %I', base, owner, \
+     current_user) FROM me UNION ALL \
+     SELECT 5, FALSE, format('REVOKE TEMPORARY, CREATE ON DATABASE %I FROM PUBLIC', base) FROM me \
+     UNION ALL SELECT 5, FALSE, format('REVOKE ALL ON DATABASE %I FROM %I', base, role) FROM me \
+     UNION ALL SELECT 6, FALSE, format('GRANT CONNECT ON DATABASE %I TO %I', base, role) FROM me \
+     UNION ALL SELECT 7, FALSE, format('GRANT CREATE, USAGE ON SCHEMA %I TO %I', place, owner) \
+     FROM me UNION ALL SELECT 8, FALSE, format('REVOKE CREATE ON SCHEMA %I \
+     FROM PUBLIC, %I', place, role) FROM me UNION ALL \
+     SELECT 8, FALSE, format('GRANT USAGE ON SCHEMA %I TO %I', place, role) FROM me UNION ALL \
+     SELECT 9, TRUE, format('REVOKE ALL ON ALL TABLES IN SCHEMA %I FROM %I', place, role) FROM me \
+     UNION ALL SELECT 9, TRUE, format('REVOKE ALL ON ALL SEQUENCES IN SCHEMA %I \
+     FROM %I', place, role) FROM me UNION ALL SELECT 10, TRUE, format('GRANT \
+     SELECT ON %I.%I TO %I', place, relname, role) FROM me, published UNION ALL \
+     SELECT 11, FALSE, format('GRANT EXECUTE ON FUNCTION %s TO %I, %I', name, owner, \
+     current_user) FROM me, acting UNION ALL \
+     SELECT 12, FALSE, format('REVOKE EXECUTE ON FUNCTION %s FROM PUBLIC', name) \
+     FROM me, acting ) AS s (step, must, statement) ORDER BY step, statement";
 
 /// Applies the privileges in one transaction, serializing concurrent callers. Setting a reused
 /// password may fail, because the table owner can grant access but may not be allowed to alter
@@ -208,7 +213,7 @@ pub(super) async fn execute_statements(
 ) -> std::result::Result<(), sqlx::Error> {
     for (required, statement) in statements {
         let mut step = tx.begin().await?;
-        let result = run(&mut step, statement).await;
+        let result = execute_raw(&mut step, statement).await;
         match result {
             Ok(()) => step.commit().await?,
             Err(error) if required => return Err(error),
@@ -222,19 +227,24 @@ pub(super) async fn execute_statements(
     clippy::disallowed_types,
     reason = "GRANT and its like take no parameters; the server wrote the text"
 )]
-async fn run(
+async fn execute_raw(
     step: &mut sqlx::Transaction<'_, sqlx::Postgres>,
     statement: String,
 ) -> std::result::Result<(), sqlx::Error> {
     sqlx::raw_sql(sqlx::AssertSqlSafe(statement)).execute(&mut **step).await.map(drop)
 }
 
-async fn store_credentials(db: &Database, role: &str, password: Option<&str>, extra_privileges: &[String]) -> Result<()> {
+async fn store_credentials(
+    db: &Database,
+    role: &str,
+    password: Option<&str>,
+    extra_privileges: &[String],
+) -> Result<()> {
     on_writer!(db, p => sqlx::query(
-        "/* goals_role::store_credentials */ INSERT INTO goals_role (id, role, password, checked_at, remains) \
-         VALUES (1, $1, $2, (SELECT now FROM clock), $3) \
+        "/* goals_role::store_credentials */ INSERT INTO goals_role (id, role, password, \
+         checked_at, excess_privileges) VALUES (1, $1, $2, (SELECT now FROM clock), $3) \
          ON CONFLICT (id) DO UPDATE SET role = excluded.role, password = excluded.password, \
-           checked_at = excluded.checked_at, remains = excluded.remains",
+         checked_at = excluded.checked_at, excess_privileges = excluded.excess_privileges",
     )
     .bind(role).bind(password).bind(Json(extra_privileges)).execute(p).await.map(drop))
     .sql_context("storing the goals role")
@@ -243,4 +253,44 @@ async fn store_credentials(db: &Database, role: &str, password: Option<&str>, ex
 async fn delete_credentials(db: &Database) -> Result<()> {
     on_writer!(db, p => sqlx::query("/* goals_role::delete_credentials */ DELETE FROM goals_role").execute(p).await.map(drop))
         .sql_context("deleting the goals role's credentials")
+}
+
+/// Encodes fresh random bytes as a password.
+fn encode_password(secret: &[u8; 32]) -> String {
+    URL_SAFE_NO_PAD.encode(secret)
+}
+
+/// Returns `SCRAM-SHA-256$4096:salt$stored:server` with a random salt.
+fn scram_verifier(password: &str) -> String {
+    postgres_protocol::password::scram_sha_256(password.as_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use base64::engine::general_purpose::STANDARD;
+    use postgres_protocol::authentication::sasl::{ChannelBinding, ScramSha256};
+    use trued_model::hmac::hmac;
+
+    #[test]
+    fn verifier_uses_scram_with_default_iterations() {
+        assert!(scram_verifier("password").starts_with("SCRAM-SHA-256$4096:"));
+    }
+
+    /// The library exposes PBKDF2 with a chosen salt only through its SCRAM client. The client
+    /// accepts this server signature only if it derives the key of the published test vector.
+    #[test]
+    fn pbkdf2_matches_test_vector() {
+        let key = hex::decode("c5e478d59288c841aa530db6845c4c8d962893a001ce4e11a4963873aa98134a")
+            .unwrap();
+        let mut client = ScramSha256::new(b"password", ChannelBinding::unsupported());
+        let client_first = String::from_utf8(client.message().to_vec()).unwrap();
+        let nonce = client_first.strip_prefix("n,,n=,r=").unwrap();
+        let server_first = format!("r={nonce}server,s={},i=4096", STANDARD.encode("salt"));
+        client.update(server_first.as_bytes()).unwrap();
+
+        let transcript = format!("n=,r={nonce},{server_first},c=biws,r={nonce}server");
+        let signature = hmac(&hmac(&key, b"Server Key"), transcript.as_bytes());
+        client.finish(format!("v={}", STANDARD.encode(signature)).as_bytes()).unwrap();
+    }
 }

@@ -1,6 +1,6 @@
 //! Prunes history by age: oldest first, by index, in bounded transactions.
-use super::{Database, SqlContext, Result, on, on_writer};
-use trued_model::Millis;
+use super::{Database, Result, SqlContext, on, on_writer};
+use trued_model::Timestamp;
 
 /// Tables that grow over time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,8 +21,14 @@ pub enum HistoryTable {
 
 impl HistoryTable {
     /// All variants.
-    pub const ALL: [Self; 6] =
-        [Self::Findings, Self::Attempts, Self::Evaluations, Self::Pushes, Self::Audit, Self::Observations];
+    pub const ALL: [Self; 6] = [
+        Self::Findings,
+        Self::Attempts,
+        Self::Evaluations,
+        Self::Pushes,
+        Self::Audit,
+        Self::Observations,
+    ];
 
     /// Returns a human-readable name.
     #[must_use]
@@ -43,7 +49,12 @@ impl HistoryTable {
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn prune(db: &Database, history: HistoryTable, before: Millis, limit: i64) -> Result<u64> {
+pub async fn prune(
+    db: &Database,
+    history: HistoryTable,
+    before: Timestamp,
+    limit: i64,
+) -> Result<u64> {
     let sql = match history {
         HistoryTable::Findings => {
             "/* history::findings */ DELETE FROM finding_history WHERE id IN \
@@ -51,32 +62,32 @@ pub async fn prune(db: &Database, history: HistoryTable, before: Millis, limit: 
         }
         // A stuck finding keeps its attempt history until an operator resolves it.
         HistoryTable::Attempts => {
-            "/* history::attempts */ DELETE FROM attempt_history WHERE id IN \
-             (SELECT h.id FROM attempt_history h WHERE h.finished_at < $1 \
-                 AND NOT EXISTS (SELECT 1 FROM findings f WHERE f.id = h.finding_id AND f.state = 'stuck') \
-               ORDER BY h.finished_at LIMIT $2)"
+            "/* history::attempts */ DELETE FROM attempt_history WHERE id IN (SELECT h.id \
+             FROM attempt_history h WHERE h.finished_at < $1 AND NOT EXISTS (SELECT 1 \
+             FROM findings f WHERE f.id = h.finding_id AND f.state = 'stuck') \
+             ORDER BY h.finished_at LIMIT $2)"
         }
         HistoryTable::Evaluations => {
             "/* history::evaluations */ DELETE FROM evaluations WHERE id IN \
-             (SELECT id FROM evaluations WHERE began_at < $1 ORDER BY began_at LIMIT $2)"
+             (SELECT id FROM evaluations WHERE started_at < $1 ORDER BY started_at LIMIT $2)"
         }
         // A pending adoption is checked against later pushes, however long its fileserver is
         // offline.
         HistoryTable::Pushes => {
-            "/* history::pushes */ DELETE FROM pushes WHERE id IN \
-             (SELECT u.id FROM pushes u WHERE u.closed_at < $1 \
-                 AND NOT EXISTS (SELECT 1 FROM adoptions a WHERE a.repository_id = u.repository_id) \
-               ORDER BY u.closed_at LIMIT $2)"
+            "/* history::pushes */ DELETE FROM pushes WHERE id IN (SELECT u.id FROM pushes u \
+             WHERE u.closed_at < $1 AND NOT EXISTS (SELECT 1 FROM adoptions a \
+             WHERE a.repository_id = u.repository_id) ORDER BY u.closed_at LIMIT $2)"
         }
         // IDs are in time order, so only the first rows need to be examined.
         HistoryTable::Audit => {
-            "/* history::audit */ DELETE FROM audit WHERE at < $1 AND id IN \
-             (SELECT id FROM audit ORDER BY id LIMIT $2)"
+            "/* history::audit */ DELETE FROM audit_log WHERE at < $1 AND id IN \
+             (SELECT id FROM audit_log ORDER BY id LIMIT $2)"
         }
         // The table is small: one row per observer and fileserver.
         HistoryTable::Observations => {
-            "/* history::observations */ DELETE FROM observations WHERE (observer, fileserver_id) IN \
-             (SELECT observer, fileserver_id FROM observations WHERE at < $1 LIMIT $2)"
+            "/* history::observations */ DELETE FROM observations \
+             WHERE (observer, fileserver_id) IN (SELECT observer, fileserver_id FROM observations \
+             WHERE at < $1 LIMIT $2)"
         }
     };
     on_writer!(db, p => sqlx::query(sql).bind(before).bind(limit)
@@ -117,13 +128,13 @@ impl RoutineHistory {
 pub async fn prune_routine(
     db: &Database,
     routine: RoutineHistory,
-    from: Millis,
-    before: Millis,
+    from: Timestamp,
+    before: Timestamp,
     limit: i64,
-) -> Result<(u64, Millis)> {
+) -> Result<(u64, Timestamp)> {
     let (batch_end_sql, sql) = match routine {
         RoutineHistory::Attempts => (
-            "/* history::slice_of_attempts */ SELECT finished_at FROM attempt_history \
+            "/* history::attempts_batch */ SELECT finished_at FROM attempt_history \
               WHERE finished_at >= $1 AND finished_at < $2 ORDER BY finished_at LIMIT 1 OFFSET $3",
             "/* history::routine_attempts */ DELETE FROM attempt_history WHERE id IN \
              (SELECT h.id FROM attempt_history h WHERE h.finished_at >= $1 AND h.finished_at < $2 \
@@ -132,15 +143,15 @@ pub async fn prune_routine(
                ORDER BY h.finished_at LIMIT $3)",
         ),
         RoutineHistory::Findings => (
-            "/* history::slice_of_findings */ SELECT closed_at FROM finding_history \
+            "/* history::findings_batch */ SELECT closed_at FROM finding_history \
               WHERE closed_at >= $1 AND closed_at < $2 ORDER BY closed_at LIMIT 1 OFFSET $3",
-            "/* history::routine_findings */ DELETE FROM finding_history WHERE id IN \
-             (SELECT h.id FROM finding_history h WHERE h.closed_at >= $1 AND h.closed_at < $2 \
-                 AND h.repair IN ('verify', 'scrub', 'repack') AND h.tries = 0 AND h.ineffective = 0 \
-               ORDER BY h.closed_at LIMIT $3)",
+            "/* history::routine_findings */ DELETE FROM finding_history WHERE id IN (SELECT h.id \
+             FROM finding_history h WHERE h.closed_at >= $1 AND h.closed_at < $2 \
+             AND h.repair IN ('verify', 'scrub', 'repack') AND h.tries = 0 AND h.ineffective = 0 \
+             ORDER BY h.closed_at LIMIT $3)",
         ),
     };
-    let last: Option<Millis> = on!(db, p => sqlx::query_scalar(batch_end_sql)
+    let last: Option<Timestamp> = on!(db, p => sqlx::query_scalar(batch_end_sql)
         .bind(from).bind(before).bind(limit - 1).fetch_optional(p).await)
     .sql_context("finding the end of a history batch")?;
     let next = last.map_or(before, |last| last + 1);

@@ -3,22 +3,22 @@
 use super::repositories::lock_all;
 use super::transaction::{Tx, retrying, within};
 use super::values::Ids;
-use super::{Database, SqlContext, Result, on, on_writer};
-use trued_model::Millis;
-use trued_model::id::{FileserverId, RepositoryId};
+use super::{Database, Result, SqlContext, on, on_writer};
 use sqlx::types::Json;
+use trued_model::DurationMs;
+use trued_model::id::{FileserverId, RepositoryId};
 
 /// Repositories per transaction. A fileserver that lost all its data must not lock the whole fleet.
 const BATCH_SIZE: usize = 1_000;
 /// A push that closed this recently may be newer than the agent's report.
-const RECENT_PUSH_MS: Millis = 60_000;
+const RECENT_PUSH_MS: DurationMs = 60_000;
 
 /// Returns the repositories with a live or leaving replica on a fileserver, ordered by ID, starting
 /// after `after`.
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn expected(
+pub async fn expected_repositories(
     db: &Database,
     fileserver: FileserverId,
     after: RepositoryId,
@@ -38,7 +38,7 @@ pub async fn expected(
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn known(
+pub async fn known_repositories(
     db: &Database,
     fileserver: FileserverId,
     ids: &[RepositoryId],
@@ -66,16 +66,20 @@ fn to_ids(ids: &[RepositoryId]) -> Ids {
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn ahead_of_database(db: &Database, journalled: &[(RepositoryId, i64)]) -> Result<Vec<(RepositoryId, i64)>> {
+pub async fn ahead_of_database(
+    db: &Database,
+    journalled: &[(RepositoryId, i64)],
+) -> Result<Vec<(RepositoryId, i64)>> {
     let sql = db.engine().sql(
-        "/* inventory::ahead_of_database, sqlite */ SELECT p.id, s.value->>'version' FROM json_each($1) AS s \
-           JOIN repositories p ON p.id = s.value->>'id' \
-          WHERE p.version < s.value->>'version' AND p.removed_at IS NULL \
-            AND NOT EXISTS (SELECT 1 FROM pushes u WHERE u.repository_id = p.id AND u.state = 'open') ORDER BY p.id",
+        "/* inventory::ahead_of_database, sqlite */ SELECT p.id, s.value->>'version' \
+         FROM json_each($1) AS s JOIN repositories p ON p.id = s.value->>'id' \
+         WHERE p.version < s.value->>'version' AND p.removed_at IS NULL AND NOT EXISTS (SELECT 1 \
+         FROM pushes u WHERE u.repository_id = p.id AND u.state = 'open') ORDER BY p.id",
         "/* inventory::ahead_of_database, postgres */ SELECT p.id, s.version \
-           FROM jsonb_to_recordset($1) AS s (id BIGINT, version BIGINT) JOIN repositories p ON p.id = s.id \
-          WHERE p.version < s.version AND p.removed_at IS NULL \
-            AND NOT EXISTS (SELECT 1 FROM pushes u WHERE u.repository_id = p.id AND u.state = 'open') ORDER BY p.id",
+         FROM jsonb_to_recordset($1) AS s (id BIGINT, version BIGINT) \
+         JOIN repositories p ON p.id = s.id WHERE p.version < s.version AND p.removed_at IS NULL \
+         AND NOT EXISTS (SELECT 1 FROM pushes u WHERE u.repository_id = p.id \
+         AND u.state = 'open') ORDER BY p.id",
     );
     on!(db, p => sqlx::query_as(sql).bind(Json(version_rows(journalled))).fetch_all(p).await)
         .sql_context("checking for replicas ahead of the database")
@@ -94,16 +98,19 @@ pub async fn rolled_back(
     journalled: &[(RepositoryId, i64)],
 ) -> Result<Vec<RepositoryId>> {
     let sql = db.engine().sql(
-        "/* inventory::rolled_back, sqlite */ SELECT r.repository_id FROM json_each($2) AS s \
-           CROSS JOIN replicas r ON r.repository_id = s.value->>'id' AND r.fileserver_id = $1 \
-          WHERE r.in_sync AND r.version > s.value->>'version' \
-            AND NOT EXISTS (SELECT 1 FROM pushes u WHERE u.repository_id = r.repository_id \
-                               AND (u.closed_at IS NULL OR u.closed_at > (SELECT now FROM clock) - $3)) ORDER BY r.repository_id",
-        "/* inventory::rolled_back, postgres */ SELECT r.repository_id FROM jsonb_to_recordset($2) AS s (id BIGINT, version BIGINT) \
-           JOIN replicas r ON r.repository_id = s.id AND r.fileserver_id = $1 \
-          WHERE r.in_sync AND r.version > s.version \
-            AND NOT EXISTS (SELECT 1 FROM pushes u WHERE u.repository_id = r.repository_id \
-                               AND (u.closed_at IS NULL OR u.closed_at > (SELECT now FROM clock) - $3)) ORDER BY r.repository_id",
+        "/* inventory::rolled_back, sqlite */ SELECT r.repository_id \
+         FROM json_each($2) AS s CROSS JOIN replicas r ON r.repository_id = s.value->>'id' \
+         AND r.fileserver_id = $1 WHERE r.in_sync AND r.version > s.value->>'version' \
+         AND NOT EXISTS (SELECT 1 FROM pushes u WHERE u.repository_id = r.repository_id \
+         AND (u.closed_at IS NULL OR u.closed_at > (SELECT now FROM clock) - $3)) \
+         ORDER BY r.repository_id",
+        "/* inventory::rolled_back, postgres */ SELECT r.repository_id \
+         FROM jsonb_to_recordset($2) AS s (id BIGINT, version BIGINT) \
+         JOIN replicas r ON r.repository_id = s.id AND r.fileserver_id = $1 WHERE r.in_sync \
+         AND r.version > s.version AND NOT EXISTS (SELECT 1 FROM pushes u \
+         WHERE u.repository_id = r.repository_id \
+         AND (u.closed_at IS NULL OR u.closed_at > (SELECT now FROM clock) - $3)) \
+         ORDER BY r.repository_id",
     );
     on!(db, p => sqlx::query_scalar(sql)
         .bind(fileserver).bind(Json(version_rows(journalled))).bind(RECENT_PUSH_MS).fetch_all(p).await)
@@ -126,12 +133,14 @@ pub struct InventoryDiff {
     pub consistent: Vec<RepositoryId>,
 }
 
+/// JSON form of a repository ID and its inventory generation.
 #[derive(serde::Serialize)]
 struct GenerationRow {
     id: i64,
     generation: i64,
 }
 
+/// JSON form of a repository ID and its journalled version.
 #[derive(serde::Serialize)]
 struct VersionRow {
     id: i64,
@@ -145,7 +154,11 @@ struct VersionRow {
 /// # Errors
 /// Fails on a database error. Earlier batches stay committed and the next comparison records the
 /// rest.
-pub async fn record(db: &Database, fileserver: FileserverId, differences: &InventoryDiff) -> Result<u64> {
+pub async fn record(
+    db: &Database,
+    fileserver: FileserverId,
+    differences: &InventoryDiff,
+) -> Result<u64> {
     let mut rows = 0;
     for chunk in differences.missing.chunks(BATCH_SIZE) {
         rows += retrying!(flag_missing(db, fileserver, chunk).await)?;
@@ -157,11 +170,11 @@ pub async fn record(db: &Database, fileserver: FileserverId, differences: &Inven
         rows += retrying!(flag_untracked(db, fileserver, chunk).await)?;
     }
     for chunk in differences.ahead.chunks(BATCH_SIZE) {
-        rows += record_lost_history(db, fileserver, chunk).await?;
+        rows += record_replicas_ahead(db, fileserver, chunk).await?;
     }
     for chunk in differences.consistent.chunks(BATCH_SIZE) {
         rows += clear_flags(db, fileserver, &to_ids(chunk)).await?;
-        rows += clear_lost_history(db, fileserver, &to_ids(chunk)).await?;
+        rows += clear_replicas_ahead(db, fileserver, &to_ids(chunk)).await?;
     }
     Ok(rows)
 }
@@ -174,20 +187,26 @@ fn version_rows(chunk: &[(RepositoryId, i64)]) -> Vec<VersionRow> {
     chunk.iter().map(|&(id, version)| VersionRow { id: id.0, version }).collect()
 }
 
-async fn flag_missing(db: &Database, fileserver: FileserverId, chunk: &[(RepositoryId, i64)]) -> Result<u64> {
+async fn flag_missing(
+    db: &Database,
+    fileserver: FileserverId,
+    chunk: &[(RepositoryId, i64)],
+) -> Result<u64> {
     let context = "flagging missing replicas";
     let ids = Ids(chunk.iter().map(|(id, _)| id.0).collect());
     let mut tx = Tx::begin(db).await?;
     lock_all(&mut tx, &ids).await?;
     let sql = tx.engine().sql(
-        "/* inventory::flag_missing, sqlite */ UPDATE replicas SET checksum = NULL, checksum_key = NULL, in_sync = FALSE, \
-           out_of_sync_since = COALESCE(out_of_sync_since, (SELECT now FROM clock)) \
-          WHERE fileserver_id = $1 AND repository_id IN (SELECT value FROM json_each($2)) \
-            AND state IN ('live', 'leaving') AND (in_sync OR checksum IS NOT NULL)",
-        "/* inventory::flag_missing, postgres */ UPDATE replicas SET checksum = NULL, checksum_key = NULL, in_sync = FALSE, \
-           out_of_sync_since = COALESCE(out_of_sync_since, (SELECT now FROM clock)) \
-          WHERE fileserver_id = $1 AND repository_id = ANY($2) \
-            AND state IN ('live', 'leaving') AND (in_sync OR checksum IS NOT NULL)",
+        "/* inventory::flag_missing, sqlite */ UPDATE replicas \
+         SET checksum = NULL, checksum_key = NULL, in_sync = FALSE, out_of_sync_since = \
+         COALESCE(out_of_sync_since, (SELECT now FROM clock)) WHERE fileserver_id = $1 \
+         AND repository_id IN (SELECT value FROM json_each($2)) AND state IN ('live', 'leaving') \
+         AND (in_sync OR checksum IS NOT NULL)",
+        "/* inventory::flag_missing, postgres */ UPDATE replicas \
+         SET checksum = NULL, checksum_key = NULL, in_sync = FALSE, out_of_sync_since = \
+         COALESCE(out_of_sync_since, (SELECT now FROM clock)) WHERE fileserver_id = $1 \
+         AND repository_id = ANY($2) AND state IN ('live', 'leaving') \
+         AND (in_sync OR checksum IS NOT NULL)",
     );
     let replicas = within!(&mut tx, c => sqlx::query(sql).bind(fileserver).bind(&ids)
         .execute(c).await.map(|result| result.rows_affected()))
@@ -197,7 +216,11 @@ async fn flag_missing(db: &Database, fileserver: FileserverId, chunk: &[(Reposit
     Ok(replicas + flags)
 }
 
-async fn flag_changed(db: &Database, fileserver: FileserverId, chunk: &[(RepositoryId, i64)]) -> Result<u64> {
+async fn flag_changed(
+    db: &Database,
+    fileserver: FileserverId,
+    chunk: &[(RepositoryId, i64)],
+) -> Result<u64> {
     let mut tx = Tx::begin(db).await?;
     let flags = flag(&mut tx, fileserver, "changed", chunk).await?;
     tx.commit().await?;
@@ -213,95 +236,110 @@ async fn flag(
     chunk: &[(RepositoryId, i64)],
 ) -> Result<u64> {
     let sql = tx.engine().sql(
-        "/* inventory::flag, sqlite */ INSERT INTO inventory (repository_id, fileserver_id, found, generation, since) \
-         SELECT r.repository_id, r.fileserver_id, $2, s.value->>'generation', (SELECT now FROM clock) \
-           FROM json_each($3) AS s JOIN replicas r ON r.repository_id = s.value->>'id' AND r.fileserver_id = $1 \
-          WHERE r.state IN ('live', 'leaving') \
-         ON CONFLICT (repository_id, fileserver_id) DO UPDATE SET found = excluded.found, \
-            generation = excluded.generation, \
-            since = CASE WHEN inventory.found = excluded.found THEN inventory.since ELSE excluded.since END \
-          WHERE inventory.found <> excluded.found \
-             OR (excluded.found = 'changed' AND inventory.generation < excluded.generation)",
-        "/* inventory::flag, postgres */ INSERT INTO inventory (repository_id, fileserver_id, found, generation, since) \
-         SELECT r.repository_id, r.fileserver_id, CAST($2 AS TEXT), s.generation, (SELECT now FROM clock) \
-           FROM jsonb_to_recordset($3) AS s (id BIGINT, generation BIGINT) \
-           JOIN replicas r ON r.repository_id = s.id AND r.fileserver_id = $1 \
-          WHERE r.state IN ('live', 'leaving') \
-         ON CONFLICT (repository_id, fileserver_id) DO UPDATE SET found = excluded.found, \
-            generation = excluded.generation, \
-            since = CASE WHEN inventory.found = excluded.found THEN inventory.since ELSE excluded.since END \
-          WHERE inventory.found <> excluded.found \
-             OR (excluded.found = 'changed' AND inventory.generation < excluded.generation)",
+        "/* inventory::flag, sqlite */ INSERT INTO inventory_drift (repository_id, fileserver_id, \
+         found, generation, since) SELECT r.repository_id, r.fileserver_id, $2, \
+         s.value->>'generation', (SELECT now FROM clock) FROM json_each($3) AS s \
+         JOIN replicas r ON r.repository_id = s.value->>'id' AND r.fileserver_id = $1 \
+         WHERE r.state IN ('live', 'leaving') \
+         ON CONFLICT (repository_id, fileserver_id) DO UPDATE \
+         SET found = excluded.found, generation = excluded.generation, since = CASE WHEN \
+         inventory_drift.found = excluded.found THEN inventory_drift.since ELSE excluded.since \
+         END WHERE inventory_drift.found <> excluded.found OR (excluded.found = 'changed' \
+         AND inventory_drift.generation < excluded.generation)",
+        "/* inventory::flag, postgres */ INSERT INTO inventory_drift (repository_id, \
+         fileserver_id, found, generation, since) \
+         SELECT r.repository_id, r.fileserver_id, CAST($2 AS TEXT), s.generation, (SELECT now \
+         FROM clock) FROM jsonb_to_recordset($3) AS s (id BIGINT, generation BIGINT) \
+         JOIN replicas r ON r.repository_id = s.id AND r.fileserver_id = $1 \
+         WHERE r.state IN ('live', 'leaving') \
+         ON CONFLICT (repository_id, fileserver_id) DO UPDATE \
+         SET found = excluded.found, generation = excluded.generation, since = CASE WHEN \
+         inventory_drift.found = excluded.found THEN inventory_drift.since ELSE excluded.since \
+         END WHERE inventory_drift.found <> excluded.found OR (excluded.found = 'changed' \
+         AND inventory_drift.generation < excluded.generation)",
     );
     within!(tx, c => sqlx::query(sql).bind(fileserver).bind(kind).bind(Json(generation_rows(chunk)))
         .execute(c).await.map(|result| result.rows_affected()))
     .sql_context("flagging replicas")
 }
 
-async fn flag_untracked(db: &Database, fileserver: FileserverId, chunk: &[(RepositoryId, i64)]) -> Result<u64> {
+async fn flag_untracked(
+    db: &Database,
+    fileserver: FileserverId,
+    chunk: &[(RepositoryId, i64)],
+) -> Result<u64> {
     let sql = db.engine().sql(
-        "/* inventory::flag_untracked, sqlite */ INSERT INTO inventory (repository_id, fileserver_id, found, generation, \
-                since) \
+        "/* inventory::flag_untracked, sqlite */ INSERT INTO inventory_drift (repository_id, \
+         fileserver_id, found, generation, since) \
          SELECT s.value->>'id', $1, 'untracked', s.value->>'generation', (SELECT now FROM clock) \
-           FROM json_each($2) AS s \
-          WHERE s.value->>'id' NOT IN (SELECT id FROM imports) \
-            AND NOT EXISTS (SELECT 1 FROM replicas r \
-                             WHERE r.repository_id = s.value->>'id' AND r.fileserver_id = $1) \
-         ON CONFLICT (repository_id, fileserver_id) DO UPDATE SET found = excluded.found, \
-            generation = excluded.generation, since = excluded.since WHERE inventory.found <> excluded.found",
-        "/* inventory::flag_untracked, postgres */ INSERT INTO inventory (repository_id, fileserver_id, found, generation, \
-                since) \
+         FROM json_each($2) AS s WHERE s.value->>'id' NOT IN (SELECT id FROM imports) \
+         AND NOT EXISTS (SELECT 1 FROM replicas r WHERE r.repository_id = s.value->>'id' \
+         AND r.fileserver_id = $1) ON CONFLICT (repository_id, fileserver_id) DO UPDATE \
+         SET found = excluded.found, generation = excluded.generation, since = excluded.since \
+         WHERE inventory_drift.found <> excluded.found",
+        "/* inventory::flag_untracked, postgres */ INSERT INTO inventory_drift (repository_id, \
+         fileserver_id, found, generation, since) \
          SELECT s.id, $1, 'untracked', s.generation, (SELECT now FROM clock) \
-           FROM jsonb_to_recordset($2) AS s (id BIGINT, generation BIGINT) \
-          WHERE s.id NOT IN (SELECT id FROM imports) \
-            AND NOT EXISTS (SELECT 1 FROM replicas r WHERE r.repository_id = s.id AND r.fileserver_id = $1) \
-         ON CONFLICT (repository_id, fileserver_id) DO UPDATE SET found = excluded.found, \
-            generation = excluded.generation, since = excluded.since WHERE inventory.found <> excluded.found",
+         FROM jsonb_to_recordset($2) AS s (id BIGINT, generation BIGINT) \
+         WHERE s.id NOT IN (SELECT id FROM imports) AND NOT EXISTS (SELECT 1 FROM replicas r \
+         WHERE r.repository_id = s.id AND r.fileserver_id = $1) \
+         ON CONFLICT (repository_id, fileserver_id) DO UPDATE \
+         SET found = excluded.found, generation = excluded.generation, since = excluded.since \
+         WHERE inventory_drift.found <> excluded.found",
     );
     on_writer!(db, p => sqlx::query(sql).bind(fileserver).bind(Json(generation_rows(chunk)))
         .execute(p).await.map(|result| result.rows_affected()))
     .sql_context("flagging untracked replicas")
 }
 
-async fn record_lost_history(db: &Database, fileserver: FileserverId, chunk: &[(RepositoryId, i64)]) -> Result<u64> {
+async fn record_replicas_ahead(
+    db: &Database,
+    fileserver: FileserverId,
+    chunk: &[(RepositoryId, i64)],
+) -> Result<u64> {
     let sql = db.engine().sql(
-        "/* inventory::record_lost_history, sqlite */ INSERT INTO lost_histories (repository_id, fileserver_id, version, since) \
-         SELECT s.value->>'id', $1, s.value->>'version', (SELECT now FROM clock) FROM json_each($2) AS s WHERE true \
+        "/* inventory::record_replicas_ahead, sqlite */ INSERT INTO replicas_ahead \
+         (repository_id, fileserver_id, version, since) \
+         SELECT s.value->>'id', $1, s.value->>'version', (SELECT now FROM clock) \
+         FROM json_each($2) AS s WHERE true ON CONFLICT (repository_id, fileserver_id) DO UPDATE \
+         SET version = excluded.version WHERE replicas_ahead.version <> excluded.version",
+        "/* inventory::record_replicas_ahead, postgres */ INSERT INTO replicas_ahead \
+         (repository_id, fileserver_id, version, since) SELECT s.id, $1, s.version, (SELECT now \
+         FROM clock) FROM jsonb_to_recordset($2) AS s (id BIGINT, version BIGINT) \
          ON CONFLICT (repository_id, fileserver_id) DO UPDATE SET version = excluded.version \
-          WHERE lost_histories.version <> excluded.version",
-        "/* inventory::record_lost_history, postgres */ INSERT INTO lost_histories (repository_id, fileserver_id, version, since) \
-         SELECT s.id, $1, s.version, (SELECT now FROM clock) \
-           FROM jsonb_to_recordset($2) AS s (id BIGINT, version BIGINT) \
-         ON CONFLICT (repository_id, fileserver_id) DO UPDATE SET version = excluded.version \
-          WHERE lost_histories.version <> excluded.version",
+         WHERE replicas_ahead.version <> excluded.version",
     );
     on_writer!(db, p => sqlx::query(sql).bind(fileserver).bind(Json(version_rows(chunk)))
         .execute(p).await.map(|result| result.rows_affected()))
     .sql_context("flagging replicas ahead of the database")
 }
 
-/// Clears the lost-history records of these replicas if the database has caught up or the case was
-/// resolved.
-async fn clear_lost_history(db: &Database, fileserver: FileserverId, ids: &Ids) -> Result<u64> {
+/// Deletes the `replicas_ahead` rows of these replicas if the database has caught up or the
+/// repository no longer exists.
+async fn clear_replicas_ahead(db: &Database, fileserver: FileserverId, ids: &Ids) -> Result<u64> {
     let sql = db.engine().sql(
-        "/* inventory::clear_lost_history, sqlite */ DELETE FROM lost_histories WHERE fileserver_id = $1 \
-            AND repository_id IN (SELECT value FROM json_each($2)) \
-            AND version <= COALESCE((SELECT p.version FROM repositories p WHERE p.id = lost_histories.repository_id), version)",
-        "/* inventory::clear_lost_history, postgres */ DELETE FROM lost_histories WHERE fileserver_id = $1 \
-            AND repository_id = ANY($2) \
-            AND version <= COALESCE((SELECT p.version FROM repositories p WHERE p.id = lost_histories.repository_id), version)",
+        "/* inventory::clear_replicas_ahead, sqlite */ DELETE FROM replicas_ahead \
+         WHERE fileserver_id = $1 AND repository_id IN (SELECT value FROM json_each($2)) \
+         AND version <= COALESCE((SELECT p.version FROM repositories p \
+         WHERE p.id = replicas_ahead.repository_id), version)",
+        "/* inventory::clear_replicas_ahead, postgres */ DELETE FROM replicas_ahead \
+         WHERE fileserver_id = $1 AND repository_id = ANY($2) \
+         AND version <= COALESCE((SELECT p.version FROM repositories p \
+         WHERE p.id = replicas_ahead.repository_id), version)",
     );
     on_writer!(db, p => sqlx::query(sql).bind(fileserver).bind(ids)
         .execute(p).await.map(|result| result.rows_affected()))
-    .sql_context("clearing lost-history records")
+    .sql_context("clearing flags of replicas ahead of the database")
 }
 
 async fn clear_flags(db: &Database, fileserver: FileserverId, ids: &Ids) -> Result<u64> {
     let sql = db.engine().sql(
-        "/* inventory::consistent, sqlite */ DELETE FROM inventory WHERE fileserver_id = $1 \
-            AND repository_id IN (SELECT value FROM json_each($2)) AND found IN ('missing', 'untracked')",
-        "/* inventory::consistent, postgres */ DELETE FROM inventory WHERE fileserver_id = $1 \
-            AND repository_id = ANY($2) AND found IN ('missing', 'untracked')",
+        "/* inventory::consistent, sqlite */ DELETE FROM inventory_drift WHERE fileserver_id = $1 \
+         AND repository_id IN (SELECT value FROM json_each($2)) \
+         AND found IN ('missing', 'untracked')",
+        "/* inventory::consistent, postgres */ DELETE FROM inventory_drift \
+         WHERE fileserver_id = $1 AND repository_id = ANY($2) \
+         AND found IN ('missing', 'untracked')",
     );
     on_writer!(db, p => sqlx::query(sql).bind(fileserver).bind(ids)
         .execute(p).await.map(|result| result.rows_affected()))
@@ -313,12 +351,17 @@ async fn clear_flags(db: &Database, fileserver: FileserverId, ids: &Ids) -> Resu
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn request_verification(db: &Database, repository: RepositoryId, fileserver: FileserverId) -> Result<()> {
+pub async fn request_verification(
+    db: &Database,
+    repository: RepositoryId,
+    fileserver: FileserverId,
+) -> Result<()> {
     on_writer!(db, p => sqlx::query(
-        "/* inventory::request_verification */ INSERT INTO inventory (repository_id, fileserver_id, found, generation, since) \
-         SELECT r.repository_id, r.fileserver_id, 'changed', f.inventory_generation, (SELECT now FROM clock) \
-           FROM replicas r JOIN fileservers f ON f.id = r.fileserver_id \
-          WHERE r.repository_id = $1 AND r.fileserver_id = $2 AND r.state IN ('live', 'leaving') \
+        "/* inventory::request_verification */ INSERT INTO inventory_drift (repository_id, \
+         fileserver_id, found, generation, since) \
+         SELECT r.repository_id, r.fileserver_id, 'changed', f.inventory_generation, (SELECT now \
+         FROM clock) FROM replicas r JOIN fileservers f ON f.id = r.fileserver_id \
+         WHERE r.repository_id = $1 AND r.fileserver_id = $2 AND r.state IN ('live', 'leaving') \
          ON CONFLICT (repository_id, fileserver_id) DO NOTHING",
     )
     .bind(repository).bind(fileserver).execute(p).await.map(drop))
@@ -330,7 +373,11 @@ pub async fn request_verification(db: &Database, repository: RepositoryId, files
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn mark_unverified(db: &Database, repository: RepositoryId, fileserver: FileserverId) -> Result<()> {
+pub async fn mark_unverified(
+    db: &Database,
+    repository: RepositoryId,
+    fileserver: FileserverId,
+) -> Result<()> {
     on_writer!(db, p => sqlx::query(
         "/* inventory::mark_unverified */ UPDATE replicas SET verified_at = NULL \
           WHERE repository_id = $1 AND fileserver_id = $2 AND in_sync",
@@ -345,10 +392,11 @@ pub async fn mark_unverified(db: &Database, repository: RepositoryId, fileserver
 /// Fails on a database error.
 pub async fn count_unknown(db: &Database) -> Result<Vec<(String, i64)>> {
     on!(db, p => sqlx::query_as(
-        "/* inventory::count_unknown */ SELECT f.name, count(*) FROM inventory i JOIN fileservers f ON f.id = i.fileserver_id \
-          WHERE i.found = 'untracked' AND NOT EXISTS (SELECT 1 FROM repositories p WHERE p.id = i.repository_id) \
-            AND NOT EXISTS (SELECT 1 FROM tombstones t WHERE t.repository_id = i.repository_id) \
-          GROUP BY f.name ORDER BY f.name",
+        "/* inventory::count_unknown */ SELECT f.name, count(*) FROM inventory_drift i \
+         JOIN fileservers f ON f.id = i.fileserver_id WHERE i.found = 'untracked' \
+         AND NOT EXISTS (SELECT 1 FROM repositories p WHERE p.id = i.repository_id) \
+         AND NOT EXISTS (SELECT 1 FROM tombstones t WHERE t.repository_id = i.repository_id) \
+         GROUP BY f.name ORDER BY f.name",
     )
     .fetch_all(p).await)
     .sql_context("counting replicas of unknown repositories")

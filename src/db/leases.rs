@@ -1,20 +1,20 @@
 //! Named leases that expire by the database clock.
 //!
 //! A lease is a row rather than a session lock, so it survives a dropped connection.
-use super::{Database, SqlContext, Result, on, on_writer};
-use trued_model::Millis;
+use super::{Database, Result, SqlContext, on, on_writer};
+use trued_model::DurationMs;
 
 /// A lease that outlasts a new one by this much predates a backward clock step and may be taken
 /// over. Its holder may be dead, which would block the lease until the clock catches up. A live
 /// holder loses it, as after a forward clock step.
-const CLOCK_STEP_THRESHOLD_MS: Millis = 60_000;
+const CLOCK_STEP_THRESHOLD_MS: DurationMs = 60_000;
 
 /// Acquires or renews a lease for `ttl`, which must be the same for all contenders. Returns `false`
 /// if another holder has it.
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn acquire(db: &Database, name: &str, holder: &str, ttl: Millis) -> Result<bool> {
+pub async fn acquire(db: &Database, name: &str, holder: &str, ttl: DurationMs) -> Result<bool> {
     let acquired = on_writer!(db, p => sqlx::query(
         "/* leases::acquire */ INSERT INTO leases (name, holder, until) \
          SELECT $1, $2, now + CAST($3 AS BIGINT) FROM clock WHERE true \
@@ -33,10 +33,11 @@ pub async fn acquire(db: &Database, name: &str, holder: &str, ttl: Millis) -> Re
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn any_held(db: &Database, prefix: &str, ttl: Millis) -> Result<bool> {
+pub async fn any_held(db: &Database, prefix: &str, ttl: DurationMs) -> Result<bool> {
     on!(db, p => sqlx::query_scalar(
         "/* leases::any_held */ SELECT EXISTS (SELECT 1 FROM leases l, clock c \
-          WHERE l.name LIKE CAST($1 AS TEXT) || '%' AND l.until BETWEEN c.now AND c.now + CAST($2 AS BIGINT))",
+         WHERE l.name LIKE CAST($1 AS TEXT) || '%' AND l.until BETWEEN c.now \
+         AND c.now + CAST($2 AS BIGINT))",
     )
     .bind(prefix).bind(ttl)
     .fetch_one(p).await)

@@ -1,7 +1,7 @@
 //! Database access for SQLite and PostgreSQL. Contains all SQL except goal queries, one function
 //! per statement.
 //!
-//! Each statement starts with a label that names its function, so that it can be identified in the
+//! Each statement starts with a unique `module::name` label, so that it can be identified in the
 //! database's activity view. `/* attempts::claim */` runs unchanged on both engines; `/*
 //! attempts::claim, postgres */` and `/* attempts::claim, sqlite */` mark dialect variants. A test
 //! prepares every statement on its engines. Transactions are short and never span an agent call.
@@ -11,40 +11,48 @@
 //! PostgreSQL uses one pool, which is replaced when the server hangs, becomes read-only or fails
 //! over; no code depends on session state. Use `on!` for a read, `on_writer!` for a single write
 //! and `Tx` for a transaction.
+//!
+//! A fileserver and its replicas are *countable* if the replicas count towards the replication
+//! factor (`fileservers.counts_for_replication`).
 
-use trued_model::Millis;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
+use trued_model::Timestamp;
 
 pub use health::DatabaseHealth;
 
 pub mod address;
 pub mod attempts;
 pub mod audit;
+mod batcher;
+pub mod candidates;
+pub mod change_probes;
 pub mod circuit_breakers;
+pub mod components;
 pub mod dashboards_role;
 pub mod drains;
-pub mod evaluations;
-mod sqlite;
+pub mod error;
+pub mod events;
 pub mod fileservers;
 pub mod findings;
 pub mod fleet;
 pub mod flows;
-mod batcher;
+pub mod goal_overrides;
 pub mod goals;
 pub mod goals_role;
-pub mod events;
+pub mod health;
 pub mod history;
 pub mod inventory;
-mod pool_monitor;
 pub mod leases;
 pub mod limits;
-pub mod components;
+pub mod maintenance;
+pub mod maintenance_leases;
 pub mod pauses;
-mod pooler;
+mod pool_monitor;
+pub(crate) mod postgres;
 pub mod purges;
 pub mod pushes;
 pub mod quarantine;
@@ -57,22 +65,15 @@ pub mod report;
 pub mod repositories;
 pub mod routing;
 pub(crate) mod rows;
-pub mod synthetic_fleet;
 mod schema;
 pub mod scratch;
 pub mod scrubs;
-pub(crate) mod postgres;
-pub mod goal_overrides;
-pub mod health;
-pub mod maintenance_leases;
-pub mod candidates;
-pub mod maintenance;
+mod sqlite;
+pub mod synthetic_fleet;
 mod timeouts;
 pub mod tokens;
 pub(crate) mod transaction;
-pub mod triggers;
 pub(crate) mod values;
-pub mod error;
 
 #[cfg(any(test, feature = "test-util"))]
 pub mod testing;
@@ -86,8 +87,8 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// goal runs, and short statements need the remaining connections.
 const MAX_CONCURRENT_MERGES: usize = 8;
 
-/// Runs one read-only statement on either engine: `on!(db, p => sqlx::query_as("/* room::function
-/// */ SELECT …").bind(x).fetch_one(p).await)`.
+/// Runs one read-only statement on either engine:
+/// `on!(db, p => sqlx::query_as(sql).bind(x).fetch_one(p).await)`.
 macro_rules! on {
     ($db:expr, $pool:ident => $body:expr) => {
         match $db.pools() {
@@ -163,10 +164,10 @@ impl Engine {
 #[derive(Debug, thiserror::Error)]
 pub enum DatabaseError {
     /// The driver or the engine returned an error.
-    #[error("{doing}")]
+    #[error("{context}")]
     Sql {
         /// The operation that failed.
-        doing: &'static str,
+        context: &'static str,
         /// The underlying error.
         #[source]
         source: sqlx::Error,
@@ -212,12 +213,12 @@ impl DatabaseError {
 /// Adds a description of the failed operation to a sqlx error.
 pub(crate) trait SqlContext<T> {
     /// Wraps the error with a description such as `reading goal states`.
-    fn sql_context(self, sql_context: &'static str) -> Result<T>;
+    fn sql_context(self, context: &'static str) -> Result<T>;
 }
 
 impl<T> SqlContext<T> for std::result::Result<T, sqlx::Error> {
     fn sql_context(self, context: &'static str) -> Result<T> {
-        self.map_err(|source| DatabaseError::Sql { doing: context, source })
+        self.map_err(|source| DatabaseError::Sql { context, source })
     }
 }
 
@@ -257,7 +258,9 @@ impl Database {
     /// Fails if the URL scheme is unsupported or the database is unreachable for ten seconds.
     pub async fn open(url: &str) -> Result<Self> {
         let pools = if let Some(rest) = url.strip_prefix("sqlite:") {
-            Pools::Sqlite(sqlite::SqliteBackend::open(rest.strip_prefix("//").unwrap_or(rest)).await?)
+            Pools::Sqlite(
+                sqlite::SqliteBackend::open(rest.strip_prefix("//").unwrap_or(rest)).await?,
+            )
         } else if url.starts_with("postgres://") || url.starts_with("postgresql://") {
             Pools::Postgres(postgres::PostgresBackend::open(url).await?)
         } else {
@@ -265,7 +268,12 @@ impl Database {
                 "the database URL must start with sqlite: or postgres://".to_owned(),
             ));
         };
-        Ok(Self { url: url.to_owned(), pools, merge_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_MERGES)), audit_entries: Vec::new() })
+        Ok(Self {
+            url: url.to_owned(),
+            pools,
+            merge_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_MERGES)),
+            audit_entries: Vec::new(),
+        })
     }
 
     /// Returns the database engine.
@@ -342,7 +350,7 @@ impl Database {
     ///
     /// # Errors
     /// Fails on a database error.
-    pub async fn now(&self) -> Result<Millis> {
+    pub async fn now(&self) -> Result<Timestamp> {
         on!(self, p => sqlx::query_scalar("/* database::now */ SELECT now FROM clock").fetch_one(p).await)
             .sql_context("reading the database clock")
     }
@@ -352,9 +360,9 @@ impl Database {
     /// not audited. For several subjects, call it once per subject.
     #[must_use]
     pub fn with_audit(&self, change: &audit::AuditEvent<'_>) -> Self {
-        let mut with_audit = self.clone();
-        with_audit.audit_entries.push(Arc::new(change.into()));
-        with_audit
+        let mut audited = self.clone();
+        audited.audit_entries.push(Arc::new(change.into()));
+        audited
     }
 
     fn audit_entries(&self) -> &[Arc<audit::PendingAuditEntry>] {

@@ -1,8 +1,8 @@
 //! Runtime overrides of limits. The table is small and is read in every dispatch round.
 use super::transaction::{Tx, retrying, within};
-use super::{Database, SqlContext, Result, on};
-use trued_model::Millis;
+use super::{Database, Result, SqlContext, on};
 use sqlx::types::Json;
+use trued_model::Timestamp;
 
 /// One overridden limit.
 #[derive(Debug, Clone, PartialEq, Eq, sqlx::FromRow)]
@@ -14,7 +14,7 @@ pub struct LimitOverride {
     /// The operator who set it.
     pub actor: String,
     /// When it was set.
-    pub at: Millis,
+    pub at: Timestamp,
     /// The reason given.
     pub reason: Option<String>,
 }
@@ -25,7 +25,7 @@ pub struct LimitOverride {
 /// Fails on a database error.
 pub async fn all(db: &Database) -> Result<Vec<LimitOverride>> {
     on!(db, p => sqlx::query_as(
-        "/* limits::all */ SELECT name, value, who, at, reason FROM limits ORDER BY name",
+        "/* limits::all */ SELECT name, value, actor, at, reason FROM limits ORDER BY name",
     )
     .fetch_all(p).await)
     .sql_context("reading limit overrides")
@@ -36,11 +36,23 @@ pub async fn all(db: &Database) -> Result<Vec<LimitOverride>> {
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn set(db: &Database, name: &str, value: Option<i64>, actor: &str, reason: &str) -> Result<bool> {
+pub async fn set(
+    db: &Database,
+    name: &str,
+    value: Option<i64>,
+    actor: &str,
+    reason: &str,
+) -> Result<bool> {
     retrying!(try_set(db, name, value, actor, reason).await)
 }
 
-async fn try_set(db: &Database, name: &str, value: Option<i64>, actor: &str, reason: &str) -> Result<bool> {
+async fn try_set(
+    db: &Database,
+    name: &str,
+    value: Option<i64>,
+    actor: &str,
+    reason: &str,
+) -> Result<bool> {
     let context = "setting a limit";
     let mut tx = Tx::begin(db).await?;
     let old: Option<i64> = within!(&mut tx, c => sqlx::query_scalar(
@@ -53,9 +65,10 @@ async fn try_set(db: &Database, name: &str, value: Option<i64>, actor: &str, rea
     }
     match value {
         Some(value) => within!(&mut tx, c => sqlx::query(
-            "/* limits::set */ INSERT INTO limits (name, value, who, at, reason) SELECT $1, $2, $3, now, $4 FROM clock \
-              WHERE true ON CONFLICT (name) DO UPDATE SET value = excluded.value, who = excluded.who, \
-                at = excluded.at, reason = excluded.reason",
+            "/* limits::set */ INSERT INTO limits (name, value, actor, at, reason) \
+             SELECT $1, $2, $3, now, $4 FROM clock WHERE true ON CONFLICT (name) DO UPDATE \
+             SET value = excluded.value, actor = excluded.actor, at = excluded.at, reason = \
+             excluded.reason",
         )
         .bind(name).bind(value).bind(actor).bind(reason).execute(c).await.map(drop)),
         None => within!(&mut tx, c => sqlx::query("/* limits::unset */ DELETE FROM limits WHERE name = $1")
@@ -64,7 +77,7 @@ async fn try_set(db: &Database, name: &str, value: Option<i64>, actor: &str, rea
     .sql_context(context)?;
     let detail = serde_json::json!({ "old": old, "new": value });
     within!(&mut tx, c => sqlx::query(
-        "/* limits::audit */ INSERT INTO audit (at, who, what, subject, reason, detail) \
+        "/* limits::audit */ INSERT INTO audit_log (at, actor, action, subject, reason, detail) \
          SELECT now, $1, 'limit.set', $2, $3, $4 FROM clock",
     )
     .bind(actor).bind(name).bind(reason).bind(Json(&detail)).execute(c).await.map(drop))

@@ -1,12 +1,12 @@
 //! Records maintenance results for replicas: object corruption, pack statistics and the source of
-//! an unfinished copy.
+//! an unfinished replica.
 //!
 //! Corruption applies at every version, so it is recorded regardless of concurrent pushes. A
 //! corrupt replica gets no checksum (see [`record`](super::replicas::record)) until it is rebuilt.
 
 use super::replicas::{PackStats, WriteOutcome, lock_and_check};
 use super::transaction::{Tx, retrying, within};
-use super::{Database, SqlContext, Result};
+use super::{Database, Result, SqlContext};
 use trued_model::id::{FileserverId, RepositoryId};
 
 /// Records that a scrub found no corruption.
@@ -19,8 +19,8 @@ pub async fn record_scrub(
     fileserver: FileserverId,
     epoch: i64,
 ) -> Result<WriteOutcome> {
-    let sql = "/* maintenance::record_scrub */ UPDATE replicas SET scrubbed_at = (SELECT now FROM clock) \
-         WHERE repository_id = $1 AND fileserver_id = $2 AND state <> 'creating'";
+    let sql = "/* maintenance::record_scrub */ UPDATE replicas SET scrubbed_at = (SELECT now \
+         FROM clock) WHERE repository_id = $1 AND fileserver_id = $2 AND state <> 'creating'";
     retrying!(update_replica(db, repository, fileserver, epoch, sql).await)
 }
 
@@ -35,8 +35,9 @@ pub async fn record_rebuild(
     fileserver: FileserverId,
     epoch: i64,
 ) -> Result<WriteOutcome> {
-    let sql = "/* maintenance::record_rebuild */ UPDATE replicas SET damage = NULL, scrubbed_at = (SELECT now FROM clock) \
-         WHERE repository_id = $1 AND fileserver_id = $2 AND damage IS NOT NULL";
+    let sql = "/* maintenance::record_rebuild */ UPDATE replicas \
+         SET corruption = NULL, scrubbed_at = (SELECT now FROM clock) WHERE repository_id = $1 \
+         AND fileserver_id = $2 AND corruption IS NOT NULL";
     retrying!(update_replica(db, repository, fileserver, epoch, sql).await)
 }
 
@@ -87,16 +88,17 @@ async fn try_record_corruption(
         return Ok(rejection);
     }
     within!(&mut tx, c => sqlx::query(
-        "/* maintenance::record_corruption */ UPDATE replicas SET damage = $3, checksum = NULL, checksum_key = NULL, in_sync = FALSE, \
-           out_of_sync_since = COALESCE(out_of_sync_since, (SELECT now FROM clock)), \
-           verified_at = (SELECT now FROM clock), scrubbed_at = (SELECT now FROM clock) \
-          WHERE repository_id = $1 AND fileserver_id = $2 AND state <> 'creating'",
+        "/* maintenance::record_corruption */ UPDATE replicas \
+         SET corruption = $3, checksum = NULL, checksum_key = NULL, in_sync = FALSE, \
+         out_of_sync_since = COALESCE(out_of_sync_since, (SELECT now \
+         FROM clock)), verified_at = (SELECT now FROM clock), scrubbed_at = (SELECT now \
+         FROM clock) WHERE repository_id = $1 AND fileserver_id = $2 AND state <> 'creating'",
     )
     .bind(repository).bind(fileserver).bind(message).execute(c).await.map(drop))
     .sql_context(context)?;
     within!(&mut tx, c => sqlx::query(
-        "/* maintenance::answered */ DELETE FROM inventory WHERE repository_id = $1 AND fileserver_id = $2 \
-            AND found IN ('changed', 'missing') AND generation <= $3",
+        "/* maintenance::answered */ DELETE FROM inventory_drift WHERE repository_id = $1 \
+         AND fileserver_id = $2 AND found IN ('changed', 'missing') AND generation <= $3",
     )
     .bind(repository).bind(fileserver).bind(generation).execute(c).await.map(drop))
     .sql_context(context)?;
@@ -113,10 +115,10 @@ pub async fn record_pack_stats(
     repository: RepositoryId,
     fileserver: FileserverId,
     epoch: i64,
-    record_pack_stats: &PackStats,
+    stats: &PackStats,
     bytes: i64,
 ) -> Result<WriteOutcome> {
-    retrying!(try_record_pack_stats(db, repository, fileserver, epoch, record_pack_stats, bytes).await)
+    retrying!(try_record_pack_stats(db, repository, fileserver, epoch, stats, bytes).await)
 }
 
 async fn try_record_pack_stats(
@@ -132,8 +134,9 @@ async fn try_record_pack_stats(
         return Ok(rejection);
     }
     within!(&mut tx, c => sqlx::query(
-        "/* maintenance::record_pack_stats */ UPDATE replicas SET packs = $3, loose = $4, indexed = $5, bytes = $6 \
-          WHERE repository_id = $1 AND fileserver_id = $2",
+        "/* maintenance::record_pack_stats */ UPDATE replicas \
+         SET packs = $3, loose = $4, indexed = $5, bytes = $6 WHERE repository_id = $1 \
+         AND fileserver_id = $2",
     )
     .bind(repository).bind(fileserver).bind(stats.packs).bind(stats.loose).bind(stats.indexed).bind(bytes)
     .execute(c).await.map(drop))
@@ -166,9 +169,14 @@ pub async fn record_source(
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn raise_epoch(db: &Database, repository: RepositoryId, observed_epoch: i64) -> Result<bool> {
+pub async fn raise_epoch(
+    db: &Database,
+    repository: RepositoryId,
+    observed_epoch: i64,
+) -> Result<bool> {
     super::on_writer!(db, p => sqlx::query(
-        "/* maintenance::raise_epoch */ UPDATE repositories SET repair_epoch = $2 WHERE id = $1 AND repair_epoch < $2",
+        "/* maintenance::raise_epoch */ UPDATE repositories SET repair_epoch = $2 WHERE id = $1 \
+         AND repair_epoch < $2",
     )
     .bind(repository).bind(observed_epoch).execute(p).await.map(|result| result.rows_affected() > 0))
     .sql_context("raising a repair epoch")
@@ -181,7 +189,8 @@ pub async fn raise_epoch(db: &Database, repository: RepositoryId, observed_epoch
 /// Fails on a database error.
 pub async fn locks_removed(db: &Database) -> Result<Vec<(String, i64)>> {
     super::on!(db, p => sqlx::query_as(
-        "/* maintenance::locks_removed */ SELECT name, locks_removed FROM fileservers ORDER BY name",
+        "/* maintenance::locks_removed */ SELECT name, locks_removed FROM fileservers \
+         ORDER BY name",
     )
     .fetch_all(p).await)
     .sql_context("reading stale lock counts")

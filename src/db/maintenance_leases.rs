@@ -7,9 +7,9 @@
 use super::drains::lock;
 use super::transaction::{Tx, within};
 use super::values::Ids;
-use super::{Database, SqlContext, Result, on_writer};
-use trued_model::Millis;
+use super::{Database, Result, SqlContext, on_writer};
 use trued_model::id::FileserverId;
+use trued_model::{DurationMs, Timestamp};
 
 /// The impact of stopping a set of fileservers now.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub struct StopImpact {
     /// Other fileservers that have a maintenance lease.
     pub reserved: Vec<FileserverId>,
     /// Expiry time of the lease, or `None` if none was granted.
-    pub until: Option<Millis>,
+    pub until: Option<Timestamp>,
 }
 
 /// Checks the impact of stopping the fileservers and, if it is safe, grants a lease for `ttl`
@@ -34,11 +34,12 @@ pub struct StopImpact {
 pub async fn request(
     db: &Database,
     ids: &[FileserverId],
-    ttl: Millis,
+    ttl: DurationMs,
     (actor, reason): (&str, Option<&str>),
 ) -> Result<StopImpact> {
     let requested = Ids(ids.iter().map(|id| id.0).collect());
-    let stopped = |reserved: &[FileserverId]| Ids(ids.iter().chain(reserved).map(|id| id.0).collect());
+    let stopped =
+        |reserved: &[FileserverId]| Ids(ids.iter().chain(reserved).map(|id| id.0).collect());
     let mut tx = Tx::begin(db).await?;
     let before = other_leases(&mut tx, ids).await?;
     tx.commit().await?;
@@ -66,8 +67,10 @@ pub async fn request(
 /// Fails on a database error.
 pub async fn release(db: &Database, ids: &[FileserverId]) -> Result<u64> {
     let sql = db.engine().sql(
-        "/* maintenance_leases::release, sqlite */ DELETE FROM stops WHERE fileserver_id IN (SELECT value FROM json_each($1))",
-        "/* maintenance_leases::release, postgres */ DELETE FROM stops WHERE fileserver_id = ANY($1)",
+        "/* maintenance_leases::release, sqlite */ DELETE FROM maintenance_leases \
+         WHERE fileserver_id IN (SELECT value FROM json_each($1))",
+        "/* maintenance_leases::release, postgres */ DELETE FROM maintenance_leases \
+         WHERE fileserver_id = ANY($1)",
     );
     let ids = Ids(ids.iter().map(|id| id.0).collect());
     on_writer!(db, p => sqlx::query(sql).bind(&ids).execute(p).await.map(|result| result.rows_affected()))
@@ -77,35 +80,42 @@ pub async fn release(db: &Database, ids: &[FileserverId]) -> Result<u64> {
 /// Deletes expired leases and returns the other fileservers that have one.
 async fn other_leases(tx: &mut Tx, requested: &[FileserverId]) -> Result<Vec<FileserverId>> {
     let context = "reading maintenance leases";
-    within!(&mut *tx, c => sqlx::query("/* maintenance_leases::expire */ DELETE FROM stops WHERE until <= (SELECT now FROM clock)")
+    within!(&mut *tx, c => sqlx::query("/* maintenance_leases::expire */ DELETE FROM maintenance_leases \
+         WHERE until <= (SELECT now FROM clock)")
         .execute(c).await.map(drop))
     .sql_context(context)?;
     let all: Vec<FileserverId> = within!(tx, c => sqlx::query_scalar(
-        "/* maintenance_leases::all */ SELECT fileserver_id FROM stops ORDER BY fileserver_id",
+        "/* maintenance_leases::all */ SELECT fileserver_id FROM maintenance_leases \
+         ORDER BY fileserver_id",
     )
     .fetch_all(c).await)
     .sql_context(context)?;
     Ok(all.into_iter().filter(|id| !requested.contains(id)).collect())
 }
 
+/// Counts the repositories on `requested`, those below quorum without the `stopped` fileservers,
+/// and those exactly at quorum.
 async fn count_affected(tx: &mut Tx, requested: &Ids, stopped: &Ids) -> Result<(i64, i64, i64)> {
     let sql = tx.engine().sql(
-        "/* maintenance_leases::count_affected, sqlite */ SELECT count(*), COALESCE(sum(CASE WHEN good < quorum THEN 1 ELSE 0 END), 0), \
-                COALESCE(sum(CASE WHEN good = quorum THEN 1 ELSE 0 END), 0) \
-           FROM (SELECT p.seats / 2 + 1 AS quorum, (SELECT count(*) FROM replicas o JOIN fileservers g ON g.id = o.fileserver_id \
-                          WHERE o.repository_id = p.id AND o.state IN ('live', 'leaving') AND o.in_sync AND g.health = 'online' \
-                            AND g.empty_since IS NULL AND g.id NOT IN (SELECT value FROM json_each($2))) AS good \
-                   FROM repositories p WHERE p.removed_at IS NULL \
-                    AND p.id IN (SELECT repository_id FROM replicas WHERE fileserver_id IN (SELECT value FROM json_each($1)) \
-                                    AND state IN ('live', 'leaving'))) AS looked",
-        "/* maintenance_leases::count_affected, postgres */ SELECT count(*), COALESCE(sum(CASE WHEN good < quorum THEN 1 ELSE 0 END), 0), \
-                COALESCE(sum(CASE WHEN good = quorum THEN 1 ELSE 0 END), 0) \
-           FROM (SELECT p.seats / 2 + 1 AS quorum, (SELECT count(*) FROM replicas o JOIN fileservers g ON g.id = o.fileserver_id \
-                          WHERE o.repository_id = p.id AND o.state IN ('live', 'leaving') AND o.in_sync AND g.health = 'online' \
-                            AND g.empty_since IS NULL AND g.id <> ALL($2)) AS good \
-                   FROM repositories p WHERE p.removed_at IS NULL \
-                    AND p.id IN (SELECT repository_id FROM replicas WHERE fileserver_id = ANY($1) \
-                                    AND state IN ('live', 'leaving'))) AS looked",
+        "/* maintenance_leases::count_affected, sqlite */ \
+         SELECT count(*), COALESCE(sum(CASE WHEN healthy < quorum THEN 1 ELSE 0 END), 0), \
+         COALESCE(sum(CASE WHEN healthy = quorum THEN 1 ELSE 0 END), 0) \
+         FROM (SELECT p.voter_count / 2 + 1 AS quorum, (SELECT count(*) FROM replicas o \
+         JOIN fileservers g ON g.id = o.fileserver_id WHERE o.repository_id = p.id \
+         AND o.state IN ('live', 'leaving') AND o.in_sync AND g.health = 'online' \
+         AND g.empty_since IS NULL AND g.id NOT IN (SELECT value FROM json_each($2))) AS healthy \
+         FROM repositories p WHERE p.removed_at IS NULL AND p.id IN (SELECT repository_id \
+         FROM replicas WHERE fileserver_id IN (SELECT value FROM json_each($1)) \
+         AND state IN ('live', 'leaving'))) AS looked",
+        "/* maintenance_leases::count_affected, postgres */ \
+         SELECT count(*), COALESCE(sum(CASE WHEN healthy < quorum THEN 1 ELSE 0 END), 0), \
+         COALESCE(sum(CASE WHEN healthy = quorum THEN 1 ELSE 0 END), 0) \
+         FROM (SELECT p.voter_count / 2 + 1 AS quorum, (SELECT count(*) FROM replicas o \
+         JOIN fileservers g ON g.id = o.fileserver_id WHERE o.repository_id = p.id \
+         AND o.state IN ('live', 'leaving') AND o.in_sync AND g.health = 'online' \
+         AND g.empty_since IS NULL AND g.id <> ALL($2)) AS healthy FROM repositories p \
+         WHERE p.removed_at IS NULL AND p.id IN (SELECT repository_id FROM replicas \
+         WHERE fileserver_id = ANY($1) AND state IN ('live', 'leaving'))) AS looked",
     );
     within!(tx, c => sqlx::query_as(sql).bind(requested).bind(stopped).fetch_one(c).await)
         .sql_context("counting repositories that would fall below quorum")
@@ -114,14 +124,15 @@ async fn count_affected(tx: &mut Tx, requested: &Ids, stopped: &Ids) -> Result<(
 async fn reserve(
     tx: &mut Tx,
     id: FileserverId,
-    ttl: Millis,
+    ttl: DurationMs,
     actor: &str,
     reason: Option<&str>,
-) -> Result<Millis> {
+) -> Result<Timestamp> {
     within!(tx, c => sqlx::query_scalar(
-        "/* maintenance_leases::reserve */ INSERT INTO stops (fileserver_id, until, who, reason) \
-         SELECT $1, now + $2, $3, $4 FROM clock WHERE true \
-         ON CONFLICT (fileserver_id) DO UPDATE SET until = excluded.until, who = excluded.who, reason = excluded.reason \
+        "/* maintenance_leases::reserve */ INSERT INTO maintenance_leases (fileserver_id, until, \
+         actor, reason) SELECT $1, now + $2, $3, $4 FROM clock WHERE true \
+         ON CONFLICT (fileserver_id) DO UPDATE \
+         SET until = excluded.until, actor = excluded.actor, reason = excluded.reason \
          RETURNING until",
     )
     .bind(id).bind(ttl).bind(actor).bind(reason).fetch_one(c).await)

@@ -3,9 +3,9 @@
 use super::audit::PendingAuditEntry;
 use super::transaction::{Tx, within};
 use super::values::Strings;
-use super::{Database, SqlContext, Result, on};
-use trued_model::Millis;
+use super::{Database, Result, SqlContext, on};
 use serde::{Deserialize, Serialize};
+use trued_model::Timestamp;
 
 /// An active pause or mute.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, sqlx::FromRow)]
@@ -18,9 +18,9 @@ pub struct Pause {
     /// The reason given.
     pub reason: String,
     /// Expiry time, or `None` if it lasts until an operator ends it.
-    pub until: Option<Millis>,
+    pub until: Option<Timestamp>,
     /// When it was set.
-    pub at: Millis,
+    pub at: Timestamp,
 }
 
 impl Pause {
@@ -55,7 +55,7 @@ pub fn health_code_key(code: &str) -> String {
 /// Fails on a database error.
 pub async fn all(db: &Database) -> Result<Vec<Pause>> {
     on!(db, p => sqlx::query_as(
-        "/* pauses::all */ SELECT name, who, reason, until, at FROM pauses \
+        "/* pauses::all */ SELECT name, actor, reason, until, at FROM pauses \
           WHERE until IS NULL OR until > (SELECT now FROM clock) ORDER BY name LIMIT 10000",
     )
     .fetch_all(p).await)
@@ -66,16 +66,23 @@ pub async fn all(db: &Database) -> Result<Vec<Pause>> {
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn put(db: &Database, name: &str, actor: &str, reason: &str, until: Option<Millis>) -> Result<()> {
+pub async fn put(
+    db: &Database,
+    name: &str,
+    actor: &str,
+    reason: &str,
+    until: Option<Timestamp>,
+) -> Result<()> {
     let mut tx = Tx::begin(db).await?;
     delete_expired(&mut tx).await?;
     within!(&mut tx, c => sqlx::query(
-        "/* pauses::put */ INSERT INTO pauses (name, who, reason, until, at) \
-         SELECT $1, $2, $3, CAST($4 AS BIGINT), now FROM clock WHERE true ON CONFLICT (name) DO UPDATE \
-            SET who = excluded.who, reason = excluded.reason, until = excluded.until, at = excluded.at",
+        "/* pauses::put */ INSERT INTO pauses (name, actor, reason, until, at) \
+         SELECT $1, $2, $3, CAST($4 AS BIGINT), now FROM clock WHERE true \
+         ON CONFLICT (name) DO UPDATE SET actor = excluded.actor, reason = excluded.reason, until \
+         = excluded.until, at = excluded.at",
     )
     .bind(name).bind(actor).bind(reason).bind(until).execute(c).await.map(drop))
-    .sql_context("pausing")?;
+    .sql_context("storing a pause or mute")?;
     tx.commit().await
 }
 
@@ -93,36 +100,40 @@ async fn delete_expired(tx: &mut Tx) -> Result<()> {
 /// Fails on a database error.
 pub async fn end(db: &Database, name: &str) -> Result<bool> {
     let mut tx = Tx::begin(db).await?;
-    let ended = within!(&mut tx, c => sqlx::query(
+    let deleted = within!(&mut tx, c => sqlx::query(
         "/* pauses::end */ DELETE FROM pauses WHERE name = $1",
     )
     .bind(name).execute(c).await.map(|result| result.rows_affected()))
     .sql_context("ending a pause")?;
     tx.commit().await?;
-    Ok(ended > 0)
+    Ok(deleted > 0)
 }
 
 /// Deletes the pauses and warning mutes of these goals.
 pub(super) async fn delete_for_goals(tx: &mut Tx, goals: &Strings) -> Result<()> {
     delete_expired(tx).await?;
     let sql = tx.engine().sql(
-        "/* pauses::delete_for_goals, sqlite */ DELETE FROM pauses \
-          WHERE (name LIKE 'goal:%' AND substr(name, 6) IN (SELECT value FROM json_each($1))) \
-             OR (name LIKE 'health:GOAL_UNMET:%' AND substr(name, 19) IN (SELECT value FROM json_each($1))) \
-         RETURNING name, who, reason, until, at",
+        "/* pauses::delete_for_goals, sqlite */ DELETE FROM pauses WHERE (name LIKE 'goal:%' \
+         AND substr(name, 6) IN (SELECT value \
+         FROM json_each($1))) OR (name LIKE 'health:GOAL_UNMET:%' \
+         AND substr(name, 19) IN (SELECT value FROM json_each($1))) \
+         RETURNING name, actor, reason, until, at",
         "/* pauses::delete_for_goals, postgres */ DELETE FROM pauses \
           WHERE (name LIKE 'goal:%' AND substr(name, 6) = ANY($1)) \
              OR (name LIKE 'health:GOAL_UNMET:%' AND substr(name, 19) = ANY($1)) \
-         RETURNING name, who, reason, until, at",
+         RETURNING name, actor, reason, until, at",
     );
-    let deleted: Vec<Pause> = within!(&mut *tx, c => sqlx::query_as(sql).bind(goals).fetch_all(c).await)
-        .sql_context("deleting pauses of removed goals")?;
+    let deleted: Vec<Pause> =
+        within!(&mut *tx, c => sqlx::query_as(sql).bind(goals).fetch_all(c).await)
+            .sql_context("deleting pauses of removed goals")?;
     for pause in deleted {
         let (action, subject) = match pause.code() {
             Some(code) => ("health.unmute", code),
             None => ("goal.resume", pause.goal().unwrap_or_default()),
         };
-        PendingAuditEntry::for_removed_goal(action, subject, serde_json::json!({ "was": pause })).insert(tx).await?;
+        PendingAuditEntry::for_removed_goal(action, subject, serde_json::json!({ "was": pause }))
+            .insert(tx)
+            .await?;
     }
     Ok(())
 }

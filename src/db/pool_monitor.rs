@@ -9,8 +9,8 @@
 //! detects this from the blocked writes and leaves them waiting, because they complete when a
 //! standby returns.
 
-use super::postgres::{ProbeOutcome, PostgresBackend, is_auth_failure};
 use super::health::{DurabilitySettings, durability_warnings};
+use super::postgres::{PostgresBackend, ProbeOutcome, is_auth_failure};
 use sqlx::{ConnectOptions as _, PgConnection};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -66,6 +66,7 @@ pub(super) async fn run(server: &PostgresBackend, stop: CancellationToken) {
     }
 }
 
+/// Checks the current server, and searches all addresses if it is not writable.
 async fn probe(server: &PostgresBackend, state: &mut MonitorState) {
     if server.take_auth_failure() {
         server.reload_password().await;
@@ -78,11 +79,14 @@ async fn probe(server: &PostgresBackend, state: &mut MonitorState) {
         // An existing connection does not prove that new ones succeed. If the pool is unusable,
         // reconnect to find out.
         if writable && !is_pool_healthy(server).await {
-            tracing::warn!("pooled database connections are broken or lead to the wrong server; reconnecting");
+            tracing::warn!(
+                "pooled database connections are broken or lead to the wrong server; reconnecting"
+            );
         } else if writable {
             let writes = waiting_writes(&mut connection).await;
             let stalled = state.standby_waits.update(writes, Instant::now());
-            let outcome = if stalled { ProbeOutcome::WaitingForStandby } else { ProbeOutcome::Available };
+            let outcome =
+                if stalled { ProbeOutcome::WaitingForStandby } else { ProbeOutcome::Available };
             if server.record_probe(&outcome, |health| health.round_trip = Some(round_trip)) {
                 if let Some(problem) = server.health().problem() {
                     tracing::error!("{problem}");
@@ -115,23 +119,35 @@ async fn find_primary(server: &PostgresBackend, force_replace: bool) -> Option<P
     for (index, probe_result) in futures::future::join_all(probes).await.into_iter().enumerate() {
         match probe_result {
             Some(Ok((connection, false))) => {
-                if force_replace || index != server.address_index() || !is_pool_healthy(server).await {
+                if force_replace
+                    || index != server.address_index()
+                    || !is_pool_healthy(server).await
+                {
                     server.replace_pool(index);
                 }
-                if server.record_probe(&ProbeOutcome::Available, |health| health.round_trip = None) {
-                    tracing::info!(server = server.display_address(index), "the database is available again");
+                if server.record_probe(&ProbeOutcome::Available, |health| health.round_trip = None)
+                {
+                    tracing::info!(
+                        server = server.display_address(index),
+                        "the database is available again"
+                    );
                 }
                 return Some(connection);
             }
             // Prefer the current server.
-            Some(Ok((_, true))) => readable = readable.filter(|_| index != server.address_index()).or(Some(index)),
+            Some(Ok((_, true))) => {
+                readable = readable.filter(|_| index != server.address_index()).or(Some(index));
+            }
             Some(Err(error)) => connect_error = connect_error.or(Some(error.to_string())),
             None => {}
         }
     }
     let outcome = match readable {
         Some(index) => ProbeOutcome::ReadOnly(server.display_address(index)),
-        None => ProbeOutcome::Down(connect_error.unwrap_or_else(|| format!("no response within {} s", CONNECT_TIMEOUT.as_secs()))),
+        None => ProbeOutcome::Down(
+            connect_error
+                .unwrap_or_else(|| format!("no response within {} s", CONNECT_TIMEOUT.as_secs())),
+        ),
     };
     let changed = server.record_probe(&outcome, |health| health.round_trip = None);
     if changed {
@@ -152,7 +168,11 @@ async fn connect_to(server: &PostgresBackend, index: usize) -> Result<PgConnecti
         Err(error) if is_auth_failure(&error) => error,
         result => return result,
     };
-    if server.reload_password().await { Box::pin(server.address(index).connect()).await } else { Err(connect_error) }
+    if server.reload_password().await {
+        Box::pin(server.address(index).connect()).await
+    } else {
+        Err(connect_error)
+    }
 }
 
 /// Returns whether an idle pooled connection responds and leads to a writable server. Busy
@@ -167,7 +187,8 @@ async fn is_pool_healthy(server: &PostgresBackend) -> bool {
             _ => return false,
         },
     };
-    let healthy = matches!(with_timeout(QUERY_TIMEOUT, is_read_only(&mut connection)).await, Some(Ok(false)));
+    let healthy =
+        matches!(with_timeout(QUERY_TIMEOUT, is_read_only(&mut connection)).await, Some(Ok(false)));
     if !healthy {
         // Keep the broken connection out of the pool.
         drop(connection.detach());
@@ -178,7 +199,8 @@ async fn is_pool_healthy(server: &PostgresBackend) -> bool {
 /// Returns whether the server is a standby or configured as read-only.
 pub(super) async fn is_read_only(connection: &mut PgConnection) -> Result<bool, sqlx::Error> {
     sqlx::query_scalar(
-        "/* pool_monitor::is_read_only, postgres */ SELECT current_setting('transaction_read_only') = 'on'",
+        "/* pool_monitor::is_read_only, postgres */ \
+         SELECT current_setting('transaction_read_only') = 'on'",
     )
     .fetch_one(connection)
     .await
@@ -197,28 +219,46 @@ async fn waiting_writes(connection: &mut PgConnection) -> Vec<(i32, i64)> {
     with_timeout(QUERY_TIMEOUT, query).await.and_then(Result::ok).unwrap_or_default()
 }
 
-async fn read_settings(server: &PostgresBackend, outcome: &ProbeOutcome, connection: &mut PgConnection) {
+/// Publishes the server's durability warnings and replication lag.
+async fn read_settings(
+    server: &PostgresBackend,
+    outcome: &ProbeOutcome,
+    connection: &mut PgConnection,
+) {
     let query = async {
         let row: (bool, bool, String, String, i64, bool, i64) = sqlx::query_as(
-            "/* pool_monitor::settings, postgres */ SELECT current_setting('fsync') = 'on', \
-                    current_setting('full_page_writes') = 'on', current_setting('synchronous_commit'), \
-                    current_setting('synchronous_standby_names'), (SELECT count(*) FROM pg_stat_replication), \
-                    pg_has_role('pg_read_all_stats', 'USAGE'), \
-                    COALESCE((SELECT CAST(EXTRACT(EPOCH FROM max(replay_lag)) * 1000 AS BIGINT) \
-                                FROM pg_stat_replication), 0)",
+            "/* pool_monitor::settings, postgres */ \
+             SELECT current_setting('fsync') = 'on', current_setting('full_page_writes') = 'on', \
+             current_setting('synchronous_commit'), current_setting('synchronous_standby_names'), \
+             (SELECT count(*) FROM pg_stat_replication), pg_has_role('pg_read_all_stats', \
+             'USAGE'), COALESCE((SELECT CAST(EXTRACT(EPOCH \
+             FROM max(replay_lag)) * 1000 AS BIGINT) FROM pg_stat_replication), 0)",
         )
         .fetch_one(&mut *connection)
         .await?;
-        let (fsync, full_page_writes, synchronous_commit, synchronous_standbys, standbys, can_read_lag, lag) =
-            row;
-        let durability =
-            DurabilitySettings { fsync, full_page_writes, synchronous_commit, synchronous_standbys, standbys, can_read_lag };
+        let (
+            fsync,
+            full_page_writes,
+            synchronous_commit,
+            synchronous_standbys,
+            standbys,
+            can_read_lag,
+            lag,
+        ) = row;
+        let durability = DurabilitySettings {
+            fsync,
+            full_page_writes,
+            synchronous_commit,
+            synchronous_standbys,
+            standbys,
+            can_read_lag,
+        };
         Ok::<_, sqlx::Error>((durability, lag))
     };
     let Some(Ok((durability, lag))) = with_timeout(QUERY_TIMEOUT, query).await else { return };
-    let risks = durability_warnings(&durability, server.addresses().len());
+    let warnings = durability_warnings(&durability, server.addresses().len());
     server.record_probe(outcome, |health| {
-        health.warnings = risks;
+        health.warnings = warnings;
         health.replication_lag = Duration::from_millis(u64::try_from(lag).unwrap_or_default());
     });
 }
@@ -238,8 +278,8 @@ mod tests {
 
     #[test]
     fn detects_stalled_write_but_not_short_waits() {
-        let (mut standby_waits, began) = (StandbyWaits::default(), Instant::now());
-        let at = |seconds| began + Duration::from_secs(seconds);
+        let (mut standby_waits, start) = (StandbyWaits::default(), Instant::now());
+        let at = |seconds| start + Duration::from_secs(seconds);
         assert!(
             (0..10).all(|n| !standby_waits.update(vec![(1, i64::try_from(n).unwrap())], at(n))),
             "distinct short waits are not a stall"
@@ -255,7 +295,11 @@ mod tests {
     async fn replaces_pool_that_cannot_connect() {
         let Some(scratch) = postgres().await else { return };
         let server = PostgresBackend::open(scratch.url()).await.unwrap();
-        let mut state = MonitorState { connection: find_primary(&server, false).await, probed: true, ..MonitorState::default() };
+        let mut state = MonitorState {
+            connection: find_primary(&server, false).await,
+            probed: true,
+            ..MonitorState::default()
+        };
         assert!(state.connection.is_some());
         server.replace_pool(0);
         server.pool().set_connect_options(server.address(0).username("trued_nobody"));
@@ -270,9 +314,11 @@ mod tests {
     #[tokio::test]
     async fn reads_fail_over_to_read_only_server() {
         let Some(scratch) = postgres().await else { return };
-        let (before, host) = scratch.url().split_at(scratch.url().rfind('@').map_or(11, |at| at + 1));
+        let (before, host) =
+            scratch.url().split_at(scratch.url().rfind('@').map_or(11, |at| at + 1));
         let and = if host.contains('?') { '&' } else { '?' };
-        let url = format!("{before}127.0.0.1:1,{host}{and}options=-cdefault_transaction_read_only%3Don");
+        let url =
+            format!("{before}127.0.0.1:1,{host}{and}options=-cdefault_transaction_read_only%3Don");
         let server = PostgresBackend::open(&url).await.unwrap();
         server.record_probe(&ProbeOutcome::ReadOnly("the old primary".to_owned()), |_| ());
         server.replace_pool(0);

@@ -4,23 +4,27 @@
 //! or becomes read-only after a failover. The whole pool is then replaced and its running
 //! statements fail, so no statement keeps waiting once the database is known to be down.
 
-use super::attempts::SucceededAttempt;
-use super::batcher::Batcher;
-use super::health::{DatabaseHealth, DatabaseState};
-use super::{SqlContext, CONNECTION_TIMEOUT, Result, address};
-use trued_runtime::clock;
-use sqlx::postgres::{PgConnectOptions, PgPool, PgPoolOptions};
-use sqlx::{ConnectOptions, Connection as _, Postgres, Transaction};
 use std::future::Future;
 use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::str::FromStr as _;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+
+use parking_lot::{Mutex, RwLock};
+use sqlx::postgres::{PgConnectOptions, PgPool, PgPoolOptions};
+use sqlx::{ConnectOptions, Connection as _, PgConnection, Postgres, Transaction};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
+use trued_runtime::clock;
+
+use super::attempts::SucceededAttempt;
+use super::batcher::Batcher;
+use super::health::{DatabaseHealth, DatabaseState};
+use super::{CONNECTION_TIMEOUT, Result, SqlContext, address};
+use crate::DatabaseError;
 
 /// Maximum number of pooled connections per process.
 const MAX_CONNECTIONS: u32 = 20;
@@ -38,6 +42,7 @@ pub(crate) struct PostgresBackend {
     inner: Arc<Inner>,
 }
 
+/// State shared by the clones of a [`PostgresBackend`].
 struct Inner {
     addresses: RwLock<Vec<PgConnectOptions>>,
     password_file: OnceLock<PathBuf>,
@@ -52,6 +57,7 @@ struct Inner {
     begin_tasks: TaskTracker,
 }
 
+/// The pool in use and the index of the address that it connects to.
 struct CurrentPool {
     pool: PgPool,
     address_index: usize,
@@ -60,7 +66,9 @@ struct CurrentPool {
 /// Omits credentials.
 impl std::fmt::Debug for PostgresBackend {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Server").field("at", &self.display_address(self.address_index())).finish_non_exhaustive()
+        f.debug_struct("PostgresBackend")
+            .field("address", &self.display_address(self.address_index()))
+            .finish_non_exhaustive()
     }
 }
 
@@ -69,7 +77,8 @@ impl PostgresBackend {
     pub(super) async fn open(url: &str) -> Result<Self> {
         let mut addresses = Vec::new();
         for url in address::split_hosts(url) {
-            let mut options = PgConnectOptions::from_str(&url).sql_context("parsing the database URL")?;
+            let mut options =
+                PgConnectOptions::from_str(&url).sql_context("parsing the database URL")?;
             if !url.contains("application_name=") {
                 options = options.application_name("trued");
             }
@@ -77,8 +86,11 @@ impl PostgresBackend {
         }
         let address_index = select_address(&addresses).await?;
         let last_disconnect = LastDisconnect::default();
-        let current = CurrentPool { pool: create_pool(&addresses[address_index], &last_disconnect), address_index };
-        super::pooler::reject_transaction_pooler(&addresses[address_index]).await?;
+        let current = CurrentPool {
+            pool: create_pool(&addresses[address_index], &last_disconnect),
+            address_index,
+        };
+        reject_transaction_pooler(&addresses[address_index]).await?;
         Ok(Self {
             inner: Arc::new(Inner {
                 addresses: RwLock::new(addresses),
@@ -121,7 +133,7 @@ impl PostgresBackend {
     pub(super) async fn reload_password(&self) -> bool {
         let Some((_, password)) = self.current_credentials().await else { return false };
         {
-            let mut addresses = self.inner.addresses.write().unwrap_or_else(PoisonError::into_inner);
+            let mut addresses = self.inner.addresses.write();
             for options in addresses.iter_mut() {
                 *options = options.clone().password(&password);
             }
@@ -144,7 +156,7 @@ impl PostgresBackend {
 
     /// Returns the current pool.
     pub(crate) fn pool(&self) -> PgPool {
-        self.inner.current.read().unwrap_or_else(PoisonError::into_inner).pool.clone()
+        self.inner.current.read().pool.clone()
     }
 
     /// Runs a statement outside the pool and its statement timeout. For `VACUUM` in benchmarks.
@@ -178,15 +190,15 @@ impl PostgresBackend {
 
     /// Returns the index of the address in use.
     pub(super) fn address_index(&self) -> usize {
-        self.inner.current.read().unwrap_or_else(PoisonError::into_inner).address_index
+        self.inner.current.read().address_index
     }
 
     pub(super) fn addresses(&self) -> Vec<PgConnectOptions> {
-        self.inner.addresses.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.inner.addresses.read().clone()
     }
 
     pub(super) fn address(&self, index: usize) -> PgConnectOptions {
-        self.inner.addresses.read().unwrap_or_else(PoisonError::into_inner)[index].clone()
+        self.inner.addresses.read()[index].clone()
     }
 
     /// Formats an address for display.
@@ -201,19 +213,24 @@ impl PostgresBackend {
     /// Replaces the pool with one for the given address and aborts statements on the old pool.
     pub(super) fn replace_pool(&self, address_index: usize) {
         let pool = create_pool(&self.address(address_index), &self.inner.last_disconnect);
-        *self.inner.current.write().unwrap_or_else(PoisonError::into_inner) = CurrentPool { pool, address_index };
+        *self.inner.current.write() = CurrentPool { pool, address_index };
         self.inner.generation.send_modify(|count| *count += 1);
     }
 
     /// Records a probe result. Returns whether the kind of state changed.
-    pub(super) fn record_probe(&self, state: &ProbeOutcome, update: impl FnOnce(&mut DatabaseHealth)) -> bool {
+    pub(super) fn record_probe(
+        &self,
+        state: &ProbeOutcome,
+        update: impl FnOnce(&mut DatabaseHealth),
+    ) -> bool {
         let mut changed = false;
         self.inner.health.send_modify(|health| {
-            changed = std::mem::discriminant(&health.state) != std::mem::discriminant(&state.to_state(0));
+            changed =
+                std::mem::discriminant(&health.state) != std::mem::discriminant(&state.to_state(0));
             let since = match &health.state {
-                DatabaseState::ReadOnly { since, .. } | DatabaseState::WaitingForStandby { since } | DatabaseState::Down { since, .. } => {
-                    Some(*since)
-                }
+                DatabaseState::ReadOnly { since, .. }
+                | DatabaseState::WaitingForStandby { since }
+                | DatabaseState::Down { since, .. } => Some(*since),
                 DatabaseState::Available | DatabaseState::Unwritable { .. } => None,
             };
             health.state = state.to_state(since.filter(|_| !changed).unwrap_or_else(clock::now));
@@ -234,7 +251,7 @@ pub(super) enum ProbeOutcome {
 }
 
 impl ProbeOutcome {
-    fn to_state(&self, since: trued_model::Millis) -> DatabaseState {
+    fn to_state(&self, since: trued_model::Timestamp) -> DatabaseState {
         match self {
             Self::Available => DatabaseState::Available,
             Self::WaitingForStandby => DatabaseState::WaitingForStandby { since },
@@ -255,7 +272,7 @@ pub(crate) struct PoolHandle {
 
 impl std::fmt::Debug for PoolHandle {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Leash").field("server", &self.server).finish_non_exhaustive()
+        f.debug_struct("PoolHandle").field("server", &self.server).finish_non_exhaustive()
     }
 }
 
@@ -285,7 +302,7 @@ impl PoolHandle {
         }
         if result.as_ref().is_err_and(is_connection_lost) {
             // Connections usually fail together, so make later callers ping theirs first.
-            let mut last = self.server.inner.last_disconnect.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut last = self.server.inner.last_disconnect.lock();
             *last = Some(Instant::now());
         }
         result
@@ -300,7 +317,8 @@ impl PoolHandle {
     ) -> std::result::Result<Transaction<'static, Postgres>, sqlx::Error> {
         let started = async {
             let pool = self.pool.clone();
-            let task = self.server.inner.begin_tasks.spawn(async move { pool.begin_with(sql).await });
+            let task =
+                self.server.inner.begin_tasks.spawn(async move { pool.begin_with(sql).await });
             task.await.unwrap_or_else(|join_error| Err(sqlx::Error::Io(join_error.into())))
         };
         self.run(started).await
@@ -344,13 +362,14 @@ fn create_pool(options: &PgConnectOptions, last_disconnect: &LastDisconnect) -> 
         // second of compilation.
         .after_connect(|connection, _| {
             Box::pin(async move {
-                let sql = "/* postgres::session, postgres */ SELECT set_config('jit', 'off', false)";
+                let sql =
+                    "/* postgres::session, postgres */ SELECT set_config('jit', 'off', false)";
                 sqlx::query(sql).execute(&mut *connection).await?;
                 super::timeouts::limit_postgres(connection).await
             })
         })
         .before_acquire(move |connection, meta| {
-            let last = *last_disconnect.lock().unwrap_or_else(PoisonError::into_inner);
+            let last = *last_disconnect.lock();
             let max_idle = last.map_or(PING_AFTER_IDLE, |at| PING_AFTER_IDLE.min(at.elapsed()));
             Box::pin(async move {
                 if meta.idle_for > max_idle {
@@ -373,7 +392,10 @@ async fn select_address(addresses: &[PgConnectOptions]) -> Result<usize> {
             connection.close().await?;
             Ok(read_only)
         };
-        match tokio::time::timeout(CONNECTION_TIMEOUT, probe).await.unwrap_or(Err(sqlx::Error::PoolTimedOut)) {
+        match tokio::time::timeout(CONNECTION_TIMEOUT, probe)
+            .await
+            .unwrap_or(Err(sqlx::Error::PoolTimedOut))
+        {
             Ok(false) => return Ok(index),
             Ok(true) => first_reachable = first_reachable.or(Some(index)),
             Err(error) => last_error = error,
@@ -382,10 +404,57 @@ async fn select_address(addresses: &[PgConnectOptions]) -> Result<usize> {
     first_reachable.ok_or(last_error).sql_context("connecting to PostgreSQL")
 }
 
+const SET: &str = "/* pooler::set, postgres */ SET trued.probe = 'on'";
+const BEGIN: &str = "/* pooler::begin, postgres */ BEGIN";
+const END: &str = "/* pooler::end, postgres */ ROLLBACK";
+const READ: &str =
+    "/* pooler::read, postgres */ SELECT COALESCE(current_setting('trued.probe', true), '')";
+const MARKER: &str = "on";
+
+/// Fails if the connection goes through a pooler in transaction mode.
+///
+/// Such a pooler breaks prepared statements intermittently, so it is rejected at startup. The check
+/// works with any pooler: one client sets a session variable, and both it and a second client,
+/// which pins a server session, read it back.
+pub(super) async fn reject_transaction_pooler(options: &PgConnectOptions) -> Result<()> {
+    let shared = shares_sessions(options).await.sql_context("checking for a connection pooler")?;
+    if shared {
+        return Err(DatabaseError::Rejected(
+            "the database URL points to a pooler in transaction mode (pgbouncer's pool_mode = \
+             transaction); use session mode or connect directly to PostgreSQL (each process uses \
+             at most 20 connections)"
+                .to_owned(),
+        ));
+    }
+    Ok(())
+}
+
+/// Uses only simple queries, because prepared statements may not work. After the first client sets
+/// the marker, the second pins a server session with a transaction. If sessions are shared, either
+/// the second client sees the marker or the first no longer does.
+async fn shares_sessions(options: &PgConnectOptions) -> std::result::Result<bool, sqlx::Error> {
+    let mut first = options.connect().await?;
+    let mut second = options.connect().await?;
+    sqlx::raw_sql(SET).execute(&mut first).await?;
+    sqlx::raw_sql(BEGIN).execute(&mut second).await?;
+    let seen_by_second = has_marker(&mut second).await?;
+    let seen_by_first = has_marker(&mut first).await?;
+    sqlx::raw_sql(END).execute(&mut second).await?;
+    let _ = first.close().await;
+    let _ = second.close().await;
+    Ok(seen_by_second || !seen_by_first)
+}
+
+async fn has_marker(connection: &mut PgConnection) -> std::result::Result<bool, sqlx::Error> {
+    use sqlx::{Executor as _, Row as _};
+    let row = connection.fetch_one(sqlx::raw_sql(READ)).await?;
+    Ok(row.try_get::<&str, _>(0)? == MARKER)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{terminate_sessions, postgres};
+    use crate::testing::{postgres, terminate_sessions};
     use futures::FutureExt as _;
 
     // Simulates an administrator terminating all sessions before the monitor's next probe.
@@ -418,7 +487,10 @@ mod tests {
         let reader = std::thread::spawn(move || {
             for _ in 0..ITERATIONS {
                 let result = pool_handle.run(async { Ok(()) }).now_or_never();
-                assert!(result.is_some_and(|result| result.is_err()), "statements should fail fast while the database is down");
+                assert!(
+                    result.is_some_and(|result| result.is_err()),
+                    "statements should fail fast while the database is down"
+                );
             }
         });
         let until = Instant::now() + Duration::from_secs(20);

@@ -8,12 +8,12 @@
 //!
 //! Purging the last replica of a removed repository replaces the repository row with a permanent
 //! tombstone.
-use super::removals::{delete_replica, clear_inventory_flags, count_healthy};
+use super::removals::{clear_inventory_flags, count_healthy, delete_replica};
 use super::replicas::WriteOutcome;
 use super::repositories::lock;
 use super::transaction::{Tx, retrying, within};
 use super::values::Ids;
-use super::{Database, SqlContext, Result};
+use super::{Database, Result, SqlContext};
 use trued_model::fleet::Repository;
 use trued_model::id::{FileserverId, RepositoryId};
 
@@ -54,7 +54,11 @@ pub enum PurgeDecision {
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn begin(db: &Database, purge: PendingPurge<'_>, confirmed: &[FileserverId]) -> Result<PurgeDecision> {
+pub async fn begin(
+    db: &Database,
+    purge: PendingPurge<'_>,
+    confirmed: &[FileserverId],
+) -> Result<PurgeDecision> {
     // A replica at the normal path can justify purging a quarantined one on the same fileserver,
     // but not itself.
     let is_eligible = |id: &&FileserverId| purge.path.is_some() || **id != purge.fileserver;
@@ -62,7 +66,11 @@ pub async fn begin(db: &Database, purge: PendingPurge<'_>, confirmed: &[Fileserv
     retrying!(try_begin(db, purge, &confirmed).await)
 }
 
-async fn try_begin(db: &Database, purge: PendingPurge<'_>, confirmed: &Ids) -> Result<PurgeDecision> {
+async fn try_begin(
+    db: &Database,
+    purge: PendingPurge<'_>,
+    confirmed: &Ids,
+) -> Result<PurgeDecision> {
     let mut tx = Tx::begin(db).await?;
     let row = lock(&mut tx, purge.repository).await?;
     let epoch = match &row {
@@ -78,7 +86,9 @@ async fn try_begin(db: &Database, purge: PendingPurge<'_>, confirmed: &Ids) -> R
         return Ok(PurgeDecision::StaleEpoch);
     }
     let decision = match (purge.path, &row) {
-        (Some(path), row) => check_quarantined(&mut tx, purge, path, row.as_ref(), confirmed).await?,
+        (Some(path), row) => {
+            check_quarantined(&mut tx, purge, path, row.as_ref(), confirmed).await?
+        }
         (None, Some(row)) if row.removed_at.is_some() => check_removed(&mut tx, purge, row).await?,
         (None, row) => check_untracked(&mut tx, purge, row.as_ref(), confirmed).await?,
     };
@@ -88,12 +98,16 @@ async fn try_begin(db: &Database, purge: PendingPurge<'_>, confirmed: &Ids) -> R
 
 async fn tombstone_epoch(tx: &mut Tx, id: RepositoryId) -> Result<Option<i64>> {
     let sql = tx.engine().sql(
-        "/* purges::tombstone, sqlite */ SELECT repair_epoch FROM tombstones WHERE repository_id = $1",
-        "/* purges::tombstone, postgres */ SELECT repair_epoch FROM tombstones WHERE repository_id = $1 FOR UPDATE",
+        "/* purges::tombstone, sqlite */ SELECT repair_epoch FROM tombstones \
+         WHERE repository_id = $1",
+        "/* purges::tombstone, postgres */ SELECT repair_epoch FROM tombstones \
+         WHERE repository_id = $1 FOR UPDATE",
     );
-    within!(tx, c => sqlx::query_scalar(sql).bind(id).fetch_optional(c).await).sql_context("reading a tombstone")
+    within!(tx, c => sqlx::query_scalar(sql).bind(id).fetch_optional(c).await)
+        .sql_context("reading a tombstone")
 }
 
+/// Decides whether the quarantined replica at `path` may be purged.
 async fn check_quarantined(
     tx: &mut Tx,
     purge: PendingPurge<'_>,
@@ -111,14 +125,19 @@ async fn check_quarantined(
     if known == 0 {
         return Ok(PurgeDecision::NotFound);
     }
-    let Some(row) = row.filter(|row| row.removed_at.is_none()) else { return Ok(PurgeDecision::Allowed(None)) };
+    let Some(row) = row.filter(|row| row.removed_at.is_none()) else {
+        return Ok(PurgeDecision::Allowed(None));
+    };
     let sql = tx.engine().sql(
-        "/* purges::good, sqlite */ SELECT count(*) FROM replicas r JOIN fileservers f ON f.id = r.fileserver_id \
-          WHERE r.repository_id = $1 AND r.fileserver_id IN (SELECT value FROM json_each($2)) \
-            AND r.state IN ('live', 'leaving') AND r.in_sync AND f.health <> 'offline' AND f.empty_since IS NULL",
-        "/* purges::good, postgres */ SELECT count(*) FROM replicas r JOIN fileservers f ON f.id = r.fileserver_id \
-          WHERE r.repository_id = $1 AND r.fileserver_id = ANY($2) \
-            AND r.state IN ('live', 'leaving') AND r.in_sync AND f.health <> 'offline' AND f.empty_since IS NULL",
+        "/* purges::count_healthy, sqlite */ SELECT count(*) FROM replicas r \
+         JOIN fileservers f ON f.id = r.fileserver_id WHERE r.repository_id = $1 \
+         AND r.fileserver_id IN (SELECT value FROM json_each($2)) \
+         AND r.state IN ('live', 'leaving') AND r.in_sync AND f.health <> 'offline' \
+         AND f.empty_since IS NULL",
+        "/* purges::count_healthy, postgres */ SELECT count(*) FROM replicas r \
+         JOIN fileservers f ON f.id = r.fileserver_id WHERE r.repository_id = $1 \
+         AND r.fileserver_id = ANY($2) AND r.state IN ('live', 'leaving') AND r.in_sync \
+         AND f.health <> 'offline' AND f.empty_since IS NULL",
     );
     let healthy: i64 = within!(tx, c => sqlx::query_scalar(sql)
         .bind(purge.repository).bind(confirmed).fetch_one(c).await)
@@ -130,11 +149,16 @@ async fn check_quarantined(
 }
 
 /// Marks a replica of a removed repository as unusable for an undelete.
-async fn check_removed(tx: &mut Tx, purge: PendingPurge<'_>, row: &Repository) -> Result<PurgeDecision> {
+async fn check_removed(
+    tx: &mut Tx,
+    purge: PendingPurge<'_>,
+    row: &Repository,
+) -> Result<PurgeDecision> {
     let marked = within!(tx, c => sqlx::query(
-        "/* purges::maybe_gone */ UPDATE replicas SET in_sync = FALSE, checksum = NULL, checksum_key = NULL, \
-           out_of_sync_since = COALESCE(out_of_sync_since, (SELECT now FROM clock)) \
-          WHERE repository_id = $1 AND fileserver_id = $2 AND state = 'removing'",
+        "/* purges::maybe_gone */ UPDATE replicas \
+         SET in_sync = FALSE, checksum = NULL, checksum_key = NULL, out_of_sync_since = \
+         COALESCE(out_of_sync_since, (SELECT now FROM clock)) WHERE repository_id = $1 \
+         AND fileserver_id = $2 AND state = 'removing'",
     )
     .bind(purge.repository).bind(purge.fileserver).execute(c).await.map(|result| result.rows_affected()))
     .sql_context("marking a replica for purging")?;
@@ -144,6 +168,7 @@ async fn check_removed(tx: &mut Tx, purge: PendingPurge<'_>, row: &Repository) -
     Ok(PurgeDecision::Denied("its repository was removed but can still be restored".into()))
 }
 
+/// Decides whether a replica that has no row in the database may be purged.
 async fn check_untracked(
     tx: &mut Tx,
     purge: PendingPurge<'_>,
@@ -151,9 +176,10 @@ async fn check_untracked(
     confirmed: &Ids,
 ) -> Result<PurgeDecision> {
     let (untracked, tracked): (i64, i64) = within!(&mut *tx, c => sqlx::query_as(
-        "/* purges::untracked */ SELECT \
-            (SELECT count(*) FROM inventory WHERE repository_id = $1 AND fileserver_id = $2 AND found = 'untracked'), \
-            (SELECT count(*) FROM replicas WHERE repository_id = $1 AND fileserver_id = $2)",
+        "/* purges::untracked */ SELECT (SELECT count(*) FROM inventory_drift \
+         WHERE repository_id = $1 AND fileserver_id = $2 \
+         AND found = 'untracked'), (SELECT count(*) FROM replicas WHERE repository_id = $1 \
+         AND fileserver_id = $2)",
     )
     .bind(purge.repository).bind(purge.fileserver).fetch_one(c).await)
     .sql_context("checking whether a replica is untracked")?;
@@ -167,7 +193,8 @@ async fn check_untracked(
         };
         if let Some(known) = known.filter(|known| known != disk_name) {
             return Ok(PurgeDecision::NeedsOperator(format!(
-                "its metadata names {disk_name}, but its ID belongs to {known}; an operator must decide"
+                "its metadata names {disk_name}, but its ID belongs to {known}; an operator must \
+                 decide"
             )));
         }
     }
@@ -239,20 +266,21 @@ pub(super) async fn tombstone_if_empty(tx: &mut Tx, id: RepositoryId) -> Result<
         return Ok(());
     }
     within!(&mut *tx, c => sqlx::query(
-        "/* purges::tombstone_if_empty */ INSERT INTO tombstones (repository_id, name, removed_at, repair_epoch) \
-         SELECT id, COALESCE(removed_name, name), removed_at, repair_epoch \
-           FROM repositories WHERE id = $1 AND removed_at IS NOT NULL ON CONFLICT DO NOTHING",
+        "/* purges::tombstone_if_empty */ INSERT INTO tombstones (repository_id, name, \
+         removed_at, repair_epoch) SELECT id, COALESCE(removed_name, name), removed_at, \
+         repair_epoch FROM repositories WHERE id = $1 AND removed_at IS NOT NULL \
+         ON CONFLICT DO NOTHING",
     )
     .bind(id).execute(c).await.map(drop))
     .sql_context(context)?;
-    within!(&mut *tx, c => sqlx::query("/* purges::no_pushes */ DELETE FROM pushes WHERE repository_id = $1")
+    within!(&mut *tx, c => sqlx::query("/* purges::delete_pushes */ DELETE FROM pushes WHERE repository_id = $1")
         .bind(id).execute(c).await.map(drop))
     .sql_context(context)?;
-    within!(&mut *tx, c => sqlx::query("/* purges::no_adoption */ DELETE FROM adoptions WHERE repository_id = $1")
+    within!(&mut *tx, c => sqlx::query("/* purges::delete_adoption */ DELETE FROM adoptions WHERE repository_id = $1")
         .bind(id).execute(c).await.map(drop))
     .sql_context(context)?;
     within!(&mut *tx, c => sqlx::query(
-        "/* purges::no_loss */ DELETE FROM lost_histories WHERE repository_id = $1",
+        "/* purges::delete_replicas_ahead */ DELETE FROM replicas_ahead WHERE repository_id = $1",
     )
     .bind(id).execute(c).await.map(drop))
     .sql_context(context)?;

@@ -7,35 +7,35 @@
 //!
 //! This module only stores decisions made elsewhere, except that voters are chosen inside the
 //! opening transaction.
+//!
+//! A router commits or aborts its own push in one transaction, conditional on the push's epoch.
 
-use super::repositories::lock;
-use super::rows;
-use super::transaction::{Tx, retrying, within};
-use super::values::{checksum, parse_enum};
-use super::{Database, DatabaseError, SqlContext, Result, on, on_writer};
+use sqlx::types::Json;
 use trued_model::checksum::Checksum;
 use trued_model::fleet::{Health, Intent, ReplicaState, Repository};
 use trued_model::grant::Endpoint;
 use trued_model::id::{FileserverId, RackId, RepositoryId};
-use trued_model::push::{VoterCandidate, VoterSelection, QuorumUnavailable, select_voters};
+use trued_model::push::{QuorumUnavailable, VoterCandidate, VoterSelection, select_voters};
 use trued_model::wire::push::RefCommand;
-use trued_model::{MAX_LEASE_DURATION, Millis};
-use sqlx::types::Json;
+use trued_model::{DurationMs, MAX_LEASE_DURATION, Timestamp};
+
+use super::repositories::lock;
+use super::transaction::{Tx, retrying, within};
+use super::values::{checksum, parse_enum};
+use super::{Database, DatabaseError, Result, SqlContext, on, on_writer, rows};
+use crate::values::Ids;
+
+pub use adopt::{
+    Adoption, adopt, advance_epoch, cancel_superseded_adoption, fence_all, is_database_behind,
+    pending_adoption, repositories_ahead_of_database, request_adoption,
+};
+pub use history::{PushRecord, RecentPushCounts, list_history, recent_counts};
+pub use recovery::{ClaimedPush, close_recovered, expired, mark_undecided, take_over};
 
 mod adopt;
 pub mod barrier;
-mod close;
-mod recent;
-mod recovery;
 mod history;
-
-pub use adopt::{
-    Adoption, adopt, pending_adoption, advance_epoch, fence_all, repositories_ahead_of_database, is_database_behind, cancel_superseded_adoption, request_adoption,
-};
-pub use close::{PushHandle, abort, commit};
-pub use recent::{RecentPushCounts, recent_counts};
-pub use recovery::{ClaimedPush, close_recovered, expired, take_over, mark_undecided};
-pub use history::{PushRecord, list_history};
+mod recovery;
 
 /// Epochs that agents report at or above this value are ignored as invalid.
 const MAX_EPOCH: i64 = 1 << 62;
@@ -95,6 +95,7 @@ impl PushReplica {
     }
 }
 
+/// A replica joined with its fileserver.
 #[derive(sqlx::FromRow)]
 struct PushReplicaRow {
     fileserver_id: FileserverId,
@@ -106,7 +107,7 @@ struct PushReplicaRow {
     intent: String,
     health: String,
     counts_for_replication: bool,
-    empty_since: Option<Millis>,
+    empty_since: Option<Timestamp>,
 }
 
 impl TryFrom<PushReplicaRow> for PushReplica {
@@ -133,9 +134,10 @@ impl TryFrom<PushReplicaRow> for PushReplica {
 /// Fails on a database error.
 pub async fn replicas(db: &Database, repository: RepositoryId) -> Result<Vec<PushReplica>> {
     let rows: Vec<PushReplicaRow> = on!(db, p => sqlx::query_as(
-        "/* pushes::replicas */ SELECT r.fileserver_id, f.name, f.url, f.rack_id, r.state, r.in_sync, f.intent, f.health, \
-                f.counts, f.empty_since \
-           FROM replicas r JOIN fileservers f ON f.id = r.fileserver_id WHERE r.repository_id = $1 ORDER BY r.fileserver_id",
+        "/* pushes::replicas */ SELECT r.fileserver_id, f.name, f.url, f.rack_id, r.state, \
+         r.in_sync, f.intent, f.health, f.counts_for_replication, f.empty_since FROM replicas r \
+         JOIN fileservers f ON f.id = r.fileserver_id WHERE r.repository_id = $1 \
+         ORDER BY r.fileserver_id",
     )
     .bind(repository).fetch_all(p).await)
     .sql_context("reading a repository's replicas")?;
@@ -144,9 +146,10 @@ pub async fn replicas(db: &Database, repository: RepositoryId) -> Result<Vec<Pus
 
 async fn replicas_in_tx(tx: &mut Tx, repository: RepositoryId) -> Result<Vec<PushReplica>> {
     let rows: Vec<PushReplicaRow> = within!(tx, c => sqlx::query_as(
-        "/* pushes::replicas_in_tx */ SELECT r.fileserver_id, f.name, f.url, f.rack_id, r.state, r.in_sync, f.intent, \
-                f.health, f.counts, f.empty_since \
-           FROM replicas r JOIN fileservers f ON f.id = r.fileserver_id WHERE r.repository_id = $1 ORDER BY r.fileserver_id",
+        "/* pushes::replicas_in_tx */ SELECT r.fileserver_id, f.name, f.url, f.rack_id, r.state, \
+         r.in_sync, f.intent, f.health, f.counts_for_replication, f.empty_since FROM replicas r \
+         JOIN fileservers f ON f.id = r.fileserver_id WHERE r.repository_id = $1 \
+         ORDER BY r.fileserver_id",
     )
     .bind(repository).fetch_all(c).await)
     .sql_context("reading a repository's replicas")?;
@@ -159,15 +162,15 @@ pub struct WriteLock {
     /// Reason shown to the client.
     pub reason: String,
     /// Time until the lock expires unless renewed.
-    pub remaining_ms: Millis,
+    pub remaining_ms: DurationMs,
 }
 
 /// Remaining lifetimes of a repository's write lock and write barrier; zero or negative if unset.
 #[derive(Default, sqlx::FromRow)]
 struct WriteGates {
     reason: String,
-    lock_ms: Millis,
-    barrier_ms: Millis,
+    lock_ms: DurationMs,
+    barrier_ms: DurationMs,
 }
 
 const WRITE_GATES: &str = "/* pushes::write_gates */ SELECT COALESCE(write_lock_reason, '') AS reason, \
@@ -177,7 +180,8 @@ const WRITE_GATES: &str = "/* pushes::write_gates */ SELECT COALESCE(write_lock_
 
 impl WriteGates {
     fn lock(&self) -> Option<WriteLock> {
-        (self.lock_ms > 0).then(|| WriteLock { reason: self.reason.clone(), remaining_ms: self.lock_ms })
+        (self.lock_ms > 0)
+            .then(|| WriteLock { reason: self.reason.clone(), remaining_ms: self.lock_ms })
     }
 
     /// A barrier far beyond its lifetime predates a backward clock step and is ignored.
@@ -192,7 +196,7 @@ pub struct BlockingPush {
     /// Push ID.
     pub id: i64,
     /// Remaining lease time. If negative, any process may recover the push.
-    pub left_ms: Millis,
+    pub left_ms: DurationMs,
     /// Why automatic recovery is impossible, if it is.
     pub undecided: Option<String>,
 }
@@ -222,15 +226,20 @@ pub struct PushBlockers {
 pub async fn blockers(db: &Database, repository: RepositoryId) -> Result<PushBlockers> {
     let context = "checking for push blockers";
     let gates: Option<WriteGates> =
-        on!(db, p => sqlx::query_as(WRITE_GATES).bind(repository).fetch_optional(p).await).sql_context(context)?;
+        on!(db, p => sqlx::query_as(WRITE_GATES).bind(repository).fetch_optional(p).await)
+            .sql_context(context)?;
     let gates = gates.unwrap_or_default();
     let open_push: Option<BlockingPush> = on!(db, p => sqlx::query_as(
-        "/* pushes::ahead */ SELECT id, lease_until - (SELECT now FROM clock) AS left_ms, undecided FROM pushes \
-          WHERE repository_id = $1 AND state = 'open'",
+        "/* pushes::ahead */ SELECT id, lease_until - (SELECT now \
+         FROM clock) AS left_ms, undecided FROM pushes WHERE repository_id = $1 AND state = 'open'",
     )
     .bind(repository).fetch_optional(p).await)
     .sql_context(context)?;
-    Ok(PushBlockers { lock: gates.lock(), paused: gates.is_paused(), open_push: open_push.map(BlockingPush::expire_if_implausible) })
+    Ok(PushBlockers {
+        lock: gates.lock(),
+        paused: gates.is_paused(),
+        open_push: open_push.map(BlockingPush::expire_if_implausible),
+    })
 }
 
 /// Returns the highest closed push epoch, or `None` if the repository does not exist. Fencing up to
@@ -241,7 +250,8 @@ pub async fn blockers(db: &Database, repository: RepositoryId) -> Result<PushBlo
 pub async fn closed_epoch(db: &Database, repository: RepositoryId) -> Result<Option<i64>> {
     on!(db, p => sqlx::query_scalar(
         "/* pushes::closed_epoch */ SELECT COALESCE((SELECT u.epoch - 1 FROM pushes u \
-                 WHERE u.repository_id = p.id AND u.state = 'open'), p.push_epoch) FROM repositories p WHERE p.id = $1",
+         WHERE u.repository_id = p.id AND u.state = 'open'), p.push_epoch) FROM repositories p \
+         WHERE p.id = $1",
     )
     .bind(repository).fetch_optional(p).await)
     .sql_context("reading the last closed push")
@@ -263,7 +273,7 @@ pub struct OpenPushRequest<'a> {
     /// Fileservers that have staged the push's objects.
     pub ready: &'a [FileserverId],
     /// Lease duration.
-    pub lease_ms: Millis,
+    pub lease_ms: DurationMs,
     /// The highest push epoch reported by an agent. The new epoch exceeds it even after a database
     /// restore.
     pub min_epoch: i64,
@@ -317,15 +327,19 @@ pub async fn open(db: &Database, request: &OpenPushRequest<'_>) -> Result<OpenOu
 
 async fn try_open(db: &Database, request: &OpenPushRequest<'_>) -> Result<OpenOutcome> {
     let mut tx = Tx::begin(db).await?;
-    let Some(row) = lock(&mut tx, request.repository).await?.filter(|row| row.removed_at.is_none()) else {
+    let Some(row) = lock(&mut tx, request.repository).await?.filter(|row| row.removed_at.is_none())
+    else {
         return Ok(OpenOutcome::Removed);
     };
     if let Some(outcome) = check_blockers(&mut tx, &row, request.base_version).await? {
         return Ok(outcome);
     }
-    let Some(base) = row.checksum.filter(|base| base.key == request.new.key) else { return Ok(OpenOutcome::VersionChanged) };
+    let Some(base) = row.checksum.filter(|base| base.key == request.new.key) else {
+        return Ok(OpenOutcome::VersionChanged);
+    };
     let replicas = replicas_in_tx(&mut tx, row.id).await?;
-    let candidates: Vec<VoterCandidate> = replicas.iter().map(|replica| replica.candidate(request.ready)).collect();
+    let candidates: Vec<VoterCandidate> =
+        replicas.iter().map(|replica| replica.candidate(request.ready)).collect();
     let participants = match select_voters(&candidates, row.voter_count) {
         Ok(participants) => participants,
         Err(shortfall) => return Ok(OpenOutcome::NoQuorum(shortfall)),
@@ -334,42 +348,64 @@ async fn try_open(db: &Database, request: &OpenPushRequest<'_>) -> Result<OpenOu
     let id = insert(&mut tx, request, epoch, &participants.voters).await?;
     tx.commit().await?;
     let (base_version, new, voter_count) = (request.base_version, request.new, row.voter_count);
-    Ok(OpenOutcome::Open(OpenPush { id, epoch, base_version, base, new, voter_count, participants }))
+    Ok(OpenOutcome::Open(OpenPush {
+        id,
+        epoch,
+        base_version,
+        base,
+        new,
+        voter_count,
+        participants,
+    }))
 }
 
-async fn check_blockers(tx: &mut Tx, row: &Repository, base_version: i64) -> Result<Option<OpenOutcome>> {
+/// Returns the outcome that prevents a push from opening, if any.
+async fn check_blockers(
+    tx: &mut Tx,
+    row: &Repository,
+    base_version: i64,
+) -> Result<Option<OpenOutcome>> {
     let context = "checking for push blockers";
     let gates: WriteGates =
-        within!(&mut *tx, c => sqlx::query_as(WRITE_GATES).bind(row.id).fetch_one(c).await).sql_context(context)?;
+        within!(&mut *tx, c => sqlx::query_as(WRITE_GATES).bind(row.id).fetch_one(c).await)
+            .sql_context(context)?;
     if let Some(lock) = gates.lock() {
         return Ok(Some(OpenOutcome::Locked(lock)));
     }
     let open_push: Option<BlockingPush> = within!(tx, c => sqlx::query_as(
-        "/* pushes::busy */ SELECT id, lease_until - (SELECT now FROM clock) AS left_ms, undecided FROM pushes \
-          WHERE repository_id = $1 AND state = 'open'",
+        "/* pushes::busy */ SELECT id, lease_until - (SELECT now \
+         FROM clock) AS left_ms, undecided FROM pushes WHERE repository_id = $1 AND state = 'open'",
     )
     .bind(row.id).fetch_optional(c).await)
     .sql_context(context)?;
     let moved = (row.version != base_version).then_some(OpenOutcome::VersionChanged);
     let paused = gates.is_paused().then_some(OpenOutcome::Paused);
-    Ok(open_push.map(|open_push| OpenOutcome::Busy(open_push.expire_if_implausible())).or(paused).or(moved))
+    Ok(open_push
+        .map(|open_push| OpenOutcome::Busy(open_push.expire_if_implausible()))
+        .or(paused)
+        .or(moved))
 }
 
 /// Allocates the next push epoch, greater than `min_epoch`. The repository row must be locked.
 async fn next_epoch(tx: &mut Tx, repository: RepositoryId, min_epoch: i64) -> Result<i64> {
     within!(tx, c => sqlx::query_scalar(
         "/* pushes::next_epoch */ UPDATE repositories \
-            SET push_epoch = 1 + CASE WHEN push_epoch < $2 AND $2 < $3 THEN $2 ELSE push_epoch END \
-          WHERE id = $1 RETURNING push_epoch",
+         SET push_epoch = 1 + CASE WHEN push_epoch < $2 AND $2 < $3 THEN $2 ELSE push_epoch END \
+         WHERE id = $1 RETURNING push_epoch",
     )
     .bind(repository).bind(min_epoch).bind(MAX_EPOCH).fetch_one(c).await)
     .sql_context("allocating a push epoch")
 }
 
-async fn insert(tx: &mut Tx, request: &OpenPushRequest<'_>, epoch: i64, voters: &[FileserverId]) -> Result<i64> {
+async fn insert(
+    tx: &mut Tx,
+    request: &OpenPushRequest<'_>,
+    epoch: i64,
+    voters: &[FileserverId],
+) -> Result<i64> {
     within!(tx, c => sqlx::query_scalar(
-        "/* pushes::open */ INSERT INTO pushes (repository_id, state, base_version, epoch, router, commands, new_checksum, \
-                checksum_key, voters, opened_at, lease_until) \
+        "/* pushes::open */ INSERT INTO pushes (repository_id, state, base_version, epoch, \
+         router, commands, new_checksum, checksum_key, voters, opened_at, lease_until) \
          SELECT $1, 'open', $2, $3, $4, $5, $6, $7, $8, now, now + $9 FROM clock RETURNING id",
     )
     .bind(request.repository).bind(request.base_version).bind(epoch).bind(request.router).bind(Json(request.commands))
@@ -382,7 +418,7 @@ async fn insert(tx: &mut Tx, request: &OpenPushRequest<'_>, epoch: i64, voters: 
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn renew(db: &Database, id: i64, epoch: i64, lease_ms: Millis) -> Result<bool> {
+pub async fn renew(db: &Database, id: i64, epoch: i64, lease_ms: DurationMs) -> Result<bool> {
     let renewed = on_writer!(db, p => sqlx::query(
         "/* pushes::renew */ UPDATE pushes SET lease_until = (SELECT now FROM clock) + $3 \
           WHERE id = $1 AND epoch = $2 AND state = 'open'",
@@ -411,18 +447,23 @@ pub async fn was_committed(db: &Database, id: i64) -> Result<Option<bool>> {
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn any_left_replica_stale(db: &Database, goal: &str, window_ms: Millis) -> Result<bool> {
+pub async fn any_left_replica_stale(
+    db: &Database,
+    goal: &str,
+    window_ms: DurationMs,
+) -> Result<bool> {
     // The join order is fixed because SQLite would start from all out-of-sync replicas. A push
     // becomes visible at its commit, shortly after its timestamp, so an evaluation that began
     // within a second may have missed it.
     on!(db, p => sqlx::query_scalar(
-        "/* pushes::any_left_replica_stale */ SELECT EXISTS (SELECT 1 FROM \
-            (SELECT repository_id, closed_at FROM pushes \
-              WHERE closed_at > COALESCE((SELECT evaluated_at - 1000 FROM goal_states WHERE goal = $1), 0) \
-                AND closed_at > (SELECT now FROM clock) - $2 ORDER BY closed_at DESC LIMIT 1000) u \
-            CROSS JOIN replicas r CROSS JOIN fileservers f \
-          WHERE r.repository_id = u.repository_id AND NOT r.in_sync AND r.out_of_sync_since >= u.closed_at \
-            AND f.id = r.fileserver_id AND f.health <> 'offline')",
+        "/* pushes::any_left_replica_stale */ SELECT EXISTS (SELECT 1 \
+         FROM (SELECT repository_id, closed_at FROM pushes \
+         WHERE closed_at > COALESCE((SELECT evaluated_at - 1000 FROM goal_states \
+         WHERE goal = $1), 0) AND closed_at > (SELECT now FROM clock) - $2 \
+         ORDER BY closed_at DESC LIMIT 1000) u CROSS JOIN replicas r CROSS JOIN fileservers f \
+         WHERE r.repository_id = u.repository_id AND NOT r.in_sync \
+         AND r.out_of_sync_since >= u.closed_at AND f.id = r.fileserver_id \
+         AND f.health <> 'offline')",
     )
     .bind(goal).bind(window_ms).fetch_one(p).await)
     .sql_context("checking for replicas that missed a push")
@@ -431,4 +472,156 @@ pub async fn any_left_replica_stale(db: &Database, goal: &str, window_ms: Millis
 /// Decodes a push row's checksum columns.
 fn new_checksum(sum: Option<&[u8]>, key: Option<i64>) -> Result<Option<Checksum>> {
     checksum(sum, key)
+}
+
+/// Identifies an open push and the epoch under which the caller owns it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PushHandle {
+    /// Repository ID.
+    pub repository: RepositoryId,
+    /// Push ID.
+    pub id: i64,
+    /// The caller's epoch.
+    pub epoch: i64,
+    /// The repository version before the push.
+    pub base_version: i64,
+}
+
+/// Commits the push as the next version with checksum `new`. `matching` lists the voters and
+/// followers that have this checksum; all other replicas are marked out of sync.
+///
+/// `bytes` is the size of the largest matching replica, or 0 if not measured. It becomes the
+/// repository's size, and replica sizes are kept within 1/32 of it. Returns `false` without writing
+/// if the push was taken over.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn commit(
+    db: &Database,
+    push: PushHandle,
+    new: &Checksum,
+    matching: &[FileserverId],
+    bytes: i64,
+) -> Result<bool> {
+    let matching = to_ids(matching);
+    retrying!(try_commit(db, push, new, &matching, bytes).await)
+}
+
+async fn try_commit(
+    db: &Database,
+    push: PushHandle,
+    new: &Checksum,
+    matching: &Ids,
+    bytes: i64,
+) -> Result<bool> {
+    let mut tx = Tx::begin(db).await?;
+    if lock(&mut tx, push.repository).await?.is_none()
+        || !close(&mut tx, push, "committed", None).await?
+    {
+        return Ok(false);
+    }
+    advance_version(&mut tx, push, new, matching, bytes).await?;
+    tx.commit().await?;
+    Ok(true)
+}
+
+/// Aborts a push that no replica was instructed to commit, leaving the version unchanged.
+/// `diverged` lists the replicas whose votes contradicted the database. Returns `false` without
+/// writing if the push was taken over.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn abort(db: &Database, push: PushHandle, diverged: &[FileserverId]) -> Result<bool> {
+    let diverged = to_ids(diverged);
+    retrying!(try_abort(db, push, &diverged).await)
+}
+
+async fn try_abort(db: &Database, push: PushHandle, diverged: &Ids) -> Result<bool> {
+    let mut tx = Tx::begin(db).await?;
+    if lock(&mut tx, push.repository).await?.is_none()
+        || !close(&mut tx, push, "aborted", None).await?
+    {
+        return Ok(false);
+    }
+    let sql = tx.engine().sql(
+        "/* pushes::mark_diverged, sqlite */ UPDATE replicas SET in_sync = FALSE, \
+           out_of_sync_since = COALESCE(out_of_sync_since, (SELECT now FROM clock)) \
+          WHERE repository_id = $1 AND state <> 'creating' AND in_sync \
+            AND fileserver_id IN (SELECT value FROM json_each($2))",
+        "/* pushes::mark_diverged, postgres */ UPDATE replicas SET in_sync = FALSE, \
+           out_of_sync_since = COALESCE(out_of_sync_since, (SELECT now FROM clock)) \
+          WHERE repository_id = $1 AND state <> 'creating' AND in_sync AND fileserver_id = ANY($2)",
+    );
+    within!(&mut tx, c => sqlx::query(sql).bind(push.repository).bind(diverged).execute(c).await.map(drop))
+        .sql_context("marking diverged replicas")?;
+    tx.commit().await?;
+    Ok(true)
+}
+
+fn to_ids(fileservers: &[FileserverId]) -> Ids {
+    Ids(fileservers.iter().map(|id| id.0).collect())
+}
+
+/// Closes the push if it is open under this epoch. The repository row must be locked.
+async fn close(
+    tx: &mut Tx,
+    push: PushHandle,
+    state: &str,
+    recovered_by: Option<&str>,
+) -> Result<bool> {
+    let closed = within!(tx, c => sqlx::query(
+        "/* pushes::close */ UPDATE pushes SET state = $4, closed_at = (SELECT now \
+         FROM clock), recovered_by = $5, undecided = NULL WHERE id = $1 AND repository_id = $2 \
+         AND epoch = $3 AND state = 'open'",
+    )
+    .bind(push.id).bind(push.repository).bind(push.epoch).bind(state).bind(recovered_by)
+    .execute(c).await.map(|result| result.rows_affected()))
+    .sql_context("closing a push")?;
+    Ok(closed == 1)
+}
+
+/// Advances the repository to the next version with `checksum`. In-sync replicas in `matching`
+/// advance with it; all others are marked out of sync.
+async fn advance_version(
+    tx: &mut Tx,
+    push: PushHandle,
+    checksum: &Checksum,
+    matching: &Ids,
+    bytes: i64,
+) -> Result<()> {
+    let context = "recording a push's outcome";
+    within!(&mut *tx, c => sqlx::query(
+        "/* pushes::advance_version */ UPDATE repositories \
+         SET version = $2, checksum = $3, checksum_key = $4, bytes = CASE WHEN $5 > 0 THEN $5 \
+         ELSE bytes END WHERE id = $1",
+    )
+    .bind(push.repository).bind(push.base_version + 1).bind(checksum.sum.to_vec()).bind(checksum.key).bind(bytes)
+    .execute(c).await.map(drop))
+    .sql_context(context)?;
+    let sql = tx.engine().sql(
+        "/* pushes::mark_stale, sqlite */ UPDATE replicas SET in_sync = FALSE, \
+           out_of_sync_since = COALESCE(out_of_sync_since, (SELECT now FROM clock)) \
+          WHERE repository_id = $1 AND state <> 'creating' AND in_sync \
+            AND (corruption IS NOT NULL OR fileserver_id NOT IN (SELECT value FROM json_each($2)))",
+        "/* pushes::mark_stale, postgres */ UPDATE replicas SET in_sync = FALSE, \
+           out_of_sync_since = COALESCE(out_of_sync_since, (SELECT now FROM clock)) \
+          WHERE repository_id = $1 AND state <> 'creating' AND in_sync \
+            AND (corruption IS NOT NULL OR fileserver_id <> ALL($2))",
+    );
+    within!(&mut *tx, c => sqlx::query(sql).bind(push.repository).bind(matching).execute(c).await.map(drop))
+        .sql_context(context)?;
+    // All replicas still in sync match. Pack count and size are indexed, so changing either
+    // rewrites the row's entry in every index. To limit this, packs are added 21 at a time (more
+    // than 20 trigger a repack), and the size is written with them or when it is off by more than
+    // 1/32.
+    within!(tx, c => sqlx::query(
+        "/* pushes::mark_in_sync */ UPDATE replicas \
+         SET version = $2, checksum = $3, checksum_key = $4, packs = packs + CASE WHEN CAST($2 AS \
+         BIGINT) % 21 = 0 THEN 21 ELSE 0 END, bytes = CASE WHEN $5 > 0 \
+         AND (CAST($2 AS BIGINT) % 21 = 0 OR abs(bytes - $5) > bytes / 32) THEN $5 ELSE bytes END \
+         WHERE repository_id = $1 AND state <> 'creating' AND in_sync",
+    )
+    .bind(push.repository).bind(push.base_version + 1).bind(checksum.sum.to_vec()).bind(checksum.key).bind(bytes)
+    .execute(c).await.map(drop))
+    .sql_context(context)
 }

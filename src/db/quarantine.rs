@@ -1,10 +1,10 @@
 //! Records of quarantined replicas.
 use super::values::Ids;
-use super::{Database, SqlContext, Result, on, on_writer};
-use trued_model::Millis;
+use super::{Database, Result, SqlContext, on, on_writer};
+use sqlx::types::Json;
+use trued_model::Timestamp;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::wire::QuarantineEntry;
-use sqlx::types::Json;
 
 /// A quarantined replica.
 #[derive(Debug, Clone, PartialEq, Eq, sqlx::FromRow)]
@@ -16,7 +16,7 @@ pub struct QuarantinedReplica {
     /// Path relative to the agent's storage root.
     pub path: String,
     /// When it was quarantined or first reported.
-    pub since: Millis,
+    pub since: Timestamp,
     /// Why it was quarantined.
     pub reason: String,
     /// Bytes on disk.
@@ -30,20 +30,24 @@ pub struct QuarantinedReplica {
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn record(db: &Database, fileserver: FileserverId, entries: &[QuarantineEntry]) -> Result<u64> {
+pub async fn record(
+    db: &Database,
+    fileserver: FileserverId,
+    entries: &[QuarantineEntry],
+) -> Result<u64> {
     if entries.is_empty() {
         return Ok(0);
     }
     let sql = db.engine().sql(
-        "/* quarantine::record, sqlite */ INSERT INTO quarantine (repository_id, fileserver_id, path, since, reason, \
-                bytes) \
-         SELECT value->>'repository', $1, value->>'path', (SELECT now FROM clock), value->>'reason', value->>'bytes' \
-           FROM json_each($2) WHERE true ON CONFLICT DO NOTHING",
-        "/* quarantine::record, postgres */ INSERT INTO quarantine (repository_id, fileserver_id, path, since, reason, \
-                bytes) \
-         SELECT q.repository, $1, q.path, (SELECT now FROM clock), q.reason, q.bytes \
-           FROM jsonb_to_recordset($2) AS q (repository BIGINT, path TEXT, reason TEXT, bytes BIGINT) \
+        "/* quarantine::record, sqlite */ INSERT INTO quarantine (repository_id, fileserver_id, \
+         path, since, reason, bytes) SELECT value->>'repository', $1, value->>'path', (SELECT now \
+         FROM clock), value->>'reason', value->>'bytes' FROM json_each($2) WHERE true \
          ON CONFLICT DO NOTHING",
+        "/* quarantine::record, postgres */ INSERT INTO quarantine (repository_id, fileserver_id, \
+         path, since, reason, bytes) SELECT q.repository, $1, q.path, (SELECT now \
+         FROM clock), q.reason, q.bytes \
+         FROM jsonb_to_recordset($2) AS q (repository BIGINT, path TEXT, reason TEXT, bytes \
+         BIGINT) ON CONFLICT DO NOTHING",
     );
     on_writer!(db, p => sqlx::query(sql).bind(fileserver).bind(Json(entries))
         .execute(p).await.map(|result| result.rows_affected()))
@@ -54,13 +58,19 @@ pub async fn record(db: &Database, fileserver: FileserverId, entries: &[Quaranti
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn for_repositories(db: &Database, ids: &[RepositoryId]) -> Result<Vec<QuarantinedReplica>> {
+pub async fn for_repositories(
+    db: &Database,
+    ids: &[RepositoryId],
+) -> Result<Vec<QuarantinedReplica>> {
     let sql = db.engine().sql(
-        "/* quarantine::for_repositories, sqlite */ SELECT repository_id, fileserver_id, path, since, reason, bytes \
-           FROM quarantine WHERE repository_id IN (SELECT value FROM json_each($1)) ORDER BY since DESC, path",
-        "/* quarantine::for_repositories, postgres */ SELECT repository_id, fileserver_id, path, since, reason, bytes \
-           FROM quarantine WHERE repository_id = ANY($1) ORDER BY since DESC, path",
+        "/* quarantine::for_repositories, sqlite */ \
+         SELECT repository_id, fileserver_id, path, since, reason, bytes FROM quarantine \
+         WHERE repository_id IN (SELECT value FROM json_each($1)) ORDER BY since DESC, path",
+        "/* quarantine::for_repositories, postgres */ \
+         SELECT repository_id, fileserver_id, path, since, reason, bytes FROM quarantine \
+         WHERE repository_id = ANY($1) ORDER BY since DESC, path",
     );
     let ids = Ids(ids.iter().map(|id| id.0).collect());
-    on!(db, p => sqlx::query_as(sql).bind(&ids).fetch_all(p).await).sql_context("reading quarantined replicas")
+    on!(db, p => sqlx::query_as(sql).bind(&ids).fetch_all(p).await)
+        .sql_context("reading quarantined replicas")
 }

@@ -1,13 +1,13 @@
 //! Rebuilds repository and replica rows from the data on disks. Existing rows are left unchanged.
 
 use super::transaction::{Tx, within};
-use super::values::{Ids, Strings, hex};
-use super::{Database, SqlContext, Result};
+use super::values::{Ids, Strings};
+use super::{Database, Result, SqlContext};
+use sqlx::types::Json;
+use std::collections::BTreeSet;
 use trued_model::checksum::Checksum;
 use trued_model::fleet::{ObjectFormat, quorum};
 use trued_model::id::{FileserverId, RepositoryId};
-use sqlx::types::Json;
-use std::collections::BTreeSet;
 
 /// A repository reconstructed from its replicas.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,7 +65,11 @@ pub struct RestoreOutcome {
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn restore(db: &Database, batch: &[RestoredRepository], dry_run: bool) -> Result<RestoreOutcome> {
+pub async fn restore(
+    db: &Database,
+    batch: &[RestoredRepository],
+    dry_run: bool,
+) -> Result<RestoreOutcome> {
     let mut outcome = RestoreOutcome::default();
     if batch.is_empty() {
         return Ok(outcome);
@@ -79,7 +83,8 @@ pub async fn restore(db: &Database, batch: &[RestoredRepository], dry_run: bool)
         if !known.insert(restored.id) {
             continue;
         }
-        let mut name = if restored.removed { format!("@{}", restored.id) } else { restored.name.clone() };
+        let mut name =
+            if restored.removed { format!("@{}", restored.id) } else { restored.name.clone() };
         if taken.contains(&name) {
             // IDs are never reused, so this name is unique.
             name = format!("{name}.{}", restored.id);
@@ -102,6 +107,7 @@ pub async fn restore(db: &Database, batch: &[RestoredRepository], dry_run: bool)
     Ok(outcome)
 }
 
+/// JSON form of a [`RestoredRepository`], for the bulk insert.
 #[derive(serde::Serialize)]
 struct RepositoryRow {
     id: i64,
@@ -127,7 +133,7 @@ impl RepositoryRow {
             bytes: restored.bytes,
             replication_factor: restored.replication_factor,
             version: restored.version,
-            checksum: restored.checksum.as_ref().map(|sum| hex(&sum.sum)),
+            checksum: restored.checksum.as_ref().map(|sum| hex::encode(sum.sum)),
             checksum_key: restored.checksum.as_ref().map(|sum| sum.key),
             push_epoch: restored.push_epoch,
             repair_epoch: restored.repair_epoch,
@@ -135,6 +141,7 @@ impl RepositoryRow {
     }
 }
 
+/// JSON form of a [`RestoredReplica`], for the bulk insert.
 #[derive(serde::Serialize)]
 struct ReplicaRow {
     repository_id: i64,
@@ -154,7 +161,7 @@ impl ReplicaRow {
             state: if repository.removed { "removing" } else { "live" },
             fileserver_id: replica.fileserver_id.0,
             version: replica.version,
-            checksum: replica.checksum.as_ref().map(|sum| hex(&sum.sum)),
+            checksum: replica.checksum.as_ref().map(|sum| hex::encode(sum.sum)),
             checksum_key: replica.checksum.as_ref().map(|sum| sum.key),
             in_sync: replica.in_sync,
             bytes: replica.bytes,
@@ -166,10 +173,15 @@ impl ReplicaRow {
 /// progress.
 async fn delete_finished_imports(tx: &mut Tx, batch: &[RestoredRepository]) -> Result<()> {
     let sql = tx.engine().sql(
-        "/* rebuild::finished, sqlite */ DELETE FROM imports WHERE id IN (SELECT value FROM json_each($1))",
+        "/* rebuild::finished, sqlite */ DELETE FROM imports WHERE id IN (SELECT value \
+         FROM json_each($1))",
         "/* rebuild::finished, postgres */ DELETE FROM imports WHERE id = ANY($1)",
     );
-    let ids = Ids(batch.iter().filter(|restored| is_finished(restored)).map(|restored| restored.id.0).collect());
+    let ids = Ids(batch
+        .iter()
+        .filter(|restored| is_finished(restored))
+        .map(|restored| restored.id.0)
+        .collect());
     within!(tx, c => sqlx::query(sql).bind(&ids).execute(c).await.map(drop))
         .sql_context("deleting completed imports")
 }
@@ -184,16 +196,18 @@ fn is_finished(restored: &RestoredRepository) -> bool {
 /// contents are ignored for these.
 async fn known_ids(tx: &mut Tx, batch: &[RestoredRepository]) -> Result<BTreeSet<RepositoryId>> {
     let sql = tx.engine().sql(
-        "/* rebuild::known_ids, sqlite */ SELECT id FROM repositories WHERE id IN (SELECT value FROM json_each($1)) \
-         UNION SELECT repository_id FROM tombstones WHERE repository_id IN (SELECT value FROM json_each($1)) \
-         UNION SELECT id FROM imports WHERE id IN (SELECT value FROM json_each($1))",
+        "/* rebuild::known_ids, sqlite */ SELECT id FROM repositories WHERE id IN (SELECT value \
+         FROM json_each($1)) UNION SELECT repository_id FROM tombstones \
+         WHERE repository_id IN (SELECT value FROM json_each($1)) UNION SELECT id FROM imports \
+         WHERE id IN (SELECT value FROM json_each($1))",
         "/* rebuild::known_ids, postgres */ SELECT id FROM repositories WHERE id = ANY($1) \
          UNION SELECT repository_id FROM tombstones WHERE repository_id = ANY($1) \
          UNION SELECT id FROM imports WHERE id = ANY($1)",
     );
     let ids = Ids(batch.iter().map(|restored| restored.id.0).collect());
-    let known: Vec<RepositoryId> = within!(tx, c => sqlx::query_scalar(sql).bind(&ids).fetch_all(c).await)
-        .sql_context("checking for existing repository IDs")?;
+    let known: Vec<RepositoryId> =
+        within!(tx, c => sqlx::query_scalar(sql).bind(&ids).fetch_all(c).await)
+            .sql_context("checking for existing repository IDs")?;
     Ok(known.into_iter().collect())
 }
 
@@ -207,26 +221,32 @@ async fn taken_names(tx: &mut Tx, batch: &[RestoredRepository]) -> Result<BTreeS
          UNION SELECT name FROM imports WHERE name = ANY($1)",
     );
     let names = Strings(batch.iter().map(|restored| restored.name.clone()).collect());
-    let taken: Vec<String> = within!(tx, c => sqlx::query_scalar(sql).bind(&names).fetch_all(c).await)
-        .sql_context("checking for names in use")?;
+    let taken: Vec<String> =
+        within!(tx, c => sqlx::query_scalar(sql).bind(&names).fetch_all(c).await)
+            .sql_context("checking for names in use")?;
     Ok(taken.into_iter().collect())
 }
 
 async fn insert_repositories(tx: &mut Tx, rows: &[RepositoryRow]) -> Result<()> {
     let sql = tx.engine().sql(
-        "/* rebuild::repositories, sqlite */ INSERT INTO repositories (id, name, object_format, bytes, wanted, seats, \
-                version, checksum, checksum_key, push_epoch, repair_epoch, removed_name, removed_at, created_at) \
-         SELECT value->>'id', value->>'name', value->>'object_format', value->>'bytes', value->>'wanted', \
-                value->>'wanted', value->>'version', unhex(value->>'checksum'), value->>'checksum_key', \
-                value->>'push_epoch', value->>'repair_epoch', value->>'removed_name', \
-                (SELECT now FROM clock WHERE value->>'removed_name' IS NOT NULL), (SELECT now FROM clock) FROM json_each($1)",
-        "/* rebuild::repositories, postgres */ INSERT INTO repositories (id, name, object_format, bytes, wanted, seats, \
-                version, checksum, checksum_key, push_epoch, repair_epoch, removed_name, removed_at, created_at) \
-         SELECT n.id, n.name, n.object_format, n.bytes, n.wanted, n.wanted, n.version, decode(n.checksum, 'hex'), \
-                n.checksum_key, n.push_epoch, n.repair_epoch, n.removed_name, \
-                (SELECT now FROM clock WHERE n.removed_name IS NOT NULL), (SELECT now FROM clock) \
-           FROM jsonb_to_recordset($1) AS n (id BIGINT, name TEXT, object_format TEXT, bytes BIGINT, wanted BIGINT, \
-                version BIGINT, checksum TEXT, checksum_key BIGINT, push_epoch BIGINT, repair_epoch BIGINT, removed_name TEXT)",
+        "/* rebuild::repositories, sqlite */ INSERT INTO repositories (id, name, object_format, \
+         bytes, replication_factor, voter_count, version, checksum, checksum_key, push_epoch, \
+         repair_epoch, removed_name, removed_at, created_at) \
+         SELECT value->>'id', value->>'name', value->>'object_format', value->>'bytes', \
+         value->>'replication_factor', value->>'replication_factor', value->>'version', \
+         unhex(value->>'checksum'), value->>'checksum_key', value->>'push_epoch', \
+         value->>'repair_epoch', value->>'removed_name', (SELECT now FROM clock \
+         WHERE value->>'removed_name' IS NOT NULL), (SELECT now FROM clock) FROM json_each($1)",
+        "/* rebuild::repositories, postgres */ INSERT INTO repositories (id, name, object_format, \
+         bytes, replication_factor, voter_count, version, checksum, checksum_key, push_epoch, \
+         repair_epoch, removed_name, removed_at, created_at) \
+         SELECT n.id, n.name, n.object_format, n.bytes, n.replication_factor, \
+         n.replication_factor, n.version, decode(n.checksum, 'hex'), n.checksum_key, \
+         n.push_epoch, n.repair_epoch, n.removed_name, (SELECT now FROM clock \
+         WHERE n.removed_name IS NOT NULL), (SELECT now FROM clock) \
+         FROM jsonb_to_recordset($1) AS n (id BIGINT, name TEXT, object_format TEXT, bytes \
+         BIGINT, replication_factor BIGINT, version BIGINT, checksum TEXT, checksum_key BIGINT, \
+         push_epoch BIGINT, repair_epoch BIGINT, removed_name TEXT)",
     );
     within!(tx, c => sqlx::query(sql).bind(Json(rows)).execute(c).await.map(drop))
         .sql_context("restoring repository rows")
@@ -234,19 +254,19 @@ async fn insert_repositories(tx: &mut Tx, rows: &[RepositoryRow]) -> Result<()> 
 
 async fn insert_replicas(tx: &mut Tx, rows: &[ReplicaRow]) -> Result<()> {
     let sql = tx.engine().sql(
-        "/* rebuild::replicas, sqlite */ INSERT INTO replicas (repository_id, fileserver_id, state, version, checksum, \
-                checksum_key, in_sync, out_of_sync_since, bytes, state_since) \
-         SELECT value->>'repository_id', value->>'fileserver_id', value->>'state', value->>'version', \
-                unhex(value->>'checksum'), value->>'checksum_key', value->>'in_sync', \
-                CASE WHEN value->>'in_sync' THEN NULL ELSE (SELECT now FROM clock) END, value->>'bytes', \
-                (SELECT now FROM clock) FROM json_each($1)",
-        "/* rebuild::replicas, postgres */ INSERT INTO replicas (repository_id, fileserver_id, state, version, checksum, \
-                checksum_key, in_sync, out_of_sync_since, bytes, state_since) \
-         SELECT n.repository_id, n.fileserver_id, n.state, n.version, decode(n.checksum, 'hex'), n.checksum_key, \
-                n.in_sync, CASE WHEN n.in_sync THEN NULL ELSE (SELECT now FROM clock) END, n.bytes, \
-                (SELECT now FROM clock) \
-           FROM jsonb_to_recordset($1) AS n (repository_id BIGINT, fileserver_id BIGINT, version BIGINT, checksum TEXT, \
-                checksum_key BIGINT, in_sync BOOLEAN, bytes BIGINT, state TEXT)",
+        "/* rebuild::replicas, sqlite */ INSERT INTO replicas (repository_id, fileserver_id, \
+         state, version, checksum, checksum_key, in_sync, out_of_sync_since, bytes, state_since) \
+         SELECT value->>'repository_id', value->>'fileserver_id', value->>'state', \
+         value->>'version', unhex(value->>'checksum'), value->>'checksum_key', value->>'in_sync', \
+         CASE WHEN value->>'in_sync' THEN NULL ELSE (SELECT now \
+         FROM clock) END, value->>'bytes', (SELECT now FROM clock) FROM json_each($1)",
+        "/* rebuild::replicas, postgres */ INSERT INTO replicas (repository_id, fileserver_id, \
+         state, version, checksum, checksum_key, in_sync, out_of_sync_since, bytes, state_since) \
+         SELECT n.repository_id, n.fileserver_id, n.state, n.version, decode(n.checksum, 'hex'), \
+         n.checksum_key, n.in_sync, CASE WHEN n.in_sync THEN NULL ELSE (SELECT now \
+         FROM clock) END, n.bytes, (SELECT now FROM clock) \
+         FROM jsonb_to_recordset($1) AS n (repository_id BIGINT, fileserver_id BIGINT, version \
+         BIGINT, checksum TEXT, checksum_key BIGINT, in_sync BOOLEAN, bytes BIGINT, state TEXT)",
     );
     within!(tx, c => sqlx::query(sql).bind(Json(rows)).execute(c).await.map(drop))
         .sql_context("restoring replica rows")
@@ -255,12 +275,13 @@ async fn insert_replicas(tx: &mut Tx, rows: &[ReplicaRow]) -> Result<()> {
 /// Clears the `untracked` flags of restored replicas.
 async fn clear_untracked_flags(tx: &mut Tx, rows: &[ReplicaRow]) -> Result<()> {
     let sql = tx.engine().sql(
-        "/* rebuild::tracked, sqlite */ DELETE FROM inventory WHERE found = 'untracked' \
+        "/* rebuild::tracked, sqlite */ DELETE FROM inventory_drift WHERE found = 'untracked' \
             AND (repository_id, fileserver_id) IN \
                 (SELECT value->>'repository_id', value->>'fileserver_id' FROM json_each($1))",
-        "/* rebuild::tracked, postgres */ DELETE FROM inventory i \
-          USING jsonb_to_recordset($1) AS n (repository_id BIGINT, fileserver_id BIGINT) \
-          WHERE i.repository_id = n.repository_id AND i.fileserver_id = n.fileserver_id AND i.found = 'untracked'",
+        "/* rebuild::tracked, postgres */ DELETE \
+         FROM inventory_drift i USING jsonb_to_recordset($1) AS n (repository_id BIGINT, \
+         fileserver_id BIGINT) WHERE i.repository_id = n.repository_id \
+         AND i.fileserver_id = n.fileserver_id AND i.found = 'untracked'",
     );
     within!(tx, c => sqlx::query(sql).bind(Json(rows)).execute(c).await.map(drop))
         .sql_context("clearing untracked flags")
@@ -272,7 +293,8 @@ async fn clear_untracked_flags(tx: &mut Tx, rows: &[ReplicaRow]) -> Result<()> {
 /// Fails on a database error.
 pub async fn reserve_ids_through(db: &Database, highest: RepositoryId) -> Result<()> {
     super::on_writer!(db, p => sqlx::query(
-        "/* rebuild::reserve_ids_through */ UPDATE counters SET value = $1 WHERE name = 'repository_id' AND value < $1",
+        "/* rebuild::reserve_ids_through */ UPDATE counters SET value = $1 \
+         WHERE name = 'repository_id' AND value < $1",
     )
     .bind(highest).execute(p).await.map(drop))
     .sql_context("advancing the repository ID counter")

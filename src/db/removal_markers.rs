@@ -2,15 +2,15 @@
 //! transaction, and the row is deleted once the agent has stored the marker.
 
 use super::transaction::{Tx, within};
-use super::{Database, SqlContext, Result, on, on_writer};
-use trued_model::Millis;
+use super::{Database, Result, SqlContext, on, on_writer};
+use std::ops::RangeInclusive;
+use trued_model::Timestamp;
 use trued_model::contents::RemovalMarker;
 use trued_model::grant::Endpoint;
 use trued_model::id::{FileserverId, RepositoryId};
-use std::ops::RangeInclusive;
 
 /// Repositories returned by one call of [`pending`].
-const BATCH: i64 = 16;
+const BATCH_SIZE: i64 = 16;
 
 /// A marker that an agent has yet to store.
 #[derive(Debug, Clone)]
@@ -29,13 +29,14 @@ pub struct PendingMarker {
 /// undelete. An undelete is then dated after its removal even if the clock has stepped back.
 pub(super) async fn enqueue(tx: &mut Tx, id: RepositoryId, removed: bool) -> Result<()> {
     within!(tx, c => sqlx::query(
-        "/* removal_markers::enqueue */ INSERT INTO removal_markers \
-                (repository_id, fileserver_id, removed, changed_at, version) \
-         SELECT p.id, r.fileserver_id, $2, \
-                CASE WHEN $2 THEN p.removed_at WHEN k.now > p.removed_at THEN k.now ELSE p.removed_at + 1 END, p.version \
-           FROM clock k, repositories p JOIN replicas r ON r.repository_id = p.id WHERE p.id = $1 \
+        "/* removal_markers::enqueue */ INSERT INTO removal_markers (repository_id, \
+         fileserver_id, removed, changed_at, version) \
+         SELECT p.id, r.fileserver_id, $2, CASE WHEN $2 THEN p.removed_at WHEN k.now > \
+         p.removed_at THEN k.now ELSE p.removed_at + 1 END, p.version \
+         FROM clock k, repositories p JOIN replicas r ON r.repository_id = p.id WHERE p.id = $1 \
          ON CONFLICT (repository_id, fileserver_id) DO UPDATE \
-            SET removed = excluded.removed, changed_at = excluded.changed_at, version = excluded.version",
+         SET removed = excluded.removed, changed_at = excluded.changed_at, version = \
+         excluded.version",
     )
     .bind(id).bind(removed).execute(c).await.map(drop))
     .sql_context("queueing removal markers")
@@ -45,32 +46,36 @@ pub(super) async fn enqueue(tx: &mut Tx, id: RepositoryId, removed: bool) -> Res
 /// by repository.
 ///
 /// # Errors
-/// When the database fails.
-pub async fn pending(db: &Database, ids: RangeInclusive<RepositoryId>) -> Result<Vec<PendingMarker>> {
-    type Row = (RepositoryId, FileserverId, String, String, bool, Millis, i64);
+/// Fails on a database error.
+pub async fn pending(
+    db: &Database,
+    ids: RangeInclusive<RepositoryId>,
+) -> Result<Vec<PendingMarker>> {
+    type Row = (RepositoryId, FileserverId, String, String, bool, Timestamp, i64);
     let rows: Vec<Row> = on!(db, p => sqlx::query_as(
         "/* removal_markers::pending */ WITH deliverable AS NOT MATERIALIZED ( \
-           SELECT m.repository_id, m.fileserver_id, f.name, f.url, m.removed, m.changed_at, m.version \
-             FROM removal_markers m JOIN fileservers f ON f.id = m.fileserver_id \
-            WHERE m.repository_id BETWEEN $1 AND $2 AND f.health = 'online' AND f.empty_since IS NULL) \
-         SELECT * FROM deliverable WHERE repository_id <= (SELECT max(repository_id) FROM \
-           (SELECT DISTINCT repository_id FROM deliverable ORDER BY repository_id LIMIT $3) AS batch) \
-          ORDER BY repository_id",
+         SELECT m.repository_id, m.fileserver_id, f.name, f.url, m.removed, m.changed_at, \
+         m.version FROM removal_markers m JOIN fileservers f ON f.id = m.fileserver_id \
+         WHERE m.repository_id BETWEEN $1 AND $2 AND f.health = 'online' \
+         AND f.empty_since IS NULL) SELECT * FROM deliverable \
+         WHERE repository_id <= (SELECT max(repository_id) FROM (SELECT DISTINCT repository_id \
+         FROM deliverable ORDER BY repository_id LIMIT $3) AS batch) ORDER BY repository_id",
     )
-    .bind(*ids.start()).bind(*ids.end()).bind(BATCH).fetch_all(p).await)
+    .bind(*ids.start()).bind(*ids.end()).bind(BATCH_SIZE).fetch_all(p).await)
     .sql_context("reading pending removal markers")?;
-    let markers =
-        rows.into_iter().map(|(repository, fileserver, name, url, removed, changed_at, version)| {
+    let markers = rows.into_iter().map(
+        |(repository, fileserver, name, url, removed, changed_at, version)| {
             let marker = RemovalMarker { removed, changed_at, version };
             PendingMarker { repository, fileserver, agent: Endpoint { name, url }, marker }
-        });
+        },
+    );
     Ok(markers.collect())
 }
 
 /// Deletes a delivered marker, unless a newer one has replaced it.
 ///
 /// # Errors
-/// When the database fails.
+/// Fails on a database error.
 pub async fn acknowledge(db: &Database, delivered: &PendingMarker) -> Result<()> {
     on_writer!(db, p => sqlx::query(
         "/* removal_markers::acknowledge */ DELETE FROM removal_markers \
@@ -84,12 +89,12 @@ pub async fn acknowledge(db: &Database, delivered: &PendingMarker) -> Result<()>
 /// Deletes markers whose replica no longer exists, for example because its fileserver was lost.
 ///
 /// # Errors
-/// When the database fails.
+/// Fails on a database error.
 pub async fn prune(db: &Database) -> Result<()> {
     on_writer!(db, p => sqlx::query(
-        "/* removal_markers::prune */ DELETE FROM removal_markers WHERE (SELECT r.state FROM replicas r \
-          WHERE r.repository_id = removal_markers.repository_id \
-            AND r.fileserver_id = removal_markers.fileserver_id) IS NULL",
+        "/* removal_markers::prune */ DELETE FROM removal_markers WHERE (SELECT r.state \
+         FROM replicas r WHERE r.repository_id = removal_markers.repository_id \
+         AND r.fileserver_id = removal_markers.fileserver_id) IS NULL",
     )
     .execute(p).await.map(drop))
     .sql_context("pruning removal markers")

@@ -9,7 +9,7 @@ use super::replicas::{WriteOutcome, lock_and_check};
 use super::repositories::lock;
 use super::transaction::{Tx, retrying, within};
 use super::values::Ids;
-use super::{Database, SqlContext, Result};
+use super::{Database, Result, SqlContext};
 use trued_model::checksum::Checksum;
 use trued_model::id::{FileserverId, RepositoryId};
 
@@ -66,11 +66,15 @@ async fn try_begin(
     };
     let others = count_healthy(&mut tx, repository, confirmed).await?;
     if others < i64::from(row.replication_factor) {
-        return Ok(RemovalDecision::StillNeeded { others, replication_factor: row.replication_factor });
+        return Ok(RemovalDecision::StillNeeded {
+            others,
+            replication_factor: row.replication_factor,
+        });
     }
     let marked = within!(&mut tx, c => sqlx::query(
-        "/* removals::begin */ UPDATE replicas SET state = 'removing', state_since = (SELECT now FROM clock) \
-          WHERE repository_id = $1 AND fileserver_id = $2 AND state IN ('live', 'leaving')",
+        "/* removals::begin */ UPDATE replicas SET state = 'removing', state_since = (SELECT now \
+         FROM clock) WHERE repository_id = $1 AND fileserver_id = $2 \
+         AND state IN ('live', 'leaving')",
     )
     .bind(repository).bind(from).execute(c).await.map(|result| result.rows_affected()))
     .sql_context("marking a replica for removal")?;
@@ -82,14 +86,21 @@ async fn try_begin(
 }
 
 /// Counts the replicas in `among` that are live, countable, in sync and reachable.
-pub(super) async fn count_healthy(tx: &mut Tx, repository: RepositoryId, among: &Ids) -> Result<i64> {
+pub(super) async fn count_healthy(
+    tx: &mut Tx,
+    repository: RepositoryId,
+    among: &Ids,
+) -> Result<i64> {
     let sql = tx.engine().sql(
-        "/* removals::count_healthy, sqlite */ SELECT count(*) FROM replicas r JOIN fileservers f ON f.id = r.fileserver_id \
-          WHERE r.repository_id = $1 AND r.fileserver_id IN (SELECT value FROM json_each($2)) \
-            AND r.state = 'live' AND r.in_sync AND f.counts AND f.health <> 'offline' AND f.empty_since IS NULL",
-        "/* removals::count_healthy, postgres */ SELECT count(*) FROM replicas r JOIN fileservers f ON f.id = r.fileserver_id \
-          WHERE r.repository_id = $1 AND r.fileserver_id = ANY($2) \
-            AND r.state = 'live' AND r.in_sync AND f.counts AND f.health <> 'offline' AND f.empty_since IS NULL",
+        "/* removals::count_healthy, sqlite */ SELECT count(*) FROM replicas r \
+         JOIN fileservers f ON f.id = r.fileserver_id WHERE r.repository_id = $1 \
+         AND r.fileserver_id IN (SELECT value FROM json_each($2)) AND r.state = 'live' \
+         AND r.in_sync AND f.counts_for_replication AND f.health <> 'offline' \
+         AND f.empty_since IS NULL",
+        "/* removals::count_healthy, postgres */ SELECT count(*) FROM replicas r \
+         JOIN fileservers f ON f.id = r.fileserver_id WHERE r.repository_id = $1 \
+         AND r.fileserver_id = ANY($2) AND r.state = 'live' AND r.in_sync \
+         AND f.counts_for_replication AND f.health <> 'offline' AND f.empty_since IS NULL",
     );
     within!(tx, c => sqlx::query_scalar(sql).bind(repository).bind(among).fetch_one(c).await)
         .sql_context("counting remaining healthy replicas")
@@ -126,11 +137,11 @@ async fn try_cancel(
     };
     let in_sync = row.checksum.as_ref() == Some(checksum);
     let updated = within!(&mut tx, c => sqlx::query(
-        "/* removals::cancel */ UPDATE replicas SET state = 'leaving', state_since = (SELECT now FROM clock), \
-           checksum = $4, checksum_key = $5, in_sync = $6, version = CASE WHEN $6 THEN $3 ELSE version END, \
-           out_of_sync_since = CASE WHEN $6 THEN NULL \
-                                    ELSE COALESCE(out_of_sync_since, (SELECT now FROM clock)) END \
-          WHERE repository_id = $1 AND fileserver_id = $2 AND state = 'removing'",
+        "/* removals::cancel */ UPDATE replicas SET state = 'leaving', state_since = (SELECT now \
+         FROM clock), checksum = $4, checksum_key = $5, in_sync = $6, version = CASE WHEN $6 THEN \
+         $3 ELSE version END, out_of_sync_since = CASE WHEN $6 THEN NULL ELSE \
+         COALESCE(out_of_sync_since, (SELECT now FROM clock)) END WHERE repository_id = $1 \
+         AND fileserver_id = $2 AND state = 'removing'",
     )
     .bind(repository).bind(fileserver).bind(version).bind(checksum.sum.to_vec()).bind(checksum.key).bind(in_sync)
     .execute(c).await.map(|result| result.rows_affected()))
@@ -194,7 +205,11 @@ async fn try_finish(
 }
 
 /// Deletes the replica row if it is in state `removing`. Returns the number of rows deleted.
-pub(super) async fn delete_replica(tx: &mut Tx, repository: RepositoryId, from: FileserverId) -> Result<u64> {
+pub(super) async fn delete_replica(
+    tx: &mut Tx,
+    repository: RepositoryId,
+    from: FileserverId,
+) -> Result<u64> {
     within!(tx, c => sqlx::query(
         "/* removals::delete_replica */ DELETE FROM replicas \
           WHERE repository_id = $1 AND fileserver_id = $2 AND state = 'removing'",
@@ -204,18 +219,29 @@ pub(super) async fn delete_replica(tx: &mut Tx, repository: RepositoryId, from: 
 }
 
 /// Clears inventory flags, which refer to the removed replica.
-pub(super) async fn clear_inventory_flags(tx: &mut Tx, repository: RepositoryId, from: FileserverId) -> Result<()> {
+pub(super) async fn clear_inventory_flags(
+    tx: &mut Tx,
+    repository: RepositoryId,
+    from: FileserverId,
+) -> Result<()> {
     within!(tx, c => sqlx::query(
-        "/* removals::clear_inventory_flags */ DELETE FROM inventory WHERE repository_id = $1 AND fileserver_id = $2",
+        "/* removals::clear_inventory_flags */ DELETE FROM inventory_drift \
+         WHERE repository_id = $1 AND fileserver_id = $2",
     )
     .bind(repository).bind(from).execute(c).await.map(drop))
     .sql_context("clearing a removed replica's inventory flags")
 }
 
-async fn record_quarantine(tx: &mut Tx, repository: RepositoryId, fileserver: FileserverId, quarantined: &QuarantineRecord) -> Result<()> {
+async fn record_quarantine(
+    tx: &mut Tx,
+    repository: RepositoryId,
+    fileserver: FileserverId,
+    quarantined: &QuarantineRecord,
+) -> Result<()> {
     within!(tx, c => sqlx::query(
-        "/* removals::record_quarantine */ INSERT INTO quarantine (repository_id, fileserver_id, path, since, reason, bytes) \
-         SELECT $1, $2, $3, now, $4, $5 FROM clock WHERE true ON CONFLICT DO NOTHING",
+        "/* removals::record_quarantine */ INSERT INTO quarantine (repository_id, fileserver_id, \
+         path, since, reason, bytes) SELECT $1, $2, $3, now, $4, $5 FROM clock WHERE true \
+         ON CONFLICT DO NOTHING",
     )
     .bind(repository).bind(fileserver).bind(&quarantined.path).bind(&quarantined.reason).bind(quarantined.bytes)
     .execute(c).await.map(drop))

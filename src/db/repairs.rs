@@ -1,6 +1,6 @@
 //! Stores the active repair definitions, as a fallback when a file is invalid at startup.
 use super::transaction::{Tx, retrying, within};
-use super::{Database, SqlContext, Result, on};
+use super::{Database, Result, SqlContext, on};
 use std::collections::BTreeMap;
 
 /// Returns the last active definitions by repair name.
@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 /// Fails on a database error.
 pub async fn definitions(db: &Database) -> Result<BTreeMap<String, String>> {
     let rows: Vec<(String, String)> = on!(db, p => sqlx::query_as(
-        "/* repairs::definitions */ SELECT repair, text FROM repair_texts",
+        "/* repairs::definitions */ SELECT repair, text FROM repair_definitions",
     )
     .fetch_all(p).await)
     .sql_context("reading repair definitions")?;
@@ -30,13 +30,13 @@ pub async fn store(db: &Database, active: &BTreeMap<String, String>) -> Result<(
 async fn try_store(db: &Database, active: &BTreeMap<String, String>) -> Result<()> {
     let context = "storing repair definitions";
     let mut tx = Tx::begin(db).await?;
-    within!(&mut tx, c => sqlx::query("/* repairs::forget */ DELETE FROM repair_texts")
+    within!(&mut tx, c => sqlx::query("/* repairs::forget */ DELETE FROM repair_definitions")
         .execute(c).await.map(drop))
     .sql_context(context)?;
     for (repair, definition) in active {
         // Another controller may have inserted the row concurrently.
         within!(&mut tx, c => sqlx::query(
-            "/* repairs::store */ INSERT INTO repair_texts (repair, text) VALUES ($1, $2) \
+            "/* repairs::store */ INSERT INTO repair_definitions (repair, text) VALUES ($1, $2) \
              ON CONFLICT (repair) DO UPDATE SET text = excluded.text",
         )
         .bind(repair).bind(definition).execute(c).await.map(drop))

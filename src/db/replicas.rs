@@ -5,12 +5,11 @@
 //! lock, a concurrent commit could leave a stale replica marked as in sync.
 use super::repositories::{lock, push_is_open};
 use super::transaction::{Tx, retrying, within};
-use super::values::hex;
-use super::{Database, DatabaseError, SqlContext, Engine, Result, on_writer};
+use super::{Database, DatabaseError, Engine, Result, SqlContext, on_writer};
+use sqlx::types::Json;
 use trued_model::checksum::Checksum;
 use trued_model::fleet::Repository;
 use trued_model::id::{FileserverId, RepositoryId};
-use sqlx::types::Json;
 
 /// Measurements of one replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,7 +69,7 @@ impl MeasurementRow {
         let checksum = measured.checksum.as_ref();
         Self {
             fileserver_id: measured.fileserver_id.0,
-            checksum: checksum.map(|checksum| hex(&checksum.sum)),
+            checksum: checksum.map(|checksum| hex::encode(checksum.sum)),
             checksum_key: checksum.map(|checksum| checksum.key),
             in_sync: checksum.is_some() && checksum == authoritative,
             bytes: measured.bytes,
@@ -140,37 +139,45 @@ pub(super) async fn lock_and_check(
     Ok(Ok(row))
 }
 
-async fn write(tx: &mut Tx, repository: &Repository, version: i64, measured: &[ReplicaMeasurement]) -> Result<()> {
-    let rows: Vec<MeasurementRow> =
-        measured.iter().map(|measured| MeasurementRow::new(measured, repository.checksum.as_ref())).collect();
+async fn write(
+    tx: &mut Tx,
+    repository: &Repository,
+    version: i64,
+    measured: &[ReplicaMeasurement],
+) -> Result<()> {
+    let rows: Vec<MeasurementRow> = measured
+        .iter()
+        .map(|measured| MeasurementRow::new(measured, repository.checksum.as_ref()))
+        .collect();
     let sql = tx.engine().sql(
-        "/* replicas::record, sqlite */ UPDATE replicas SET checksum = unhex(t.checksum), \
-           checksum_key = t.checksum_key, in_sync = t.in_sync, \
-           version = CASE WHEN t.in_sync THEN $2 ELSE replicas.version END, \
-           out_of_sync_since = CASE WHEN t.in_sync THEN NULL \
-                                    ELSE COALESCE(replicas.out_of_sync_since, (SELECT now FROM clock)) END, \
-           bytes = COALESCE(t.bytes, replicas.bytes), packs = COALESCE(t.packs, replicas.packs), \
-           loose = COALESCE(t.loose, replicas.loose), indexed = COALESCE(t.indexed, replicas.indexed), \
-           verified_at = CASE WHEN t.generation IS NULL THEN replicas.verified_at ELSE (SELECT now FROM clock) END \
-          FROM (SELECT value->>'fileserver_id' AS fileserver_id, value->>'checksum' AS checksum, \
-                       value->>'checksum_key' AS checksum_key, value->>'in_sync' AS in_sync, \
-                       value->>'bytes' AS bytes, value->>'packs' AS packs, value->>'loose' AS loose, \
-                       value->>'indexed' AS indexed, \
-                       value->>'generation' AS generation FROM json_each($3)) AS t \
+        "/* replicas::record, sqlite */ UPDATE replicas \
+         SET checksum = unhex(t.checksum), checksum_key = t.checksum_key, in_sync = t.in_sync, \
+         version = CASE WHEN t.in_sync THEN $2 ELSE replicas.version END, out_of_sync_since = \
+         CASE WHEN t.in_sync THEN NULL ELSE COALESCE(replicas.out_of_sync_since, (SELECT now \
+         FROM clock)) END, bytes = COALESCE(t.bytes, replicas.bytes), packs = COALESCE(t.packs, \
+         replicas.packs), loose = COALESCE(t.loose, replicas.loose), indexed = \
+         COALESCE(t.indexed, replicas.indexed), verified_at = CASE WHEN t.generation IS NULL THEN \
+         replicas.verified_at ELSE (SELECT now FROM clock) END \
+         FROM (SELECT value->>'fileserver_id' AS fileserver_id, value->>'checksum' AS checksum, \
+         value->>'checksum_key' AS checksum_key, value->>'in_sync' AS in_sync, value->>'bytes' AS \
+         bytes, value->>'packs' AS packs, value->>'loose' AS loose, value->>'indexed' AS indexed, \
+         value->>'generation' AS generation FROM json_each($3)) AS t \
          WHERE replicas.repository_id = $1 AND replicas.fileserver_id = t.fileserver_id \
-           AND replicas.state <> 'creating' AND replicas.damage IS NULL",
-        "/* replicas::record, postgres */ UPDATE replicas SET checksum = decode(t.checksum, 'hex'), \
-           checksum_key = t.checksum_key, in_sync = t.in_sync, \
-           version = CASE WHEN t.in_sync THEN $2 ELSE replicas.version END, \
-           out_of_sync_since = CASE WHEN t.in_sync THEN NULL \
-                                    ELSE COALESCE(replicas.out_of_sync_since, (SELECT now FROM clock)) END, \
-           bytes = COALESCE(t.bytes, replicas.bytes), packs = COALESCE(t.packs, replicas.packs), \
-           loose = COALESCE(t.loose, replicas.loose), indexed = COALESCE(t.indexed, replicas.indexed), \
-           verified_at = CASE WHEN t.generation IS NULL THEN replicas.verified_at ELSE (SELECT now FROM clock) END \
-          FROM jsonb_to_recordset($3) AS t (fileserver_id BIGINT, checksum TEXT, checksum_key BIGINT, \
-                       in_sync BOOLEAN, bytes BIGINT, packs BIGINT, loose BIGINT, indexed BOOLEAN, generation BIGINT) \
-         WHERE replicas.repository_id = $1 AND replicas.fileserver_id = t.fileserver_id \
-           AND replicas.state <> 'creating' AND replicas.damage IS NULL",
+         AND replicas.state <> 'creating' AND replicas.corruption IS NULL",
+        "/* replicas::record, postgres */ UPDATE replicas \
+         SET checksum = decode(t.checksum, 'hex'), checksum_key = t.checksum_key, in_sync = \
+         t.in_sync, version = CASE WHEN t.in_sync THEN $2 ELSE replicas.version END, \
+         out_of_sync_since = CASE WHEN t.in_sync THEN NULL ELSE \
+         COALESCE(replicas.out_of_sync_since, (SELECT now \
+         FROM clock)) END, bytes = COALESCE(t.bytes, replicas.bytes), packs = COALESCE(t.packs, \
+         replicas.packs), loose = COALESCE(t.loose, replicas.loose), indexed = \
+         COALESCE(t.indexed, replicas.indexed), verified_at = CASE WHEN t.generation IS NULL THEN \
+         replicas.verified_at ELSE (SELECT now FROM clock) END \
+         FROM jsonb_to_recordset($3) AS t (fileserver_id BIGINT, checksum TEXT, checksum_key \
+         BIGINT, in_sync BOOLEAN, bytes BIGINT, packs BIGINT, loose BIGINT, indexed BOOLEAN, \
+         generation BIGINT) WHERE replicas.repository_id = $1 \
+         AND replicas.fileserver_id = t.fileserver_id AND replicas.state <> 'creating' \
+         AND replicas.corruption IS NULL",
     );
     within!(&mut *tx, c => sqlx::query(sql)
         .bind(repository.id).bind(version).bind(Json(&rows)).execute(c).await.map(drop))
@@ -180,12 +187,13 @@ async fn write(tx: &mut Tx, repository: &Repository, version: i64, measured: &[R
 
 /// Clears inventory flags up to the verified generation. Later changes stay flagged.
 async fn clear_flags(tx: &mut Tx, repository: RepositoryId, rows: &[MeasurementRow]) -> Result<()> {
-    for (fileserver, generation) in
-        rows.iter().filter_map(|row| row.generation.map(|generation| (row.fileserver_id, generation)))
+    for (fileserver, generation) in rows
+        .iter()
+        .filter_map(|row| row.generation.map(|generation| (row.fileserver_id, generation)))
     {
         within!(&mut *tx, c => sqlx::query(
-            "/* replicas::clear_flags */ DELETE FROM inventory WHERE repository_id = $1 AND fileserver_id = $2 \
-                AND found IN ('changed', 'missing') AND generation <= $3",
+            "/* replicas::clear_flags */ DELETE FROM inventory_drift WHERE repository_id = $1 \
+             AND fileserver_id = $2 AND found IN ('changed', 'missing') AND generation <= $3",
         )
         .bind(repository).bind(fileserver).bind(generation).execute(c).await.map(drop))
         .sql_context("clearing verified inventory flags")?;
@@ -194,11 +202,16 @@ async fn clear_flags(tx: &mut Tx, repository: RepositoryId, rows: &[MeasurementR
 }
 
 /// Sets the repository's size to that of the largest replica just measured.
-async fn update_repository_size(tx: &mut Tx, repository: RepositoryId, measured: &[ReplicaMeasurement]) -> Result<()> {
+async fn update_repository_size(
+    tx: &mut Tx,
+    repository: RepositoryId,
+    measured: &[ReplicaMeasurement],
+) -> Result<()> {
     let intact = measured.iter().filter(|measured| measured.checksum.is_some());
     let Some(bytes) = intact.filter_map(|measured| measured.bytes).max() else { return Ok(()) };
     within!(tx, c => sqlx::query(
-        "/* replicas::update_repository_size */ UPDATE repositories SET bytes = $2 WHERE id = $1 AND bytes <> $2",
+        "/* replicas::update_repository_size */ UPDATE repositories SET bytes = $2 WHERE id = $1 \
+         AND bytes <> $2",
     )
     .bind(repository).bind(bytes).execute(c).await.map(drop))
     .sql_context("recording a repository's size")
@@ -212,13 +225,14 @@ async fn update_repository_size(tx: &mut Tx, repository: RepositoryId, measured:
 /// The caller must hold the repository row lock and have checked that no push is open.
 pub(super) async fn raise_voter_count(tx: &mut Tx, repository: RepositoryId) -> Result<()> {
     within!(tx, c => sqlx::query(
-        "/* replicas::raise_voter_count */ UPDATE repositories SET seats = CASE WHEN l.most < wanted THEN l.most ELSE wanted END \
-           FROM (SELECT CASE WHEN c.live < 2 * c.there THEN c.live ELSE 2 * c.there - 1 END AS most \
-                   FROM (SELECT count(*) AS live, \
-                                count(CASE WHEN f.health <> 'offline' AND f.empty_since IS NULL THEN 1 END) AS there \
-                           FROM replicas r JOIN fileservers f ON f.id = r.fileserver_id \
-                          WHERE r.repository_id = $1 AND r.state = 'live' AND r.in_sync) AS c) AS l \
-          WHERE id = $1 AND seats < wanted AND l.most > seats",
+        "/* replicas::raise_voter_count */ UPDATE repositories \
+         SET voter_count = CASE WHEN l.most < replication_factor THEN l.most ELSE \
+         replication_factor END FROM (SELECT CASE WHEN c.live < 2 * c.there THEN c.live ELSE 2 * \
+         c.there - 1 END AS most FROM (SELECT count(*) AS live, count(CASE WHEN f.health <> \
+         'offline' AND f.empty_since IS NULL THEN 1 END) AS there FROM replicas r \
+         JOIN fileservers f ON f.id = r.fileserver_id WHERE r.repository_id = $1 \
+         AND r.state = 'live' AND r.in_sync) AS c) AS l WHERE id = $1 \
+         AND voter_count < replication_factor AND l.most > voter_count",
     )
     .bind(repository).execute(c).await.map(drop))
     .sql_context("raising a repository's voter count")
@@ -241,9 +255,10 @@ pub async fn begin_copy(
     // slow path below determines why it inserted nothing.
     if db.engine() == Engine::Postgres {
         let affected = on_writer!(db, p => sqlx::query(
-            "/* replicas::begin_at_once, postgres */ INSERT INTO replicas (repository_id, fileserver_id, state, state_since) \
-             SELECT id, $2, 'creating', (SELECT now FROM clock) FROM repositories \
-              WHERE id = $1 AND repair_epoch = $3 AND removed_at IS NULL FOR NO KEY UPDATE SKIP LOCKED \
+            "/* replicas::begin_at_once, postgres */ INSERT INTO replicas (repository_id, \
+             fileserver_id, state, state_since) SELECT id, $2, 'creating', (SELECT now \
+             FROM clock) FROM repositories WHERE id = $1 AND repair_epoch = $3 \
+             AND removed_at IS NULL FOR NO KEY UPDATE SKIP LOCKED \
              ON CONFLICT (repository_id, fileserver_id) DO NOTHING",
         )
         .bind(repository).bind(fileserver).bind(epoch).execute(p).await.map(|result| result.rows_affected()))
@@ -257,20 +272,22 @@ pub async fn begin_copy(
         return Ok(rejection);
     }
     within!(&mut tx, c => sqlx::query(
-        "/* replicas::begin_copy */ INSERT INTO replicas (repository_id, fileserver_id, state, state_since) \
-         SELECT $1, $2, 'creating', now FROM clock WHERE true \
+        "/* replicas::begin_copy */ INSERT INTO replicas (repository_id, fileserver_id, state, \
+         state_since) SELECT $1, $2, 'creating', now FROM clock WHERE true \
          ON CONFLICT (repository_id, fileserver_id) DO NOTHING",
     )
     .bind(repository).bind(fileserver).execute(c).await.map(drop))
     .sql_context(context)?;
     let state: String = within!(&mut tx, c => sqlx::query_scalar(
-        "/* replicas::state */ SELECT state FROM replicas WHERE repository_id = $1 AND fileserver_id = $2",
+        "/* replicas::state */ SELECT state FROM replicas WHERE repository_id = $1 \
+         AND fileserver_id = $2",
     )
     .bind(repository).bind(fileserver).fetch_one(c).await)
     .sql_context(context)?;
     if state != "creating" {
         return Err(DatabaseError::Rejected(format!(
-            "fileserver {fileserver} already has a replica of repository {repository} in state {state}"
+            "fileserver {fileserver} already has a replica of repository {repository} in state \
+             {state}"
         )));
     }
     tx.commit().await?;
@@ -309,7 +326,9 @@ pub async fn finish_move(
     replaces: Option<FileserverId>,
 ) -> Result<WriteOutcome> {
     if measured.checksum.is_none() {
-        return Err(DatabaseError::Rejected("cannot finish a replica without a checksum".to_owned()));
+        return Err(DatabaseError::Rejected(
+            "cannot finish a replica without a checksum".to_owned(),
+        ));
     }
     retrying!(try_finish_copy(db, repository, version, epoch, measured, replaces).await)
 }
@@ -342,7 +361,8 @@ async fn try_finish_copy(
     write(&mut tx, &row, version, std::slice::from_ref(measured)).await?;
     // Existing inventory flags refer to the previous replica at this location.
     within!(&mut tx, c => sqlx::query(
-        "/* replicas::fresh */ DELETE FROM inventory WHERE repository_id = $1 AND fileserver_id = $2",
+        "/* replicas::fresh */ DELETE FROM inventory_drift WHERE repository_id = $1 \
+         AND fileserver_id = $2",
     )
     .bind(repository).bind(measured.fileserver_id).execute(c).await.map(drop))
     .sql_context(context)?;
@@ -356,10 +376,15 @@ async fn try_finish_copy(
 }
 
 /// Marks a live replica as leaving.
-async fn mark_leaving(tx: &mut Tx, repository: RepositoryId, fileserver: FileserverId) -> Result<()> {
+async fn mark_leaving(
+    tx: &mut Tx,
+    repository: RepositoryId,
+    fileserver: FileserverId,
+) -> Result<()> {
     within!(tx, c => sqlx::query(
-        "/* replicas::mark_leaving */ UPDATE replicas SET state = 'leaving', state_since = (SELECT now FROM clock) \
-          WHERE repository_id = $1 AND fileserver_id = $2 AND state = 'live'",
+        "/* replicas::mark_leaving */ UPDATE replicas \
+         SET state = 'leaving', state_since = (SELECT now FROM clock) WHERE repository_id = $1 \
+         AND fileserver_id = $2 AND state = 'live'",
     )
     .bind(repository).bind(fileserver).execute(c).await.map(drop))
     .sql_context("marking a replica as leaving")
@@ -395,8 +420,9 @@ async fn try_reinstate(
         return Ok(WriteOutcome::RepositoryChanged);
     }
     let updated = within!(&mut tx, c => sqlx::query(
-        "/* replicas::reinstate */ UPDATE replicas SET state = 'live', state_since = (SELECT now FROM clock) \
-          WHERE repository_id = $1 AND fileserver_id = $2 AND state = 'leaving' AND in_sync",
+        "/* replicas::reinstate */ UPDATE replicas SET state = 'live', state_since = (SELECT now \
+         FROM clock) WHERE repository_id = $1 AND fileserver_id = $2 AND state = 'leaving' \
+         AND in_sync",
     )
     .bind(repository).bind(fileserver).execute(c).await.map(|result| result.rows_affected()))
     .sql_context("reinstating a leaving replica")?;

@@ -1,18 +1,26 @@
-//! Repository lookup, locking and replication factor.
+//! Repositories: lookup, locking, replication factor, rename, removal and undelete.
+//!
+//! Removal is one transaction and touches no disk. It frees the name immediately and takes the
+//! replicas out of service. The repository can be restored until a goal purges it at the end of its
+//! retention period.
+
+use std::collections::BTreeMap;
+
+use trued_model::fleet::{Replica, Repository};
+use trued_model::id::RepositoryId;
+use trued_model::{DurationMs, Timestamp};
+
 use super::rows::{self, ReplicaRow, RepositoryRow};
 use super::transaction::{Tx, retrying, within};
 use super::values::{Ids, Strings};
-use super::{Database, DatabaseError, SqlContext, Engine, Result, on, on_writer, replicas};
-use trued_model::Millis;
-use trued_model::fleet::{Replica, Repository};
-use trued_model::id::RepositoryId;
-use std::collections::BTreeMap;
+use super::{Database, DatabaseError, Engine, Result, SqlContext, on, on_writer, replicas};
+use crate::purges::tombstone_if_empty;
+use crate::removal_markers;
+use import::ensure_name_unused;
+
+pub use import::{Import, abandon_import, find_import, finish_import, plan_import, replan_import};
 
 mod import;
-mod removal;
-
-pub use import::{Import, abandon_import, finish_import, import, plan_import, replan_import};
-pub use removal::{remove, removed_by_name, removed_page, rename, undelete, had_name};
 
 /// Maximum number of IDs per query.
 const MAX_IDS: usize = 10_000;
@@ -26,9 +34,9 @@ pub const MAX_REPLICATION_FACTOR: u32 = 64;
 /// Fails on a database error.
 pub async fn by_name(db: &Database, name: &str) -> Result<Option<Repository>> {
     let row: Option<RepositoryRow> = on!(db, p => sqlx::query_as(
-        "/* repositories::by_name */ SELECT id, name, object_format, bytes, wanted, seats, version, checksum, \
-                checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at \
-           FROM repositories WHERE name = $1",
+        "/* repositories::by_name */ SELECT id, name, object_format, bytes, replication_factor, \
+         voter_count, version, checksum, checksum_key, push_epoch, repair_epoch, \
+         write_lock_until, removed_at FROM repositories WHERE name = $1",
     )
     .bind(name).fetch_optional(p).await)
     .sql_context("looking up a repository")?;
@@ -39,11 +47,15 @@ pub async fn by_name(db: &Database, name: &str) -> Result<Option<Repository>> {
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn ids_by_name(db: &Database, names: &[String]) -> Result<BTreeMap<String, RepositoryId>> {
+pub async fn ids_by_name(
+    db: &Database,
+    names: &[String],
+) -> Result<BTreeMap<String, RepositoryId>> {
     let sql = db.engine().sql(
         "/* repositories::ids_by_name, sqlite */ SELECT name, id FROM repositories \
           WHERE name IN (SELECT value FROM json_each($1))",
-        "/* repositories::ids_by_name, postgres */ SELECT name, id FROM repositories WHERE name = ANY($1)",
+        "/* repositories::ids_by_name, postgres */ SELECT name, id FROM repositories \
+         WHERE name = ANY($1)",
     );
     let names = Strings(names.to_vec());
     let rows: Vec<(String, RepositoryId)> =
@@ -60,9 +72,9 @@ pub async fn by_id(db: &Database, id: RepositoryId) -> Result<Option<Repository>
     // Avoids [`by_ids`]: PostgreSQL replans a statement with a short array on every call, and every
     // push and attempt calls this.
     let row: Option<RepositoryRow> = on!(db, p => sqlx::query_as(
-        "/* repositories::by_id */ SELECT id, name, object_format, bytes, wanted, seats, version, checksum, checksum_key, \
-                push_epoch, repair_epoch, write_lock_until, removed_at \
-           FROM repositories WHERE id = $1",
+        "/* repositories::by_id */ SELECT id, name, object_format, bytes, replication_factor, \
+         voter_count, version, checksum, checksum_key, push_epoch, repair_epoch, \
+         write_lock_until, removed_at FROM repositories WHERE id = $1",
     )
     .bind(id).fetch_optional(p).await)
     .sql_context("looking up a repository")?;
@@ -76,22 +88,24 @@ pub async fn by_id(db: &Database, id: RepositoryId) -> Result<Option<Repository>
 pub async fn by_ids(db: &Database, ids: &[RepositoryId]) -> Result<Vec<Repository>> {
     let ids = checked_ids(ids)?;
     let sql = db.engine().sql(
-        "/* repositories::by_ids, sqlite */ SELECT id, name, object_format, bytes, wanted, seats, version, checksum, \
-                checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at \
-           FROM repositories WHERE id IN (SELECT value FROM json_each($1))",
-        "/* repositories::by_ids, postgres */ SELECT id, name, object_format, bytes, wanted, seats, version, \
-                checksum, checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at \
-           FROM repositories WHERE id = ANY($1)",
+        "/* repositories::by_ids, sqlite */ \
+         SELECT id, name, object_format, bytes, replication_factor, voter_count, version, \
+         checksum, checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at \
+         FROM repositories WHERE id IN (SELECT value FROM json_each($1))",
+        "/* repositories::by_ids, postgres */ \
+         SELECT id, name, object_format, bytes, replication_factor, voter_count, version, \
+         checksum, checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at \
+         FROM repositories WHERE id = ANY($1)",
     );
-    let rows: Vec<RepositoryRow> =
-        on!(db, p => sqlx::query_as(sql).bind(&ids).fetch_all(p).await).sql_context("looking up repositories")?;
+    let rows: Vec<RepositoryRow> = on!(db, p => sqlx::query_as(sql).bind(&ids).fetch_all(p).await)
+        .sql_context("looking up repositories")?;
     rows::convert_all(rows)
 }
 
 /// Records that an operator chose the default branch, so that the first push does not move HEAD.
 ///
 /// # Errors
-/// Fails if the query fails.
+/// Fails on a database error.
 pub async fn pin_head(db: &Database, id: RepositoryId) -> Result<()> {
     on_writer!(db, p => sqlx::query(
         "/* repositories::pin_head */ UPDATE repositories SET head_pinned = TRUE WHERE id = $1",
@@ -103,10 +117,11 @@ pub async fn pin_head(db: &Database, id: RepositoryId) -> Result<()> {
 /// Returns whether [`pin_head`] was called for the repository.
 ///
 /// # Errors
-/// Fails if the query fails.
+/// Fails on a database error.
 pub async fn is_head_pinned(db: &Database, id: RepositoryId) -> Result<bool> {
     on!(db, p => sqlx::query_scalar(
-        "/* repositories::is_head_pinned */ SELECT EXISTS (SELECT 1 FROM repositories WHERE id = $1 AND head_pinned)",
+        "/* repositories::is_head_pinned */ SELECT EXISTS (SELECT 1 FROM repositories \
+         WHERE id = $1 AND head_pinned)",
     )
     .bind(id).fetch_one(p).await)
     .sql_context("checking whether the default branch is pinned")
@@ -116,7 +131,7 @@ pub async fn is_head_pinned(db: &Database, id: RepositoryId) -> Result<bool> {
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn created_at(db: &Database, id: RepositoryId) -> Result<Option<Millis>> {
+pub async fn created_at(db: &Database, id: RepositoryId) -> Result<Option<Timestamp>> {
     on!(db, p => sqlx::query_scalar(
         "/* repositories::created_at */ SELECT created_at FROM repositories WHERE id = $1",
     )
@@ -131,19 +146,23 @@ pub async fn created_at(db: &Database, id: RepositoryId) -> Result<Option<Millis
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn any_new_under_replicated(db: &Database, goal: &str, window_ms: Millis) -> Result<bool> {
+pub async fn any_new_under_replicated(
+    db: &Database,
+    goal: &str,
+    window_ms: DurationMs,
+) -> Result<bool> {
     // A row becomes visible at its commit, shortly after its timestamp. Over-replicated
     // repositories share the index and may be numerous, so they count towards the limit.
     on!(db, p => sqlx::query_scalar(
-        "/* repositories::any_new_under_replicated */ SELECT EXISTS (SELECT 1 FROM \
-            (SELECT created_at, replica_count, wanted FROM repositories \
-              WHERE miscounted ORDER BY id DESC LIMIT 1000) newest \
-          WHERE newest.replica_count < newest.wanted \
-            AND newest.created_at > COALESCE((SELECT evaluated_at - 1000 FROM goal_states WHERE goal = $1), 0) \
-            AND newest.created_at > (SELECT now FROM clock) - $2 \
-            AND NOT EXISTS (SELECT 1 FROM goal_states \
-                             WHERE goal = $1 AND evaluated_at + 5 * took_ms > (SELECT now FROM clock)) \
-            AND NOT EXISTS (SELECT 1 FROM leases WHERE name = 'goal:' || $1 AND until > (SELECT now FROM clock)))",
+        "/* repositories::any_new_under_replicated */ SELECT EXISTS (SELECT 1 \
+         FROM (SELECT created_at, replica_count, replication_factor FROM repositories \
+         WHERE miscounted ORDER BY id DESC LIMIT 1000) newest \
+         WHERE newest.replica_count < newest.replication_factor \
+         AND newest.created_at > COALESCE((SELECT evaluated_at - 1000 FROM goal_states \
+         WHERE goal = $1), 0) AND newest.created_at > (SELECT now FROM clock) - $2 \
+         AND NOT EXISTS (SELECT 1 FROM goal_states WHERE goal = $1 \
+         AND evaluated_at + 5 * duration_ms > (SELECT now FROM clock)) AND NOT EXISTS (SELECT 1 \
+         FROM leases WHERE name = 'goal:' || $1 AND until > (SELECT now FROM clock)))",
     )
     .bind(goal).bind(window_ms).fetch_one(p).await)
     .sql_context("checking for new under-replicated repositories")
@@ -155,39 +174,49 @@ pub async fn any_new_under_replicated(db: &Database, goal: &str, window_ms: Mill
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn page(db: &Database, after: &str, limit: i64, under_replicated_only: bool) -> Result<Vec<Repository>> {
+pub async fn page(
+    db: &Database,
+    after: &str,
+    limit: i64,
+    under_replicated_only: bool,
+) -> Result<Vec<Repository>> {
     if under_replicated_only && let Some(page) = under_replicated_nearby(db, after, limit).await? {
         return Ok(page);
     }
     let sql = if under_replicated_only {
         // The unary plus stops SQLite from probing every fileserver for each repository.
         db.engine().sql(
-            "/* repositories::page_behind, sqlite */ SELECT p.id, p.name, p.object_format, p.bytes, p.wanted, p.seats, \
-                    p.version, p.checksum, p.checksum_key, p.push_epoch, p.repair_epoch, p.write_lock_until, p.removed_at \
-               FROM repositories p \
-              WHERE p.name > $1 AND p.removed_at IS NULL AND p.id IN (SELECT repository_id FROM findings) \
-                AND p.wanted > (SELECT count(*) FROM replicas r \
-                     WHERE r.repository_id = p.id AND r.state = 'live' AND r.in_sync AND +r.fileserver_id IN \
-                           (SELECT id FROM fileservers WHERE counts AND health <> 'offline' AND empty_since IS NULL)) \
-              ORDER BY p.name LIMIT $2",
-            "/* repositories::page_behind, postgres */ SELECT p.id, p.name, p.object_format, p.bytes, p.wanted, p.seats, \
-                    p.version, p.checksum, p.checksum_key, p.push_epoch, p.repair_epoch, p.write_lock_until, p.removed_at \
-               FROM repositories p \
-              WHERE p.name COLLATE \"C\" > $1 AND p.removed_at IS NULL AND p.id IN (SELECT repository_id FROM findings) \
-                AND p.wanted > (SELECT count(*) FROM replicas r \
-                     WHERE r.repository_id = p.id AND r.state = 'live' AND r.in_sync AND r.fileserver_id IN \
-                           (SELECT id FROM fileservers WHERE counts AND health <> 'offline' AND empty_since IS NULL)) \
-              ORDER BY p.name COLLATE \"C\" LIMIT $2",
+            "/* repositories::page_under_replicated, sqlite */ \
+             SELECT p.id, p.name, p.object_format, p.bytes, p.replication_factor, p.voter_count, \
+             p.version, p.checksum, p.checksum_key, p.push_epoch, p.repair_epoch, \
+             p.write_lock_until, p.removed_at FROM repositories p WHERE p.name > $1 \
+             AND p.removed_at IS NULL AND p.id IN (SELECT repository_id FROM findings) \
+             AND p.replication_factor > (SELECT count(*) FROM replicas r \
+             WHERE r.repository_id = p.id AND r.state = 'live' AND r.in_sync \
+             AND +r.fileserver_id IN (SELECT id FROM fileservers WHERE counts_for_replication \
+             AND health <> 'offline' AND empty_since IS NULL)) ORDER BY p.name LIMIT $2",
+            "/* repositories::page_under_replicated, postgres */ \
+             SELECT p.id, p.name, p.object_format, p.bytes, p.replication_factor, p.voter_count, \
+             p.version, p.checksum, p.checksum_key, p.push_epoch, p.repair_epoch, \
+             p.write_lock_until, p.removed_at FROM repositories p WHERE p.name COLLATE \"C\" > $1 \
+             AND p.removed_at IS NULL AND p.id IN (SELECT repository_id FROM findings) \
+             AND p.replication_factor > (SELECT count(*) FROM replicas r \
+             WHERE r.repository_id = p.id AND r.state = 'live' AND r.in_sync \
+             AND r.fileserver_id IN (SELECT id FROM fileservers WHERE counts_for_replication \
+             AND health <> 'offline' AND empty_since IS NULL)) \
+             ORDER BY p.name COLLATE \"C\" LIMIT $2",
         )
     } else {
         db.engine().sql(
-            "/* repositories::page, sqlite */ SELECT id, name, object_format, bytes, wanted, seats, version, checksum, \
-                    checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at \
-               FROM repositories WHERE name > $1 AND removed_at IS NULL ORDER BY name LIMIT $2",
-            "/* repositories::page, postgres */ SELECT id, name, object_format, bytes, wanted, seats, version, checksum, \
-                    checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at \
-               FROM repositories WHERE name COLLATE \"C\" > $1 AND removed_at IS NULL \
-              ORDER BY name COLLATE \"C\" LIMIT $2",
+            "/* repositories::page, sqlite */ \
+             SELECT id, name, object_format, bytes, replication_factor, voter_count, version, \
+             checksum, checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at \
+             FROM repositories WHERE name > $1 AND removed_at IS NULL ORDER BY name LIMIT $2",
+            "/* repositories::page, postgres */ \
+             SELECT id, name, object_format, bytes, replication_factor, voter_count, version, \
+             checksum, checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at \
+             FROM repositories WHERE name COLLATE \"C\" > $1 AND removed_at IS NULL \
+             ORDER BY name COLLATE \"C\" LIMIT $2",
         )
     };
     let rows: Vec<RepositoryRow> =
@@ -199,19 +228,24 @@ pub async fn page(db: &Database, after: &str, limit: i64, under_replicated_only:
 /// SQLite fast path: returns a full page of under-replicated repositories if the next few names
 /// contain one. This avoids counting the replicas of all of them when there are many. PostgreSQL
 /// chooses such a plan by itself.
-async fn under_replicated_nearby(db: &Database, after: &str, limit: i64) -> Result<Option<Vec<Repository>>> {
+async fn under_replicated_nearby(
+    db: &Database,
+    after: &str,
+    limit: i64,
+) -> Result<Option<Vec<Repository>>> {
     if db.engine() != super::Engine::Sqlite {
         return Ok(None);
     }
     let rows: Vec<RepositoryRow> = on!(db, p => sqlx::query_as(
-        "/* repositories::under_replicated_nearby */ SELECT n.id, n.name, n.object_format, n.bytes, n.wanted, n.seats, \
-                n.version, n.checksum, n.checksum_key, n.push_epoch, n.repair_epoch, n.write_lock_until, n.removed_at \
-           FROM (SELECT * FROM repositories WHERE name > $1 AND removed_at IS NULL ORDER BY name LIMIT 10 * $2) n \
-          WHERE EXISTS (SELECT 1 FROM findings f WHERE f.repository_id = n.id) \
-            AND n.wanted > (SELECT count(*) FROM replicas r \
-                 WHERE r.repository_id = n.id AND r.state = 'live' AND r.in_sync AND +r.fileserver_id IN \
-                       (SELECT id FROM fileservers WHERE counts AND health <> 'offline' AND empty_since IS NULL)) \
-          ORDER BY n.name LIMIT $2",
+        "/* repositories::under_replicated_nearby */ \
+         SELECT n.id, n.name, n.object_format, n.bytes, n.replication_factor, n.voter_count, \
+         n.version, n.checksum, n.checksum_key, n.push_epoch, n.repair_epoch, n.write_lock_until, \
+         n.removed_at FROM (SELECT * FROM repositories WHERE name > $1 AND removed_at IS NULL \
+         ORDER BY name LIMIT 10 * $2) n WHERE EXISTS (SELECT 1 FROM findings f \
+         WHERE f.repository_id = n.id) AND n.replication_factor > (SELECT count(*) \
+         FROM replicas r WHERE r.repository_id = n.id AND r.state = 'live' AND r.in_sync \
+         AND +r.fileserver_id IN (SELECT id FROM fileservers WHERE counts_for_replication \
+         AND health <> 'offline' AND empty_since IS NULL)) ORDER BY n.name LIMIT $2",
     )
     .bind(after).bind(limit).fetch_all(p).await)
     .sql_context("listing repositories")?;
@@ -225,24 +259,26 @@ async fn under_replicated_nearby(db: &Database, after: &str, limit: i64) -> Resu
 pub async fn replicas_of(db: &Database, ids: &[RepositoryId]) -> Result<Vec<Replica>> {
     let ids = checked_ids(ids)?;
     let sql = db.engine().sql(
-        "/* repositories::replicas_of, sqlite */ SELECT repository_id, fileserver_id, state, version, checksum, \
-                checksum_key, in_sync, out_of_sync_since, bytes, verified_at, damage, \
-                copied_from \
-           FROM replicas WHERE repository_id IN (SELECT value FROM json_each($1)) \
-          ORDER BY repository_id, fileserver_id",
-        "/* repositories::replicas_of, postgres */ SELECT repository_id, fileserver_id, state, version, checksum, \
-                checksum_key, in_sync, out_of_sync_since, bytes, verified_at, damage, \
-                copied_from \
-           FROM replicas WHERE repository_id = ANY($1) ORDER BY repository_id, fileserver_id",
+        "/* repositories::replicas_of, sqlite */ \
+         SELECT repository_id, fileserver_id, state, version, checksum, checksum_key, in_sync, \
+         out_of_sync_since, bytes, verified_at, corruption, copied_from FROM replicas \
+         WHERE repository_id IN (SELECT value FROM json_each($1)) \
+         ORDER BY repository_id, fileserver_id",
+        "/* repositories::replicas_of, postgres */ \
+         SELECT repository_id, fileserver_id, state, version, checksum, checksum_key, in_sync, \
+         out_of_sync_since, bytes, verified_at, corruption, copied_from FROM replicas \
+         WHERE repository_id = ANY($1) ORDER BY repository_id, fileserver_id",
     );
-    let rows: Vec<ReplicaRow> =
-        on!(db, p => sqlx::query_as(sql).bind(&ids).fetch_all(p).await).sql_context("reading replicas")?;
+    let rows: Vec<ReplicaRow> = on!(db, p => sqlx::query_as(sql).bind(&ids).fetch_all(p).await)
+        .sql_context("reading replicas")?;
     rows::convert_all(rows)
 }
 
 fn checked_ids(ids: &[RepositoryId]) -> Result<Ids> {
     if ids.len() > MAX_IDS {
-        return Err(DatabaseError::Rejected(format!("cannot query more than {MAX_IDS} repositories at once")));
+        return Err(DatabaseError::Rejected(format!(
+            "cannot query more than {MAX_IDS} repositories at once"
+        )));
     }
     Ok(Ids(ids.iter().map(|id| id.0).collect()))
 }
@@ -253,16 +289,25 @@ fn checked_ids(ids: &[RepositoryId]) -> Result<Ids> {
 /// # Errors
 /// Fails if the voter count would drop during a push, the factor is 0 or above
 /// [`MAX_REPLICATION_FACTOR`], or the repository does not exist, or on a database error.
-pub async fn set_replication_factor(db: &Database, id: RepositoryId, replication_factor: u32) -> Result<Repository> {
+pub async fn set_replication_factor(
+    db: &Database,
+    id: RepositoryId,
+    replication_factor: u32,
+) -> Result<Repository> {
     if replication_factor == 0 || replication_factor > MAX_REPLICATION_FACTOR {
         return Err(DatabaseError::Rejected(format!(
-            "the replication factor must be between 1 and {MAX_REPLICATION_FACTOR}, not {replication_factor}"
+            "the replication factor must be between 1 and {MAX_REPLICATION_FACTOR}, not \
+             {replication_factor}"
         )));
     }
     retrying!(try_set_replication_factor(db, id, replication_factor).await)
 }
 
-async fn try_set_replication_factor(db: &Database, id: RepositoryId, replication_factor: u32) -> Result<Repository> {
+async fn try_set_replication_factor(
+    db: &Database,
+    id: RepositoryId,
+    replication_factor: u32,
+) -> Result<Repository> {
     let context = "setting the replication factor";
     let mut tx = Tx::begin(db).await?;
     let before = lock(&mut tx, id)
@@ -276,8 +321,9 @@ async fn try_set_replication_factor(db: &Database, id: RepositoryId, replication
     }
     let voter_count = before.voter_count.min(replication_factor);
     within!(&mut tx, c => sqlx::query(
-        "/* repositories::set_replication_factor */ UPDATE repositories SET wanted = $2, seats = $3 \
-          WHERE id = $1 AND (wanted <> $2 OR seats <> $3)",
+        "/* repositories::set_replication_factor */ UPDATE repositories \
+         SET replication_factor = $2, voter_count = $3 WHERE id = $1 \
+         AND (replication_factor <> $2 OR voter_count <> $3)",
     )
     .bind(id).bind(i64::from(replication_factor)).bind(i64::from(voter_count))
     .execute(c).await.map(drop))
@@ -294,15 +340,18 @@ async fn try_set_replication_factor(db: &Database, id: RepositoryId, replication
 /// voter count.
 pub(super) async fn lock(tx: &mut Tx, id: RepositoryId) -> Result<Option<Repository>> {
     let sql = tx.engine().sql(
-        "/* repositories::lock, sqlite */ SELECT id, name, object_format, bytes, wanted, seats, version, checksum, \
-                checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at \
-           FROM repositories WHERE id = $1",
-        "/* repositories::lock, postgres */ SELECT id, name, object_format, bytes, wanted, seats, version, checksum, \
-                checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at \
-           FROM repositories WHERE id = $1 FOR NO KEY UPDATE",
+        "/* repositories::lock, sqlite */ \
+         SELECT id, name, object_format, bytes, replication_factor, voter_count, version, \
+         checksum, checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at \
+         FROM repositories WHERE id = $1",
+        "/* repositories::lock, postgres */ \
+         SELECT id, name, object_format, bytes, replication_factor, voter_count, version, \
+         checksum, checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at \
+         FROM repositories WHERE id = $1 FOR NO KEY UPDATE",
     );
-    let row: Option<RepositoryRow> = within!(tx, c => sqlx::query_as(sql).bind(id).fetch_optional(c).await)
-        .sql_context("locking a repository")?;
+    let row: Option<RepositoryRow> =
+        within!(tx, c => sqlx::query_as(sql).bind(id).fetch_optional(c).await)
+            .sql_context("locking a repository")?;
     row.map(Repository::try_from).transpose()
 }
 
@@ -313,8 +362,8 @@ pub(super) async fn lock_all(tx: &mut Tx, ids: &Ids) -> Result<()> {
         return Ok(());
     }
     within!(tx, c => sqlx::query(
-        "/* repositories::lock_all, postgres */ SELECT id FROM repositories WHERE id = ANY($1::bigint[]) \
-          ORDER BY id FOR NO KEY UPDATE",
+        "/* repositories::lock_all, postgres */ SELECT id FROM repositories \
+         WHERE id = ANY($1::bigint[]) ORDER BY id FOR NO KEY UPDATE",
     )
     .bind(ids).execute(c).await.map(drop))
     .sql_context("locking repositories")
@@ -330,4 +379,250 @@ pub(super) async fn push_is_open(tx: &mut Tx, id: RepositoryId) -> Result<bool> 
     .bind(id).fetch_one(c).await)
     .sql_context("checking for an open push")?;
     Ok(open > 0)
+}
+
+/// How long a lost purge attempt blocks an undelete. Its worker may still be running, and its
+/// grants are valid for a minute.
+const LOST_PURGE_GRACE_MS: DurationMs = 120_000;
+
+/// Marks a repository and its replicas as removed, and deletes the rows of unfinished replicas. A
+/// repository without replicas becomes a tombstone immediately. Returns its previous state.
+///
+/// # Errors
+/// Fails if the repository does not exist, or on a database error.
+pub async fn remove(db: &Database, id: RepositoryId) -> Result<Repository> {
+    retrying!(try_remove(db, id).await)
+}
+
+async fn try_remove(db: &Database, id: RepositoryId) -> Result<Repository> {
+    let context = "removing a repository";
+    let mut tx = Tx::begin(db).await?;
+    let before = lock(&mut tx, id)
+        .await?
+        .filter(|row| row.removed_at.is_none())
+        .ok_or_else(|| DatabaseError::Rejected(format!("repository {id} does not exist")))?;
+    // Otherwise the name would redirect to an earlier, unrelated repository that had it.
+    record_former_name(&mut tx, id).await?;
+    within!(&mut tx, c => sqlx::query(
+        "/* repositories::remove */ UPDATE repositories SET removed_at = (SELECT now FROM clock), \
+           removed_name = name, name = '@' || CAST(id AS TEXT) WHERE id = $1",
+    )
+    .bind(id).execute(c).await.map(drop))
+    .sql_context(context)?;
+    within!(&mut tx, c => sqlx::query(
+        "/* repositories::delete_incomplete */ DELETE FROM replicas WHERE repository_id = $1 \
+         AND state = 'creating'",
+    )
+    .bind(id).execute(c).await.map(drop))
+    .sql_context(context)?;
+    // A replica that was already being removed may be deleted and cannot be used for an undelete.
+    within!(&mut tx, c => sqlx::query(
+        "/* repositories::maybe_gone */ UPDATE replicas \
+         SET in_sync = FALSE, checksum = NULL, checksum_key = NULL WHERE repository_id = $1 \
+         AND state = 'removing'",
+    )
+    .bind(id).execute(c).await.map(drop))
+    .sql_context(context)?;
+    within!(&mut tx, c => sqlx::query(
+        "/* repositories::remove_replicas */ UPDATE replicas SET state = 'removing', \
+           state_since = (SELECT now FROM clock) WHERE repository_id = $1 AND state <> 'removing'",
+    )
+    .bind(id).execute(c).await.map(drop))
+    .sql_context(context)?;
+    removal_markers::enqueue(&mut tx, id, true).await?;
+    tombstone_if_empty(&mut tx, id).await?;
+    tx.commit().await?;
+    Ok(before)
+}
+
+/// Restores a removed repository and all its replicas under `name`, and flags the replicas for
+/// verification. A replica that was being purged stays out of sync until it is rebuilt.
+///
+/// # Errors
+/// Fails if the repository is not removed, the name is used by a repository or an import, a purge
+/// may be running, or no healthy replica remains, or on a database error.
+pub async fn undelete(db: &Database, id: RepositoryId, name: &str) -> Result<Repository> {
+    retrying!(try_undelete(db, id, name).await)
+}
+
+async fn try_undelete(db: &Database, id: RepositoryId, name: &str) -> Result<Repository> {
+    let context = "restoring a repository";
+    let mut tx = Tx::begin(db).await?;
+    lock(&mut tx, id).await?.filter(|row| row.removed_at.is_some()).ok_or_else(|| {
+        DatabaseError::Rejected(format!("repository {id} is not removed or was already purged"))
+    })?;
+    ensure_name_available(&mut tx, name).await?;
+    ensure_restorable(&mut tx, id).await?;
+    removal_markers::enqueue(&mut tx, id, false).await?;
+    record_former_name(&mut tx, id).await?;
+    within!(&mut tx, c => sqlx::query(
+        "/* repositories::undelete */ UPDATE repositories \
+         SET removed_at = NULL, removed_name = NULL, name = $2 WHERE id = $1",
+    )
+    .bind(id).bind(name).execute(c).await.map(drop))
+    .sql_context(context)?;
+    within!(&mut tx, c => sqlx::query(
+        "/* repositories::undelete_replicas */ UPDATE replicas SET state = 'live', \
+           state_since = (SELECT now FROM clock), \
+           out_of_sync_since = CASE WHEN in_sync THEN NULL \
+                                    ELSE COALESCE(out_of_sync_since, (SELECT now FROM clock)) END \
+          WHERE repository_id = $1 AND state = 'removing'",
+    )
+    .bind(id).execute(c).await.map(drop))
+    .sql_context(context)?;
+    // Inventory comparisons skipped these replicas while the repository was removed.
+    within!(&mut tx, c => sqlx::query(
+        "/* repositories::mark_all_unverified */ INSERT INTO inventory_drift (repository_id, \
+         fileserver_id, found, generation, since) \
+         SELECT r.repository_id, r.fileserver_id, 'changed', f.inventory_generation, (SELECT now \
+         FROM clock) FROM replicas r JOIN fileservers f ON f.id = r.fileserver_id \
+         WHERE r.repository_id = $1 ON CONFLICT (repository_id, fileserver_id) DO NOTHING",
+    )
+    .bind(id).execute(c).await.map(drop))
+    .sql_context(context)?;
+    let after = lock(&mut tx, id).await?;
+    tx.commit().await?;
+    after.ok_or_else(|| DatabaseError::Rejected(format!("repository {id} no longer exists")))
+}
+
+/// Fails if no healthy replica remains or a purge may be running.
+async fn ensure_restorable(tx: &mut Tx, id: RepositoryId) -> Result<()> {
+    let (healthy, purging, lost): (i64, i64, i64) = within!(tx, c => sqlx::query_as(
+        "/* repositories::ensure_restorable */ SELECT (SELECT count(*) FROM replicas \
+         WHERE repository_id = $1 AND in_sync), (SELECT count(*) FROM attempts \
+         WHERE repository_id = $1 AND state = 'running'), (SELECT count(*) FROM attempt_history \
+         WHERE repository_id = $1 AND step = 'purge' AND outcome = 'lost' \
+         AND finished_at > (SELECT now FROM clock) - $2)",
+    )
+    .bind(id).bind(LOST_PURGE_GRACE_MS).fetch_one(c).await)
+    .sql_context("checking a removed repository's replicas")?;
+    if healthy == 0 {
+        return Err(DatabaseError::Rejected(format!(
+            "repository {id} has no healthy replica left"
+        )));
+    }
+    if purging + lost > 0 {
+        return Err(DatabaseError::Rejected(format!(
+            "a replica of repository {id} is being purged; try again in two minutes"
+        )));
+    }
+    Ok(())
+}
+
+/// Renames a repository.
+///
+/// # Errors
+/// Fails if the repository does not exist or the name is used by a repository or an import, or on a
+/// database error.
+pub async fn rename(db: &Database, id: RepositoryId, name: &str) -> Result<()> {
+    retrying!(try_rename(db, id, name).await)
+}
+
+async fn try_rename(db: &Database, id: RepositoryId, name: &str) -> Result<()> {
+    let context = "renaming a repository";
+    let mut tx = Tx::begin(db).await?;
+    lock(&mut tx, id)
+        .await?
+        .filter(|row| row.removed_at.is_none())
+        .ok_or_else(|| DatabaseError::Rejected(format!("repository {id} does not exist")))?;
+    ensure_name_available(&mut tx, name).await?;
+    record_former_name(&mut tx, id).await?;
+    within!(&mut tx, c => sqlx::query("/* repositories::rename */ UPDATE repositories SET name = $2 WHERE id = $1")
+        .bind(id).bind(name).execute(c).await.map(drop))
+    .sql_context(context)?;
+    // Verification rewrites the name in each replica's metadata, which a database rebuild depends
+    // on.
+    within!(&mut tx, c => sqlx::query(
+        "/* repositories::renamed */ INSERT INTO inventory_drift (repository_id, fileserver_id, \
+         found, generation, since) SELECT r.repository_id, r.fileserver_id, 'changed', \
+         f.inventory_generation, (SELECT now FROM clock) FROM replicas r \
+         JOIN fileservers f ON f.id = r.fileserver_id WHERE r.repository_id = $1 \
+         AND r.state IN ('live', 'leaving') ON CONFLICT (repository_id, fileserver_id) DO NOTHING",
+    )
+    .bind(id).execute(c).await.map(drop))
+    .sql_context(context)?;
+    tx.commit().await
+}
+
+/// Fails if a repository or an import in progress uses the name. Taking an import's name would
+/// prevent it from finishing.
+async fn ensure_name_available(tx: &mut Tx, name: &str) -> Result<()> {
+    ensure_name_unused(tx, name).await?;
+    let importing: i64 = within!(tx, c => sqlx::query_scalar(
+        "/* repositories::name_is_importing */ SELECT count(*) FROM imports WHERE name = $1",
+    )
+    .bind(name).fetch_one(c).await)
+    .sql_context("checking for an import with the same name")?;
+    if importing > 0 {
+        return Err(DatabaseError::Rejected(format!("an import of {name} is in progress")));
+    }
+    Ok(())
+}
+
+/// Records the current name as a former name, for redirects and to recognize replicas that still
+/// store it. A removed repository released its name earlier, so it does not become the name's
+/// latest owner again.
+async fn record_former_name(tx: &mut Tx, id: RepositoryId) -> Result<()> {
+    within!(tx, c => sqlx::query(
+        "/* repositories::record_former_name */ INSERT INTO former_names (repository_id, name, \
+         generation) SELECT r.id, COALESCE(r.removed_name, r.name), COALESCE((SELECT \
+         max(n.generation) + 1 FROM former_names n WHERE n.name = r.name), 0) FROM repositories r \
+         WHERE r.id = $1 ON CONFLICT (repository_id, name) DO UPDATE \
+         SET generation = excluded.generation WHERE excluded.generation > former_names.generation",
+    )
+    .bind(id).execute(c).await.map(drop))
+    .sql_context("recording a former repository name")
+}
+
+/// Returns whether the repository formerly had this name.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn had_name(db: &Database, id: RepositoryId, name: &str) -> Result<bool> {
+    let known: i64 = on!(db, p => sqlx::query_scalar(
+        "/* repositories::had_name */ SELECT count(*) FROM former_names WHERE repository_id = $1 \
+         AND name = $2",
+    )
+    .bind(id).bind(name).fetch_one(p).await)
+    .sql_context("reading former repository names")?;
+    Ok(known > 0)
+}
+
+/// Returns the removed repositories that had this name, most recently removed first, each under
+/// that name.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn removed_by_name(db: &Database, name: &str) -> Result<Vec<Repository>> {
+    let found: Vec<RepositoryRow> = on!(db, p => sqlx::query_as(
+        "/* repositories::removed_by_name */ \
+         SELECT id, removed_name AS name, object_format, bytes, replication_factor, voter_count, \
+         version, checksum, checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at \
+         FROM repositories WHERE removed_name = $1 AND removed_at IS NOT NULL \
+         ORDER BY removed_at DESC LIMIT 100",
+    )
+    .bind(name).fetch_all(p).await)
+    .sql_context("looking up removed repositories")?;
+    rows::convert_all(found)
+}
+
+/// Returns a page of removed repositories with IDs above `after`, each under its last name.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn removed_page(
+    db: &Database,
+    after: RepositoryId,
+    limit: i64,
+) -> Result<Vec<Repository>> {
+    let found: Vec<RepositoryRow> = on!(db, p => sqlx::query_as(
+        "/* repositories::removed_page */ \
+         SELECT id, COALESCE(removed_name, name) AS name, object_format, bytes, \
+         replication_factor, voter_count, version, checksum, checksum_key, push_epoch, \
+         repair_epoch, write_lock_until, removed_at FROM repositories \
+         WHERE removed_at IS NOT NULL AND id > $1 ORDER BY id LIMIT $2",
+    )
+    .bind(after).bind(limit).fetch_all(p).await)
+    .sql_context("listing removed repositories")?;
+    rows::convert_all(found)
 }

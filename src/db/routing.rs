@@ -2,12 +2,12 @@
 //! health.
 
 use super::values::parse_enum;
-use super::{Database, DatabaseError, SqlContext, Result, on, on_writer};
-use trued_model::Millis;
+use super::{Database, DatabaseError, Result, SqlContext, on, on_writer};
+use sqlx::types::Json;
 use trued_model::fleet::{Health, Intent, ReplicaState};
 use trued_model::grant::Endpoint;
 use trued_model::id::{FileserverId, RepositoryId};
-use sqlx::types::Json;
+use trued_model::{DurationMs, Timestamp};
 
 /// A repository and its readable replicas.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,6 +41,7 @@ pub struct ReadReplica {
     pub state: ReplicaState,
 }
 
+/// A repository joined with one readable replica. The replica columns are null if it has none.
 #[derive(sqlx::FromRow)]
 struct RouteRow {
     id: RepositoryId,
@@ -52,7 +53,7 @@ struct RouteRow {
     rack: Option<String>,
     intent: Option<String>,
     health: Option<String>,
-    empty_since: Option<Millis>,
+    empty_since: Option<Timestamp>,
     load: Option<i64>,
 }
 
@@ -62,13 +63,12 @@ struct RouteRow {
 /// Fails on a database error.
 pub async fn by_name(db: &Database, name: &str, fallback: &str) -> Result<Option<Route>> {
     let rows: Vec<RouteRow> = on!(db, p => sqlx::query_as(
-        "/* routing::by_name */ SELECT r.id, r.name, p.fileserver_id, p.state, f.name AS fileserver, f.url, \
-                k.name AS rack, f.intent, f.health, f.empty_since, f.load \
-           FROM repositories r \
-           LEFT JOIN replicas p ON p.repository_id = r.id AND p.in_sync AND p.state IN ('live', 'leaving') \
-           LEFT JOIN fileservers f ON f.id = p.fileserver_id \
-           LEFT JOIN racks k ON k.id = f.rack_id \
-          WHERE r.name IN ($1, $2) AND r.removed_at IS NULL ORDER BY r.id, p.fileserver_id",
+        "/* routing::by_name */ SELECT r.id, r.name, p.fileserver_id, p.state, f.name AS \
+         fileserver, f.url, k.name AS rack, f.intent, f.health, f.empty_since, f.load \
+         FROM repositories r LEFT JOIN replicas p ON p.repository_id = r.id AND p.in_sync \
+         AND p.state IN ('live', 'leaving') LEFT JOIN fileservers f ON f.id = p.fileserver_id \
+         LEFT JOIN racks k ON k.id = f.rack_id WHERE r.name IN ($1, $2) AND r.removed_at IS NULL \
+         ORDER BY r.id, p.fileserver_id",
     )
     .bind(name).bind(fallback).fetch_all(p).await)
     .sql_context("looking up a repository's route")?;
@@ -89,15 +89,16 @@ pub async fn by_name(db: &Database, name: &str, fallback: &str) -> Result<Option
 /// removed.
 ///
 /// # Errors
-/// Fails if a query fails.
+/// Fails on a database error.
 pub async fn resolve(db: &Database, name: &str, fallback: &str) -> Result<Option<Route>> {
     if let Some(route) = by_name(db, name, fallback).await? {
         return Ok(Some(route));
     }
     let renamed: Option<(RepositoryId, String)> = on!(db, p => sqlx::query_as(
-        "/* routing::resolve */ SELECT id, name FROM repositories WHERE removed_at IS NULL AND id = COALESCE( \
-           (SELECT repository_id FROM former_names WHERE name = $1 ORDER BY generation DESC, repository_id DESC LIMIT 1), \
-           (SELECT repository_id FROM former_names WHERE name = $2 ORDER BY generation DESC, repository_id DESC LIMIT 1))",
+        "/* routing::resolve */ SELECT id, name FROM repositories WHERE removed_at IS NULL \
+         AND id = COALESCE( (SELECT repository_id FROM former_names WHERE name = $1 \
+         ORDER BY generation DESC, repository_id DESC LIMIT 1), (SELECT repository_id \
+         FROM former_names WHERE name = $2 ORDER BY generation DESC, repository_id DESC LIMIT 1))",
     )
     .bind(name).bind(fallback).fetch_optional(p).await)
     .sql_context("looking up a former repository name")?;
@@ -108,7 +109,18 @@ pub async fn resolve(db: &Database, name: &str, fallback: &str) -> Result<Option
 }
 
 fn replica_from_row(row: RouteRow) -> Result<Option<ReadReplica>> {
-    let RouteRow { fileserver_id, state, fileserver, url, rack, intent, health, empty_since, load, .. } = row;
+    let RouteRow {
+        fileserver_id,
+        state,
+        fileserver,
+        url,
+        rack,
+        intent,
+        health,
+        empty_since,
+        load,
+        ..
+    } = row;
     let (Some(id), Some(name), Some(url), Some(state), Some(intent), Some(health)) =
         (fileserver_id, fileserver, url, state, intent, health)
     else {
@@ -135,6 +147,7 @@ pub struct FileserverObservation {
     pub online: bool,
 }
 
+/// JSON form of a [`FileserverObservation`]. `verdict` is `online` or `offline`.
 #[derive(serde::Serialize)]
 struct ObservationRow {
     id: i64,
@@ -146,27 +159,36 @@ struct ObservationRow {
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn record_observations(db: &Database, observer: &str, rack: &str, observations: &[FileserverObservation]) -> Result<u64> {
+pub async fn record_observations(
+    db: &Database,
+    observer: &str,
+    rack: &str,
+    observations: &[FileserverObservation],
+) -> Result<u64> {
     let rows: Vec<_> = observations
         .iter()
         .map(|observation| ObservationRow {
             id: observation.fileserver.0,
-            verdict: if observation.online { Health::Online.as_str() } else { Health::Offline.as_str() },
+            verdict: if observation.online {
+                Health::Online.as_str()
+            } else {
+                Health::Offline.as_str()
+            },
         })
         .collect();
     let sql = db.engine().sql(
-        "/* routing::record_observations, sqlite */ INSERT INTO observations (observer, rack_id, fileserver_id, verdict, at) \
-         SELECT $1, COALESCE((SELECT id FROM racks WHERE name = $2), 0), f.id, v.value->>'verdict', \
-                (SELECT now FROM clock) \
-           FROM json_each($3) AS v JOIN fileservers f ON f.id = v.value->>'id' WHERE true \
-         ON CONFLICT (observer, fileserver_id) DO UPDATE SET rack_id = excluded.rack_id, \
-           verdict = excluded.verdict, at = excluded.at",
-        "/* routing::record_observations, postgres */ INSERT INTO observations (observer, rack_id, fileserver_id, verdict, at) \
-         SELECT $1, COALESCE((SELECT id FROM racks WHERE name = $2), 0), f.id, v.verdict, \
-                (SELECT now FROM clock) \
-           FROM jsonb_to_recordset($3) AS v (id BIGINT, verdict TEXT) JOIN fileservers f ON f.id = v.id \
-         ON CONFLICT (observer, fileserver_id) DO UPDATE SET rack_id = excluded.rack_id, \
-           verdict = excluded.verdict, at = excluded.at",
+        "/* routing::record_observations, sqlite */ INSERT INTO observations (observer, rack_id, \
+         fileserver_id, verdict, at) SELECT $1, COALESCE((SELECT id FROM racks \
+         WHERE name = $2), 0), f.id, v.value->>'verdict', (SELECT now FROM clock) \
+         FROM json_each($3) AS v JOIN fileservers f ON f.id = v.value->>'id' WHERE true \
+         ON CONFLICT (observer, fileserver_id) DO UPDATE \
+         SET rack_id = excluded.rack_id, verdict = excluded.verdict, at = excluded.at",
+        "/* routing::record_observations, postgres */ INSERT INTO observations (observer, \
+         rack_id, fileserver_id, verdict, at) SELECT $1, COALESCE((SELECT id FROM racks \
+         WHERE name = $2), 0), f.id, v.verdict, (SELECT now FROM clock) \
+         FROM jsonb_to_recordset($3) AS v (id BIGINT, verdict TEXT) \
+         JOIN fileservers f ON f.id = v.id ON CONFLICT (observer, fileserver_id) DO UPDATE \
+         SET rack_id = excluded.rack_id, verdict = excluded.verdict, at = excluded.at",
     );
     on_writer!(db, p => sqlx::query(sql)
         .bind(observer).bind(rack).bind(Json(&rows)).execute(p).await.map(|result| result.rows_affected()))
@@ -186,6 +208,7 @@ pub struct PeerReport {
     pub online: bool,
 }
 
+/// A row of `observations`. `verdict` is `online` or `offline`.
 #[derive(sqlx::FromRow)]
 struct PeerReportRow {
     observer: String,
@@ -198,10 +221,11 @@ struct PeerReportRow {
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn peer_reports(db: &Database, max_age: Millis) -> Result<Vec<PeerReport>> {
+pub async fn peer_reports(db: &Database, max_age: DurationMs) -> Result<Vec<PeerReport>> {
     let rows: Vec<PeerReportRow> = on!(db, p => sqlx::query_as(
-        "/* routing::peer_reports */ SELECT observer, rack_id, fileserver_id, verdict FROM observations \
-          WHERE at > (SELECT now FROM clock) - $1 ORDER BY observer, fileserver_id",
+        "/* routing::peer_reports */ SELECT observer, rack_id, fileserver_id, verdict \
+         FROM observations WHERE at > (SELECT now FROM clock) - $1 \
+         ORDER BY observer, fileserver_id",
     )
     .bind(max_age).fetch_all(p).await)
     .sql_context("reading fileserver observations")?;

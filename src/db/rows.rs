@@ -3,15 +3,15 @@
 //! An unknown enum value or an invalid checksum is an error, never a guess. Statements list their
 //! columns, because `*` would break prepared statements when a later version adds one.
 
-use super::values::{checksum, to_u32, parse_enum};
+use super::values::{checksum, parse_enum, to_u32};
 use super::{DatabaseError, Result};
-use trued_model::Millis;
+use sqlx::types::Json;
 use trued_model::attempt::{Attempt, Plan};
 use trued_model::finding::{Deferral, Finding, PlanHints, PriorityClass, Subject};
 use trued_model::fleet::{Fileserver, Replica, Repository};
 use trued_model::goal::GoalStatus;
 use trued_model::id::{AttemptId, EvaluationId, FileserverId, FindingId, RackId, RepositoryId};
-use sqlx::types::Json;
+use trued_model::{DurationMs, Timestamp};
 
 /// Converts all rows to model types.
 pub(crate) fn convert_all<R, T>(rows: Vec<R>) -> Result<Vec<T>>
@@ -22,11 +22,11 @@ where
 }
 
 pub(crate) fn parse_subject(text: &str) -> Result<Subject> {
-    Subject::parse(text).ok_or_else(|| DatabaseError::InvalidData(format!("invalid subject {text:?}")))
+    Subject::parse(text)
+        .ok_or_else(|| DatabaseError::InvalidData(format!("invalid subject {text:?}")))
 }
 
-/// `id, name, object_format, bytes, wanted, seats, version, checksum, checksum_key, push_epoch,
-/// repair_epoch, write_lock_until, removed_at` of `repositories`.
+/// The columns of `repositories` that the model uses.
 #[derive(Debug, sqlx::FromRow)]
 pub(crate) struct RepositoryRow {
     id: RepositoryId,
@@ -40,8 +40,8 @@ pub(crate) struct RepositoryRow {
     checksum_key: Option<i64>,
     push_epoch: i64,
     repair_epoch: i64,
-    write_lock_until: Option<Millis>,
-    removed_at: Option<Millis>,
+    write_lock_until: Option<Timestamp>,
+    removed_at: Option<Timestamp>,
 }
 
 impl TryFrom<RepositoryRow> for Repository {
@@ -54,7 +54,7 @@ impl TryFrom<RepositoryRow> for Repository {
             object_format: parse_enum(&row.object_format)?,
             bytes: row.bytes,
             replication_factor: to_u32(row.replication_factor, "replication factor")?,
-            voter_count: to_u32(row.voter_count, "seats")?,
+            voter_count: to_u32(row.voter_count, "voter count")?,
             version: row.version,
             checksum: checksum(row.checksum.as_deref(), row.checksum_key)?,
             push_epoch: row.push_epoch,
@@ -65,8 +65,7 @@ impl TryFrom<RepositoryRow> for Repository {
     }
 }
 
-/// `repository_id, fileserver_id, state, version, checksum, checksum_key, in_sync,
-/// out_of_sync_since, bytes, verified_at, damage, copied_from` of `replicas`.
+/// The columns of `replicas` that the model uses.
 #[derive(Debug, sqlx::FromRow)]
 pub(crate) struct ReplicaRow {
     repository_id: RepositoryId,
@@ -76,9 +75,9 @@ pub(crate) struct ReplicaRow {
     checksum: Option<Vec<u8>>,
     checksum_key: Option<i64>,
     in_sync: bool,
-    out_of_sync_since: Option<Millis>,
+    out_of_sync_since: Option<Timestamp>,
     bytes: i64,
-    verified_at: Option<Millis>,
+    verified_at: Option<Timestamp>,
     corruption: Option<String>,
     copied_from: Option<FileserverId>,
 }
@@ -113,10 +112,10 @@ pub(crate) struct FileserverRow {
     url: String,
     intent: String,
     health: String,
-    health_since: Millis,
-    offline_ms: Millis,
+    health_since: Timestamp,
+    offline_ms: DurationMs,
     counts_for_replication: bool,
-    empty_since: Option<Millis>,
+    empty_since: Option<Timestamp>,
     compared_start_id: Option<String>,
     start_id: Option<String>,
     root_id: Option<String>,
@@ -131,7 +130,7 @@ pub(crate) struct FileserverRow {
     agent_version: Option<String>,
     git_version: Option<String>,
     inventory_generation: i64,
-    seen_at: Option<Millis>,
+    seen_at: Option<Timestamp>,
 }
 
 impl TryFrom<FileserverRow> for Fileserver {
@@ -169,8 +168,7 @@ impl TryFrom<FileserverRow> for Fileserver {
     }
 }
 
-/// `id, goal, subject, repair, lane, priority, reason, hints, evidence, opened_at,
-/// opened_evaluation, state, deferral, tries, ineffective, next_at` of `findings`.
+/// The columns of `findings` that the model uses.
 #[derive(Debug, sqlx::FromRow)]
 pub(crate) struct FindingRow {
     id: FindingId,
@@ -182,13 +180,13 @@ pub(crate) struct FindingRow {
     reason: Option<String>,
     hints: Json<PlanHints>,
     evidence: Json<serde_json::Map<String, serde_json::Value>>,
-    opened_at: Millis,
+    opened_at: Timestamp,
     opened_evaluation: EvaluationId,
     state: String,
     deferral: Option<Json<Deferral>>,
     tries: i32,
     ineffective: i32,
-    next_at: Millis,
+    next_at: Timestamp,
 }
 
 impl TryFrom<FindingRow> for Finding {
@@ -216,8 +214,7 @@ impl TryFrom<FindingRow> for Finding {
     }
 }
 
-/// `id, finding_id, goal, subject, repair, number, state, lane, priority, plan, epoch, worker,
-/// lease_until, queued_at, started_at, progress` of `attempts`.
+/// The columns of `attempts` that the model uses.
 #[derive(Debug, sqlx::FromRow)]
 pub(crate) struct AttemptRow {
     id: AttemptId,
@@ -232,9 +229,9 @@ pub(crate) struct AttemptRow {
     plan: Json<Plan>,
     epoch: i64,
     worker: Option<String>,
-    lease_until: Option<Millis>,
-    queued_at: Millis,
-    started_at: Option<Millis>,
+    lease_until: Option<Timestamp>,
+    queued_at: Timestamp,
+    started_at: Option<Timestamp>,
     progress: Option<String>,
 }
 
@@ -263,24 +260,23 @@ impl TryFrom<AttemptRow> for Attempt {
     }
 }
 
-/// `goal, state, findings, at_least, evaluated_at, finished_at, took_ms, error, failures,
-/// file_error, digest, ended, gave_way, gave_way_at` of `goal_states`.
+/// The columns of `goal_states` that the model uses.
 #[derive(Debug, sqlx::FromRow)]
 pub(crate) struct GoalStateRow {
     goal: String,
     state: String,
     findings: i64,
     is_lower_bound: bool,
-    evaluated_at: Option<Millis>,
-    finished_at: Option<Millis>,
-    duration_ms: Option<Millis>,
+    evaluated_at: Option<Timestamp>,
+    finished_at: Option<Timestamp>,
+    duration_ms: Option<DurationMs>,
     error: Option<String>,
     failures: i64,
     file_error: Option<String>,
     digest: Option<String>,
     completed_digest: Option<String>,
     rolled_back_digest: Option<String>,
-    rolled_back_at: Option<Millis>,
+    rolled_back_at: Option<Timestamp>,
 }
 
 /// Removes the digest of the overrides, leaving that of the goal definition.

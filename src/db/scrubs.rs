@@ -5,21 +5,21 @@
 //! its time.
 
 use super::transaction::{Tx, retrying, within};
-use super::{Database, SqlContext, Result, on, repositories};
-use trued_model::Millis;
-use trued_model::id::{FileserverId, RepositoryId};
+use super::{Database, Result, SqlContext, on, repositories};
 use std::collections::BTreeMap;
+use trued_model::Timestamp;
+use trued_model::id::{FileserverId, RepositoryId};
 
 /// The goal that schedules scrubs.
 pub const GOAL: &str = "replicas-scrubbed";
 
 /// The value of `replicas.scrubbed_at` while a requested scrub is pending.
-pub const REQUESTED: Millis = 0;
+pub const REQUESTED: Timestamp = 0;
 
 /// Marks the live and leaving replicas of a repository as due for a scrub. Returns their number.
 ///
 /// # Errors
-/// When the database fails.
+/// Fails on a database error.
 pub async fn request(db: &Database, id: RepositoryId) -> Result<u64> {
     retrying!(try_request(db, id).await)
 }
@@ -37,10 +37,10 @@ async fn try_request(db: &Database, id: RepositoryId) -> Result<u64> {
     // The finding of an earlier scrub may still be open. The next evaluation would count that scrub
     // as ineffective and back off.
     within!(&mut tx, c => sqlx::query(
-        "/* scrubs::clear_backoff */ UPDATE findings SET state = 'waiting', deferral = NULL, repaired_at = NULL, \
-           tries = 0, ineffective = 0, next_at = (SELECT now FROM clock) \
-          WHERE repository_id = $1 AND goal = $2 AND state IN ('waiting', 'stuck') \
-            AND repair IS NOT NULL AND ripe_at IS NULL",
+        "/* scrubs::clear_backoff */ UPDATE findings \
+         SET state = 'waiting', deferral = NULL, repaired_at = NULL, tries = 0, ineffective = 0, \
+         next_at = (SELECT now FROM clock) WHERE repository_id = $1 AND goal = $2 \
+         AND state IN ('waiting', 'stuck') AND repair IS NOT NULL AND eligible_evaluation IS NULL",
     )
     .bind(id).bind(GOAL).execute(c).await.map(drop))
     .sql_context(context)?;
@@ -52,9 +52,12 @@ async fn try_request(db: &Database, id: RepositoryId) -> Result<u64> {
 /// scrubbed.
 ///
 /// # Errors
-/// When the database fails.
-pub async fn times(db: &Database, id: RepositoryId) -> Result<BTreeMap<FileserverId, Millis>> {
-    let rows: Vec<(FileserverId, Millis)> = on!(db, p => sqlx::query_as(
+/// Fails on a database error.
+pub async fn last_scrub_times(
+    db: &Database,
+    id: RepositoryId,
+) -> Result<BTreeMap<FileserverId, Timestamp>> {
+    let rows: Vec<(FileserverId, Timestamp)> = on!(db, p => sqlx::query_as(
         "/* scrubs::times */ SELECT fileserver_id, scrubbed_at FROM replicas \
           WHERE repository_id = $1 AND scrubbed_at IS NOT NULL",
     )

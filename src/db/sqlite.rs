@@ -5,8 +5,7 @@
 //! can still be shown the problem.
 
 use super::health::{DatabaseHealth, DatabaseState};
-use super::{DatabaseError, SqlContext, CONNECTION_TIMEOUT, Result, timeouts};
-use trued_runtime::clock;
+use super::{CONNECTION_TIMEOUT, DatabaseError, Result, SqlContext, timeouts};
 use sqlx::sqlite::{
     SqliteConnectOptions, SqliteConnection, SqliteJournalMode, SqlitePool, SqlitePoolOptions,
     SqliteSynchronous,
@@ -16,14 +15,16 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+use trued_runtime::clock;
 
 /// Size of the read pool.
 const READ_POOL_SIZE: u32 = 8;
 /// Timeout for acquiring the write connection. Writers queue in order, so a long wait means high
 /// load rather than failure, and a caller that timed out would only retry.
 const WRITE_ACQUIRE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Probe interval while healthy. The shorter interval below applies while writes fail.
+/// Probe interval while healthy.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval between WAL checkpoints, and between probes while writes fail.
 const SHORT_INTERVAL: Duration = Duration::from_secs(1);
 /// WAL size in pages (64 MB) above which a write runs a checkpoint itself and waits for the disk.
 const WAL_AUTOCHECKPOINT_PAGES: &str = "16384";
@@ -43,7 +44,9 @@ impl SqliteBackend {
     pub(super) async fn open(path: &str) -> Result<Self> {
         if path.is_empty() || path.starts_with(":memory:") {
             return Err(DatabaseError::Rejected(
-                "sqlite: needs a file path because in-memory databases do not support multiple connections".to_owned(),
+                "sqlite: needs a file path because in-memory databases do not support multiple \
+                 connections"
+                    .to_owned(),
             ));
         }
         let options = SqliteConnectOptions::new()
@@ -63,23 +66,28 @@ impl SqliteBackend {
                 Box::pin(timeouts::limit_sqlite(connection, timeouts::DEFAULT))
             })
         };
-        let write = pool().acquire_timeout(WRITE_ACQUIRE_TIMEOUT).max_connections(1).before_acquire(|connection, _| {
-            Box::pin(async move {
-                timeouts::limit_sqlite(connection, timeouts::DEFAULT).await?;
-                if connection.is_in_transaction() {
-                    return Ok(false);
-                }
-                // The previous user may have disabled durable commits. SQLite applies this pragma
-                // when parsing it, so it must not be a cached statement.
-                connection.execute(sqlx::raw_sql("PRAGMA synchronous = FULL")).await?;
-                Ok(true)
-            })
-        });
-        let read =
-            pool().acquire_timeout(CONNECTION_TIMEOUT).max_connections(READ_POOL_SIZE).before_acquire(|connection, _| {
-                Box::pin(
-                    async move { timeouts::limit_sqlite(connection, timeouts::DEFAULT).await.map(|()| true) },
-                )
+        let write = pool()
+            .acquire_timeout(WRITE_ACQUIRE_TIMEOUT)
+            .max_connections(1)
+            .before_acquire(|connection, _| {
+                Box::pin(async move {
+                    timeouts::limit_sqlite(connection, timeouts::DEFAULT).await?;
+                    if connection.is_in_transaction() {
+                        return Ok(false);
+                    }
+                    // The previous user may have disabled durable commits. SQLite applies this
+                    // pragma when parsing it, so it must not be a cached statement.
+                    connection.execute(sqlx::raw_sql("PRAGMA synchronous = FULL")).await?;
+                    Ok(true)
+                })
+            });
+        let read = pool()
+            .acquire_timeout(CONNECTION_TIMEOUT)
+            .max_connections(READ_POOL_SIZE)
+            .before_acquire(|connection, _| {
+                Box::pin(async move {
+                    timeouts::limit_sqlite(connection, timeouts::DEFAULT).await.map(|()| true)
+                })
             });
         Ok(Self {
             read: read.connect_lazy_with(options.clone().pragma("query_only", "ON")),
@@ -113,7 +121,11 @@ impl SqliteBackend {
 
     async fn probe_loop(&self, stop: &CancellationToken) {
         loop {
-            let interval = if matches!(self.health().state, DatabaseState::Available) { PROBE_INTERVAL } else { SHORT_INTERVAL };
+            let interval = if matches!(self.health().state, DatabaseState::Available) {
+                PROBE_INTERVAL
+            } else {
+                SHORT_INTERVAL
+            };
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = tokio::time::sleep(interval) => {}
@@ -133,7 +145,8 @@ impl SqliteBackend {
             },
         };
         self.health.send_modify(|health| match (&health.state, &state) {
-            (DatabaseState::Available, DatabaseState::Available) | (DatabaseState::Unwritable { .. }, DatabaseState::Unwritable { .. }) => {}
+            (DatabaseState::Available, DatabaseState::Available)
+            | (DatabaseState::Unwritable { .. }, DatabaseState::Unwritable { .. }) => {}
             (_, DatabaseState::Available) => {
                 tracing::info!("the database file is writable again");
                 health.state = state;
@@ -173,7 +186,9 @@ async fn initialize_file(options: &SqliteConnectOptions) -> Result<()> {
     let deadline = tokio::time::Instant::now() + CONNECTION_TIMEOUT;
     loop {
         match options.connect().await.sql_context("opening the database file") {
-            Ok(connection) => return connection.close().await.sql_context("opening the database file"),
+            Ok(connection) => {
+                return connection.close().await.sql_context("opening the database file");
+            }
             Err(error) if error.is_conflict() && tokio::time::Instant::now() < deadline => {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
@@ -209,8 +224,11 @@ mod tests {
 
     /// Returns the transaction's `PRAGMA synchronous` level.
     async fn synchronous_level(tx: crate::Result<Tx>) -> i64 {
-        let Ok(Tx::Sqlite(mut transaction)) = tx else { panic!("failed to begin a SQLite transaction") };
-        let level = sqlx::query_scalar("PRAGMA synchronous").fetch_one(&mut *transaction).await.unwrap();
+        let Ok(Tx::Sqlite(mut transaction)) = tx else {
+            panic!("failed to begin a SQLite transaction")
+        };
+        let level =
+            sqlx::query_scalar("PRAGMA synchronous").fetch_one(&mut *transaction).await.unwrap();
         transaction.commit().await.unwrap();
         level
     }
@@ -225,8 +243,10 @@ mod tests {
             assert_eq!(synchronous_level(Tx::begin(db).await).await, FULL);
             assert_eq!(synchronous_level(Tx::begin_non_durable(db).await).await, NORMAL);
         }
-        let single: i64 =
-            sqlx::query_scalar("PRAGMA synchronous").fetch_one(&file(&scratch).write).await.unwrap();
+        let single: i64 = sqlx::query_scalar("PRAGMA synchronous")
+            .fetch_one(&file(&scratch).write)
+            .await
+            .unwrap();
         assert_eq!(single, FULL);
         scratch.close().await;
     }
@@ -247,7 +267,9 @@ mod tests {
             stop.cancel();
         };
         let both = async { tokio::join!(file.run_monitor(stop.clone()), checkpointed) };
-        tokio::time::timeout(WRITE_ACQUIRE_TIMEOUT, both).await.expect("the WAL should be checkpointed");
+        tokio::time::timeout(WRITE_ACQUIRE_TIMEOUT, both)
+            .await
+            .expect("the WAL should be checkpointed");
         scratch.close().await;
     }
 
@@ -271,10 +293,13 @@ mod tests {
     async fn reports_unwritable_file_and_recovery() {
         let scratch = ScratchDatabase::sqlite().await.unwrap();
         let file = file(&scratch);
-        sqlx::query("INSERT INTO fleet (id, fleet_id, checksum_key_id, checksum_key, created_at) VALUES (1, 'f', 1, x'00', 1)")
-            .execute(&file.write)
-            .await
-            .unwrap();
+        sqlx::query(
+            "INSERT INTO fleet (id, fleet_id, checksum_key_id, checksum_key, created_at) \
+             VALUES (1, 'f', 1, x'00', 1)",
+        )
+        .execute(&file.write)
+        .await
+        .unwrap();
         file.probe().await;
         assert_eq!(file.health().problem(), None);
         sqlx::query("PRAGMA query_only = ON").execute(&file.write).await.unwrap();

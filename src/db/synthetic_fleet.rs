@@ -5,19 +5,17 @@
 //! repository's replicas are in different racks, and the peers of one fileserver's replicas are
 //! spread across the fleet. Verification and scrub times are distributed as in a fleet that keeps
 //! up with them, so some are always due.
-use super::timeouts;
-use super::transaction::{Tx, within};
-use super::{Database, DatabaseError, SqlContext, Engine, Pools, Result, on, on_writer};
-use trued_model::Millis;
+//!
+//! [`restore`] resets the fleet for the next benchmark, because a large fleet takes longer to
+//! generate than to measure, and is too big to keep a second copy.
+//!
+//! [`counts`] reads the database's cumulative statistics. Benchmarks use the difference between two
+//! readings.
+use trued_model::Timestamp;
 use trued_model::id::RepositoryId;
 
-mod backlog;
-mod statistics;
-mod reset;
-
-pub use backlog::{RepairProgress, reopen_repaired, successes_by_goal, insert_attempt_history, count_unsuccessful, progress, insert_ready_findings, vacuum_and_checkpoint};
-pub use statistics::{DatabaseStatistics, backend_pid, enable_statement_counts, counts, wal_bytes};
-pub use reset::restore;
+use super::transaction::{Tx, within};
+use super::{Database, DatabaseError, Engine, Pools, Result, SqlContext, on, on_writer, timeouts};
 
 /// Fleet ID of a synthetic fleet.
 const FLEET_ID: &str = "sample";
@@ -54,8 +52,8 @@ pub struct SyntheticFleet {
 ///
 /// # Errors
 /// Fails if the database contains no synthetic fleet. Benchmarks must not write to other data.
-pub async fn reference_time(db: &Database) -> Result<Millis> {
-    let found: Option<(String, Millis)> = on!(db, p => sqlx::query_as(
+pub async fn reference_time(db: &Database) -> Result<Timestamp> {
+    let found: Option<(String, Timestamp)> = on!(db, p => sqlx::query_as(
         "/* synthetic_fleet::reference_time */ SELECT fleet_id, created_at FROM fleet WHERE id = 1",
     )
     .fetch_optional(p).await)
@@ -63,7 +61,8 @@ pub async fn reference_time(db: &Database) -> Result<Millis> {
     match found {
         Some((name, at)) if name == FLEET_ID => Ok(at),
         _ => Err(DatabaseError::Rejected(
-            "benchmarks require a synthetic fleet, and the database has none: run `trued bench fleet` on an empty database"
+            "benchmarks require a synthetic fleet, and the database has none: run `trued-bench \
+             fleet` on an empty database"
                 .to_owned(),
         )),
     }
@@ -76,8 +75,9 @@ pub async fn reference_time(db: &Database) -> Result<Millis> {
 /// Fails on a database error.
 pub async fn pristine_size(db: &Database) -> Result<Option<i64>> {
     on!(db, p => sqlx::query_scalar(
-        "/* synthetic_fleet::pristine_size */ SELECT value FROM counters WHERE name = 'repositories' \
-            AND EXISTS (SELECT 1 FROM fleet WHERE fleet_id = $1) AND NOT EXISTS (SELECT 1 FROM goal_states)",
+        "/* synthetic_fleet::pristine_size */ SELECT value FROM counters \
+         WHERE name = 'repositories' AND EXISTS (SELECT 1 FROM fleet WHERE fleet_id = $1) \
+         AND NOT EXISTS (SELECT 1 FROM goal_states)",
     )
     .bind(FLEET_ID).fetch_optional(p).await)
     .sql_context("reading the size of the synthetic fleet")
@@ -95,7 +95,9 @@ impl SyntheticFleet {
         let now = ensure_empty(&mut tx).await?;
         let definitions = drop_indexes(&mut tx).await?;
         self.insert_fileservers(&mut tx, now).await?;
-        for after in (0..self.repositories).step_by(usize::try_from(BATCH_SIZE).unwrap_or(usize::MAX)) {
+        for after in
+            (0..self.repositories).step_by(usize::try_from(BATCH_SIZE).unwrap_or(usize::MAX))
+        {
             let until = (after + BATCH_SIZE).min(self.repositories);
             self.insert_repositories(&mut tx, after, until, now).await?;
             progress(until);
@@ -108,108 +110,126 @@ impl SyntheticFleet {
         analyze(db).await
     }
 
-    async fn insert_fileservers(&self, tx: &mut Tx, now: Millis) -> Result<()> {
-        let doing = "creating synthetic fileservers";
+    async fn insert_fileservers(&self, tx: &mut Tx, now: Timestamp) -> Result<()> {
+        let context = "creating synthetic fileservers";
         within!(&mut *tx, c => sqlx::query(
             "/* synthetic_fleet::racks */ INSERT INTO racks (name) \
              WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < $1) \
              SELECT 'rack-' || CAST(i AS TEXT) FROM n ORDER BY i",
         )
         .bind(self.racks).execute(c).await.map(drop))
-        .sql_context(doing)?;
+        .sql_context(context)?;
         // Disks are half full, and their utilization differs by at most four points.
-        let used = self.repositories * self.replication_factor / self.fileservers * 2_010_000 + 1_000_000;
+        let used =
+            self.repositories * self.replication_factor / self.fileservers * 2_010_000 + 1_000_000;
         within!(&mut *tx, c => sqlx::query(
-            "/* synthetic_fleet::insert_fileservers */ INSERT INTO fileservers (name, rack_id, url, health, health_since, counts, start_id, \
-                    compared_start_id, root_id, seen_root_id, agent_version, git_version, capacity, disk_used, disk_free, seen_at) \
-             WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < $1) \
-             SELECT 'fs-' || CAST(i AS TEXT), (SELECT min(id) FROM racks) + (i - 1) % $2, 'http://127.0.0.1:1', 'online', \
-                    $3 - 2592000000, TRUE, 's', 's', 'r', 'r', '0.1.0', '2.39.5', $4 * 2, $4 + $4 / 100 * (i % 5), \
-                    $4 - $4 / 100 * (i % 5), $3 FROM n ORDER BY i",
+            "/* synthetic_fleet::insert_fileservers */ INSERT INTO fileservers (name, rack_id, \
+             url, health, health_since, counts_for_replication, start_id, compared_start_id, \
+             root_id, seen_root_id, agent_version, git_version, capacity, disk_used, disk_free, \
+             seen_at) WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n \
+             WHERE i < $1) SELECT 'fs-' || CAST(i AS TEXT), (SELECT min(id) \
+             FROM racks) + (i - 1) % $2, 'http://127.0.0.1:1', 'online', $3 - 2592000000, TRUE, \
+             's', 's', 'r', 'r', '0.1.0', '2.39.5', $4 * 2, $4 + $4 / 100 * (i % 5), $4 - $4 / \
+             100 * (i % 5), $3 FROM n ORDER BY i",
         )
         .bind(self.fileservers).bind(self.racks).bind(now).bind(used).execute(c).await.map(drop))
-        .sql_context(doing)
+        .sql_context(context)
     }
 
     /// Inserts a range of repositories and their replicas. Placement is derived from the ID: `x`
-    /// and `y` are uniform modulo a prime. `LIMIT` keeps the planner from recomputing them at each
-    /// use.
-    async fn insert_repositories(&self, tx: &mut Tx, after: i64, until: i64, now: Millis) -> Result<()> {
-        let doing = "creating synthetic repositories";
+    /// and `y` are uniform modulo a prime. `LIMIT` keeps the query planner from recomputing them at
+    /// each use.
+    async fn insert_repositories(
+        &self,
+        tx: &mut Tx,
+        after: i64,
+        until: i64,
+        now: Timestamp,
+    ) -> Result<()> {
+        let context = "creating synthetic repositories";
         let checksum = CHECKSUM.as_slice();
         within!(&mut *tx, c => sqlx::query(
-            "/* synthetic_fleet::repositories */ INSERT INTO repositories (id, name, bytes, wanted, seats, replica_count, rack_count, \
-                    version, checksum, checksum_key, created_at) \
-             WITH RECURSIVE n (i) AS (SELECT CAST($1 AS BIGINT) + 1 UNION ALL SELECT i + 1 FROM n WHERE i < $2) \
-             SELECT i, 'project-' || CAST(1000000000 + i AS TEXT), 10000 + i * 48271 % 4000037, $3, $3, $3, $3, \
-                    1 + i % 1000, $4, 1, $5 - 34560000000 FROM n",
+            "/* synthetic_fleet::repositories */ INSERT INTO repositories (id, name, bytes, \
+             replication_factor, voter_count, replica_count, rack_count, version, checksum, \
+             checksum_key, created_at) WITH RECURSIVE n (i) AS (SELECT CAST($1 AS BIGINT) + 1 \
+             UNION ALL SELECT i + 1 FROM n WHERE i < $2) \
+             SELECT i, 'project-' || CAST(1000000000 + i AS TEXT), 10000 + i * 48271 % 4000037, \
+             $3, $3, $3, $3, 1 + i % 1000, $4, 1, $5 - 34560000000 FROM n",
         )
         .bind(after).bind(until).bind(self.replication_factor).bind(checksum).bind(now).execute(c).await.map(drop))
-        .sql_context(doing)?;
+        .sql_context(context)?;
         within!(&mut *tx, c => sqlx::query(
-            "/* synthetic_fleet::replicas */ INSERT INTO replicas (repository_id, fileserver_id, state, version, checksum, checksum_key, \
-                    in_sync, out_of_sync_since, bytes, verified_at, scrubbed_at, packs, loose, state_since, indexed) \
-             WITH RECURSIVE k (i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM k WHERE i < $5 - 1) \
-             SELECT id, (SELECT min(id) FROM fileservers) + rack + $4 * (y / 1024 % ($3 / $4 + CASE WHEN rack < $3 % $4 THEN 1 ELSE 0 END)), \
-                    'live', version, $9, 1, x % 1000000 >= $6, CASE WHEN x % 1000000 < $6 THEN $8 - 60000 END, bytes, \
-                    $8 - x % 604800000, $8 - y * 2592000000 / 2147483647, \
-                    CASE WHEN x % 1000000 >= 1000000 - $6 THEN 21 ELSE 1 + x % 19 END, \
-                    y % 2000, $8 - 3456000000, TRUE \
-               FROM (SELECT id, version, bytes, x, y, (id + copy * ($4 / $5) + y % ($4 / $5)) % $4 AS rack \
-                       FROM (SELECT id, version, bytes, copy, x, x * x % 2147483647 AS y \
-                               FROM (SELECT p.id, p.version, p.bytes, k.i AS copy, (p.id * $5 + k.i + $7) * 1103515245 % 2147483647 AS x \
-                                       FROM repositories p CROSS JOIN k WHERE p.id > $1 AND p.id <= $2 LIMIT 9000000000) a \
-                              LIMIT 9000000000) b LIMIT 9000000000) c",
+            "/* synthetic_fleet::replicas */ INSERT INTO replicas (repository_id, fileserver_id, \
+             state, version, checksum, checksum_key, in_sync, out_of_sync_since, bytes, \
+             verified_at, scrubbed_at, packs, loose, state_since, indexed) WITH RECURSIVE k (i) \
+             AS (SELECT 0 UNION ALL SELECT i + 1 FROM k WHERE i < $5 - 1) \
+             SELECT id, (SELECT min(id) FROM fileservers) + rack + $4 * (y / 1024 % ($3 / $4 + \
+             CASE WHEN rack < $3 % $4 THEN 1 ELSE 0 END)), 'live', version, $9, 1, x % 1000000 >= \
+             $6, CASE WHEN x % 1000000 < $6 THEN $8 - 60000 END, bytes, $8 - x % 604800000, $8 - \
+             y * 2592000000 / 2147483647, CASE WHEN x % 1000000 >= 1000000 - $6 THEN 21 ELSE 1 + \
+             x % 19 END, y % 2000, $8 - 3456000000, TRUE \
+             FROM (SELECT id, version, bytes, x, y, (id + copy * ($4 / $5) + y % ($4 / $5)) % $4 \
+             AS rack FROM (SELECT id, version, bytes, copy, x, x * x % 2147483647 AS y \
+             FROM (SELECT p.id, p.version, p.bytes, k.i AS copy, (p.id * $5 + k.i + $7) * \
+             1103515245 % 2147483647 AS x FROM repositories p CROSS JOIN k WHERE p.id > $1 \
+             AND p.id <= $2 LIMIT 9000000000) a LIMIT 9000000000) b LIMIT 9000000000) c",
         )
         .bind(after).bind(until).bind(self.fileservers).bind(self.racks).bind(self.replication_factor).bind(self.stale_per_million)
         .bind(self.seed).bind(now).bind(checksum).execute(c).await.map(drop))
-        .sql_context(doing)
+        .sql_context(context)
     }
 
-    async fn update_counters(&self, tx: &mut Tx, now: Millis) -> Result<()> {
-        let doing = "updating the counters of the synthetic fleet";
+    async fn update_counters(&self, tx: &mut Tx, now: Timestamp) -> Result<()> {
+        let context = "updating the counters of the synthetic fleet";
         within!(&mut *tx, c => sqlx::query(
-            "/* synthetic_fleet::update_counters */ UPDATE counters SET value = CASE name WHEN 'fileservers' THEN $1 WHEN 'replicas' THEN CAST($2 AS BIGINT) * $3 \
-                    ELSE $2 END WHERE name IN ('fileservers', 'replicas', 'repositories', 'repository_id')",
+            "/* synthetic_fleet::update_counters */ UPDATE counters \
+             SET value = CASE name WHEN 'fileservers' THEN $1 WHEN 'replicas' THEN CAST($2 AS \
+             BIGINT) * $3 ELSE $2 END WHERE name IN ('fileservers', 'replicas', 'repositories', \
+             'repository_id')",
         )
         .bind(self.fileservers).bind(self.repositories).bind(self.replication_factor).execute(c).await.map(drop))
-        .sql_context(doing)?;
+        .sql_context(context)?;
         within!(&mut *tx, c => sqlx::query(
-            "/* synthetic_fleet::held */ INSERT INTO counters (name, value) SELECT 'replicas@' || CAST(fileserver_id AS TEXT), count(*) \
-               FROM replicas GROUP BY fileserver_id",
+            "/* synthetic_fleet::held */ INSERT INTO counters (name, value) \
+             SELECT 'replicas@' || CAST(fileserver_id AS TEXT), count(*) FROM replicas \
+             GROUP BY fileserver_id",
         )
         .execute(c).await.map(drop))
-        .sql_context(doing)?;
+        .sql_context(context)?;
         within!(&mut *tx, c => sqlx::query(
-            "/* synthetic_fleet::name */ INSERT INTO fleet (id, fleet_id, checksum_key_id, checksum_key, created_at) \
-             VALUES (1, $1, 1, $2, $3) ON CONFLICT (id) DO UPDATE SET fleet_id = $1, created_at = $3",
+            "/* synthetic_fleet::name */ INSERT INTO fleet (id, fleet_id, checksum_key_id, \
+             checksum_key, created_at) VALUES (1, $1, 1, $2, $3) ON CONFLICT (id) DO UPDATE \
+             SET fleet_id = $1, created_at = $3",
         )
         .bind(FLEET_ID).bind(CHECKSUM.as_slice()).bind(now).execute(c).await.map(drop))
-        .sql_context(doing)
+        .sql_context(context)
     }
 }
 
 /// Fails unless the database is empty. Returns the current time.
-async fn ensure_empty(tx: &mut Tx) -> Result<Millis> {
-    let doing = "checking that the database is empty";
+async fn ensure_empty(tx: &mut Tx) -> Result<Timestamp> {
+    let context = "checking that the database is empty";
     if tx.engine() == Engine::Postgres {
         within!(&mut *tx, c => sqlx::query(
-            "/* synthetic_fleet::alone, postgres */ LOCK TABLE fleet, fileservers, repositories, replicas IN ACCESS EXCLUSIVE MODE",
+            "/* synthetic_fleet::alone, postgres */ LOCK TABLE fleet, fileservers, repositories, \
+             replicas IN ACCESS EXCLUSIVE MODE",
         )
         .execute(c).await.map(drop))
-        .sql_context(doing)?;
+        .sql_context(context)?;
     }
-    let (existing, now): (i64, Millis) = within!(&mut *tx, c => sqlx::query_as(
-        "/* synthetic_fleet::there */ SELECT (SELECT count(*) FROM fileservers) + (SELECT count(*) FROM parts) \
-                + (SELECT count(*) FROM (SELECT id FROM repositories LIMIT 1) r), now FROM clock",
+    let (existing, now): (i64, Timestamp) = within!(&mut *tx, c => sqlx::query_as(
+        "/* synthetic_fleet::count_existing */ SELECT (SELECT count(*) \
+         FROM fileservers) + (SELECT count(*) FROM components) + (SELECT count(*) FROM (SELECT id \
+         FROM repositories LIMIT 1) r), now FROM clock",
     )
     .fetch_one(c).await)
-    .sql_context(doing)?;
+    .sql_context(context)?;
     if existing == 0 {
         return Ok(now);
     }
     Err(DatabaseError::Rejected(
-        "the database already contains a fleet and was left unchanged: a synthetic fleet requires an empty database"
+        "the database already contains a fleet and was left unchanged: a synthetic fleet requires \
+         an empty database"
             .to_owned(),
     ))
 }
@@ -217,26 +237,31 @@ async fn ensure_empty(tx: &mut Tx) -> Result<Millis> {
 /// Drops or disables indexes and triggers for the bulk load. Returns the statements that recreate
 /// them.
 async fn drop_indexes(tx: &mut Tx) -> Result<Vec<String>> {
-    let doing = "dropping indexes for a bulk load";
+    let context = "dropping indexes for a bulk load";
     if tx.engine() == Engine::Postgres {
         // Triggers and foreign keys are disabled for this transaction. With minimal `wal_level`,
         // writes to a truncated table bypass the log.
         for text in [
-            "/* synthetic_fleet::sleep, postgres */ SELECT set_config('session_replication_role', 'replica', true), \
-                    set_config('jit', 'off', true), set_config('maintenance_work_mem', '1GB', true)",
+            "/* synthetic_fleet::sleep, postgres */ \
+             SELECT set_config('session_replication_role', 'replica', true), set_config('jit', \
+             'off', true), set_config('maintenance_work_mem', '1GB', true)",
             "/* synthetic_fleet::anew, postgres */ TRUNCATE pushes, replicas, repositories",
         ] {
-            within!(&mut *tx, c => sqlx::query(text).execute(c).await.map(drop)).sql_context(doing)?;
+            within!(&mut *tx, c => sqlx::query(text).execute(c).await.map(drop))
+                .sql_context(context)?;
         }
     }
     let text = tx.engine().sql(
-        "/* synthetic_fleet::aside, sqlite */ SELECT 'DROP ' || type || ' ' || name, sql FROM sqlite_master \
-          WHERE type IN ('index', 'trigger') AND tbl_name IN ('repositories', 'replicas') AND sql IS NOT NULL",
-        "/* synthetic_fleet::aside, postgres */ SELECT 'DROP INDEX ' || CAST(i.indexrelid AS regclass), pg_get_indexdef(i.indexrelid) \
-           FROM pg_index i WHERE i.indrelid = CAST('replicas' AS regclass) AND i.indpred IS NULL AND NOT i.indisunique",
+        "/* synthetic_fleet::aside, sqlite */ SELECT 'DROP ' || type || ' ' || name, sql \
+         FROM sqlite_master WHERE type IN ('index', 'trigger') \
+         AND tbl_name IN ('repositories', 'replicas') AND sql IS NOT NULL",
+        "/* synthetic_fleet::aside, postgres */ \
+         SELECT 'DROP INDEX ' || CAST(i.indexrelid AS regclass), pg_get_indexdef(i.indexrelid) \
+         FROM pg_index i WHERE i.indrelid = CAST('replicas' AS regclass) AND i.indpred IS NULL \
+         AND NOT i.indisunique",
     );
     let found: Vec<(String, String)> =
-        within!(&mut *tx, c => sqlx::query_as(text).fetch_all(c).await).sql_context(doing)?;
+        within!(&mut *tx, c => sqlx::query_as(text).fetch_all(c).await).sql_context(context)?;
     let mut definitions = Vec::new();
     for (drop, text) in found {
         execute_ddl(tx, drop).await?;
@@ -259,12 +284,16 @@ async fn execute_ddl(tx: &mut Tx, text: String) -> Result<()> {
 pub async fn strip_indexes(db: &Database) -> Result<()> {
     let mut tx = timeouts::begin(db, timeouts::BULK).await?;
     let text = tx.engine().sql(
-        "/* synthetic_fleet::all, sqlite */ SELECT 'DROP ' || type || ' ' || name FROM sqlite_master \
-          WHERE type IN ('index', 'trigger') AND tbl_name IN ('repositories', 'replicas') AND sql IS NOT NULL",
-        "/* synthetic_fleet::all, postgres */ SELECT 'DROP INDEX ' || CAST(indexrelid AS regclass) FROM pg_index \
-          WHERE indrelid IN (CAST('replicas' AS regclass), CAST('repositories' AS regclass)) AND NOT indisunique \
-         UNION ALL SELECT 'DROP TRIGGER ' || tgname || ' ON ' || CAST(tgrelid AS regclass) FROM pg_trigger \
-          WHERE tgrelid IN (CAST('replicas' AS regclass), CAST('repositories' AS regclass)) AND NOT tgisinternal",
+        "/* synthetic_fleet::all, sqlite */ SELECT 'DROP ' || type || ' ' || name \
+         FROM sqlite_master WHERE type IN ('index', 'trigger') \
+         AND tbl_name IN ('repositories', 'replicas') AND sql IS NOT NULL",
+        "/* synthetic_fleet::all, postgres */ \
+         SELECT 'DROP INDEX ' || CAST(indexrelid AS regclass) FROM pg_index \
+         WHERE indrelid IN (CAST('replicas' AS regclass), CAST('repositories' AS regclass)) \
+         AND NOT indisunique UNION ALL \
+         SELECT 'DROP TRIGGER ' || tgname || ' ON ' || CAST(tgrelid AS regclass) FROM pg_trigger \
+         WHERE tgrelid IN (CAST('replicas' AS regclass), CAST('repositories' AS regclass)) \
+         AND NOT tgisinternal",
     );
     let found: Vec<String> = within!(&mut tx, c => sqlx::query_scalar(text).fetch_all(c).await)
         .sql_context("listing indexes and triggers")?;
@@ -280,8 +309,9 @@ pub async fn strip_indexes(db: &Database) -> Result<()> {
 /// Fails on a database error.
 pub async fn set_agent_urls(db: &Database, url: &str) -> Result<()> {
     on_writer!(db, p => sqlx::query(
-        "/* synthetic_fleet::set_agent_urls */ UPDATE fileservers SET url = $1 || '/' || name, health = 'online', counts = TRUE, offline_ms = 0, \
-                health_since = (SELECT now FROM clock) - 2592000000, seen_at = NULL",
+        "/* synthetic_fleet::set_agent_urls */ UPDATE fileservers \
+         SET url = $1 || '/' || name, health = 'online', counts_for_replication = TRUE, \
+         offline_ms = 0, health_since = (SELECT now FROM clock) - 2592000000, seen_at = NULL",
     )
     .bind(url).execute(p).await.map(drop))
     .sql_context("setting the URLs of synthetic fileservers")
@@ -292,9 +322,304 @@ async fn analyze(db: &Database) -> Result<()> {
     let Pools::Postgres(server) = db.pools() else { return Ok(()) };
     for text in [
         "/* synthetic_fleet::analyze, postgres */ VACUUM (ANALYZE) repositories, replicas",
-        "/* synthetic_fleet::analyze_small, postgres */ ANALYZE fileservers, racks, counters, suspect",
+        "/* synthetic_fleet::analyze_small, postgres */ ANALYZE fileservers, racks, counters, \
+         candidates",
     ] {
         server.execute_unbounded(text).await.sql_context("analyzing the synthetic fleet")?;
     }
     Ok(())
+}
+
+/// Deletes the findings, attempts and new replicas left by benchmarks, and sets the database clock
+/// to the fleet's reference time. Otherwise checks would fall due, and stale replicas would age,
+/// while a large fleet is generated.
+///
+/// # Errors
+/// Fails without changing anything if there is no synthetic fleet, if original replicas were
+/// removed, or on a database error.
+pub async fn restore(db: &Database) -> Result<()> {
+    let context = "restoring the synthetic fleet";
+    reference_time(db).await?;
+    let mut tx = Tx::begin(db).await?;
+    let truncate = tx.engine().sql(
+        "/* synthetic_fleet::work, sqlite */ SELECT 'DELETE FROM ' || name FROM sqlite_master \
+         WHERE type = 'table' AND name IN ('attempts', 'attempt_history', 'circuit_breakers', \
+         'evaluations', 'finding_history', 'findings', 'goal_states', 'inventory_drift', \
+         'leases', 'observations', 'quarantine')",
+        "/* synthetic_fleet::work, postgres */ SELECT 'TRUNCATE ' || tablename FROM pg_tables \
+         WHERE schemaname = current_schema() \
+         AND tablename IN ('attempts', 'attempt_history', 'circuit_breakers', 'evaluations', \
+         'finding_history', 'findings', 'goal_states', 'inventory_drift', 'leases', \
+         'observations', 'quarantine')",
+    );
+    // All tables and views use this clock, so the timestamps of a benchmark stay consistent.
+    let clock = tx.engine().sql(
+        "/* synthetic_fleet::clock, sqlite */ SELECT 'DROP VIEW clock' UNION ALL \
+         SELECT 'CREATE VIEW clock AS SELECT CAST(unixepoch(''subsec'') * 1000 AS INTEGER) - ' || \
+         CAST(CAST(unixepoch('subsec') * 1000 AS INTEGER) - created_at AS TEXT) || ' AS now' \
+         FROM fleet WHERE id = 1",
+        "/* synthetic_fleet::clock, postgres */ SELECT 'CREATE OR REPLACE VIEW clock AS \
+         SELECT CAST(extract(epoch FROM clock_timestamp()) * 1000 AS BIGINT) - ' || \
+         CAST(CAST(extract(epoch FROM clock_timestamp()) * 1000 AS BIGINT) - created_at AS TEXT) \
+         || ' AS now' FROM fleet WHERE id = 1",
+    );
+    for text in [truncate, clock] {
+        let found: Vec<String> = within!(&mut tx, c => sqlx::query_scalar(text).fetch_all(c).await)
+            .sql_context(context)?;
+        for text in found {
+            execute_ddl(&mut tx, text).await?;
+        }
+    }
+    within!(&mut tx, c => sqlx::query(
+        "/* synthetic_fleet::copies */ DELETE FROM replicas WHERE repository_id IN (SELECT id \
+         FROM repositories WHERE miscounted) AND state_since > (SELECT created_at FROM fleet \
+         WHERE id = 1)",
+    )
+    .execute(c).await.map(drop))
+    .sql_context(context)?;
+    let incomplete: i64 = within!(&mut tx, c => sqlx::query_scalar(
+        "/* synthetic_fleet::short */ SELECT count(*) FROM repositories WHERE miscounted",
+    )
+    .fetch_one(c).await)
+    .sql_context(context)?;
+    if incomplete > 0 {
+        return Err(DatabaseError::Rejected(format!(
+            "replicas of {incomplete} repositories were removed from the synthetic fleet: run \
+             `trued-bench fleet` on an empty database to create a new one"
+        )));
+    }
+    tx.commit().await
+}
+
+/// History rows created per statement.
+const BACKLOG_BATCH_SIZE: i64 = 500_000;
+
+/// Creates a ready finding for each replica of the repositories in (`after`, `until`]. They belong
+/// to no built-in goal, so no evaluation closes them.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn insert_ready_findings(db: &Database, after: i64, until: i64) -> Result<()> {
+    on_writer!(db, p => sqlx::query(
+        "/* synthetic_fleet::insert_ready_findings */ INSERT INTO findings (goal, subject, \
+         repository_id, fileserver_id, repair, priority_class, priority, hints, evidence, \
+         opened_at, opened_evaluation, state, next_at) \
+         SELECT 'bench', 'replica:' || CAST(r.repository_id AS TEXT) || ':' || \
+         CAST(r.fileserver_id AS TEXT), r.repository_id, r.fileserver_id, 'verify', \
+         r.fileserver_id, 500, '{}', '{}', c.now, 1, 'ready', c.now FROM replicas r CROSS \
+         JOIN clock c WHERE r.repository_id > $1 AND r.repository_id <= $2",
+    )
+    .bind(after).bind(until).execute(p).await.map(drop))
+    .sql_context("creating synthetic findings")?;
+    vacuum_and_checkpoint(db).await
+}
+
+/// Makes repaired findings ready again. They get new IDs, so that they do not accumulate
+/// unrealistically many attempts.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn reopen_repaired(db: &Database) -> Result<()> {
+    on_writer!(db, p => sqlx::query(
+        "/* synthetic_fleet::reopen_repaired */ UPDATE findings \
+         SET id = n.new, state = 'ready', deferral = NULL, repaired_at = NULL \
+         FROM (SELECT id AS old, row_number() OVER (ORDER BY id) + (SELECT CASE WHEN max(id) > \
+         1000000000 THEN max(id) ELSE 1000000000 END FROM findings) AS new FROM findings \
+         WHERE repaired_at IS NOT NULL) AS n WHERE findings.id = n.old",
+    )
+    .execute(p).await.map(drop))
+    .sql_context("reopening synthetic findings")
+}
+
+/// Creates old finished attempts, spread over the first `repositories` repositories.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn insert_attempt_history(db: &Database, count: i64, repositories: i64) -> Result<()> {
+    for after in (0..count).step_by(usize::try_from(BACKLOG_BATCH_SIZE).unwrap_or(usize::MAX)) {
+        on_writer!(db, p => sqlx::query(
+            "/* synthetic_fleet::insert_attempt_history */ INSERT INTO attempt_history (id, \
+             finding_id, goal, subject, repository_id, repair, step, number, outcome, plan, \
+             destination_id, bytes, epoch, worker, queued_at, started_at, finished_at, message) \
+             WITH RECURSIVE n (i) AS (SELECT CAST($1 AS BIGINT) + 1 UNION ALL SELECT i + 1 FROM n \
+             WHERE i < $2) SELECT -i, -i, 'bench', 'repository:' || CAST(1 + i % $3 AS TEXT), 1 + \
+             i % $3, 'verify', 'verify', 1, 'succeeded', '{}', 1, 0, 1, 'bench', i, i, i, 'done' \
+             FROM n",
+        )
+        .bind(after).bind((after + BACKLOG_BATCH_SIZE).min(count)).bind(repositories).execute(p).await.map(drop))
+        .sql_context("creating synthetic attempt history")?;
+    }
+    vacuum_and_checkpoint(db).await
+}
+
+/// Vacuums, analyzes and checkpoints after a bulk write, so that this work does not distort a
+/// measurement.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn vacuum_and_checkpoint(db: &Database) -> Result<()> {
+    let Pools::Postgres(server) = db.pools() else { return Ok(()) };
+    let (context, pool) = ("analyzing synthetic data", server.pool());
+    let text = "/* synthetic_fleet::vacuum_and_checkpoint, postgres */ VACUUM (ANALYZE) findings, \
+         repositories, replicas";
+    server.execute_unbounded(text).await.sql_context(context)?;
+    // Do not analyze an empty table. The query planner would assume that it stays empty and scan it
+    // once it has grown.
+    let text =
+        "/* synthetic_fleet::any_ended, postgres */ SELECT EXISTS (SELECT 1 FROM attempt_history)";
+    if sqlx::query_scalar(text).fetch_one(&pool).await.sql_context(context)? {
+        sqlx::query("/* synthetic_fleet::analyzed, postgres */ ANALYZE attempt_history")
+            .execute(&pool)
+            .await
+            .sql_context(context)?;
+    }
+    // The role may lack this privilege. The server then checkpoints on its own schedule.
+    let _ =
+        sqlx::query("/* synthetic_fleet::checkpoint, postgres */ CHECKPOINT").execute(&pool).await;
+    Ok(())
+}
+
+/// Repair progress of one goal.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, sqlx::FromRow)]
+pub struct RepairProgress {
+    /// Findings not yet repaired.
+    pub open: i64,
+    /// Successful attempts.
+    pub succeeded: i64,
+    /// Start time of the first attempt.
+    pub started_at: Option<Timestamp>,
+}
+
+/// Returns the progress of a goal's repairs queued since `since`.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn progress(db: &Database, goal: &str, since: Timestamp) -> Result<RepairProgress> {
+    on!(db, p => sqlx::query_as(
+        "/* synthetic_fleet::progress */ SELECT (SELECT count(*) FROM findings WHERE goal = $1 \
+         AND repaired_at IS NULL) AS open, (SELECT count(*) FROM attempt_history \
+         WHERE queued_at >= $2 AND goal = $1 \
+         AND outcome = 'succeeded') AS succeeded, (SELECT min(started_at) FROM (SELECT started_at \
+         FROM attempts WHERE queued_at >= $2 AND goal = $1 UNION ALL SELECT started_at \
+         FROM attempt_history WHERE queued_at >= $2 AND goal = $1) s) AS started_at",
+    )
+    .bind(goal).bind(since).fetch_one(p).await)
+    .sql_context("reading repair progress")
+}
+
+/// Counts the attempts queued since `since` that finished without success.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn count_unsuccessful(db: &Database, since: Timestamp) -> Result<i64> {
+    on!(db, p => sqlx::query_scalar(
+        "/* synthetic_fleet::count_unsuccessful */ SELECT count(*) FROM attempt_history \
+         WHERE queued_at >= $1 AND outcome <> 'succeeded'",
+    )
+    .bind(since).fetch_one(p).await)
+    .sql_context("counting unsuccessful attempts")
+}
+
+/// Counts the successful attempts queued since `since`, by goal.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn successes_by_goal(db: &Database, since: Timestamp) -> Result<Vec<(String, i64)>> {
+    on!(db, p => sqlx::query_as(
+        "/* synthetic_fleet::successes_by_goal */ SELECT goal, count(*) FROM attempt_history \
+         WHERE queued_at >= $1 AND outcome = 'succeeded' GROUP BY goal",
+    )
+    .bind(since).fetch_all(p).await)
+    .sql_context("counting attempts by goal")
+}
+
+/// Cumulative statistics of a PostgreSQL server. `SQLite` provides none.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, sqlx::FromRow)]
+pub struct DatabaseStatistics {
+    /// Bytes written to the write-ahead log.
+    pub log_bytes: Option<i64>,
+    /// Finished transactions in this database.
+    pub transactions: Option<i64>,
+    /// Finished statements in this database, or `None` if the server does not load
+    /// `pg_stat_statements`.
+    pub statements: Option<i64>,
+}
+
+/// Enables statement counting if the server supports it. The other statistics do not depend on it.
+pub async fn enable_statement_counts(db: &Database) {
+    let Pools::Postgres(server) = db.pools() else { return };
+    let text = "/* synthetic_fleet::enable_statement_counts, postgres */ CREATE EXTENSION IF NOT EXISTS \
+         pg_stat_statements";
+    if let Err(error) = sqlx::query(text).execute(&server.pool()).await {
+        tracing::info!(
+            error = &error as &dyn std::error::Error,
+            "statement counting is unavailable"
+        );
+    }
+}
+
+/// Reads the current statistics.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn counts(db: &Database) -> Result<DatabaseStatistics> {
+    let Pools::Postgres(server) = db.pools() else { return Ok(DatabaseStatistics::default()) };
+    // Most databases lack the `pg_stat_statements` view, so it is referenced only through dynamic
+    // SQL.
+    sqlx::query_as(
+        "/* synthetic_fleet::counts, postgres */ \
+         SELECT CAST(pg_current_wal_insert_lsn() - '0/0' AS BIGINT) AS log_bytes, (SELECT \
+         xact_commit + xact_rollback FROM pg_stat_database \
+         WHERE datname = current_database()) AS transactions, CASE WHEN \
+         to_regclass('pg_stat_statements') IS NOT NULL \
+         AND current_setting('shared_preload_libraries') LIKE '%pg_stat_statements%' THEN \
+         CAST(substring(CAST(query_to_xml('SELECT sum(calls) AS n FROM pg_stat_statements \
+         WHERE dbid = (SELECT oid FROM pg_database \
+         WHERE datname = current_database())', false, false, '') AS TEXT) \
+         FROM '<n>([0-9]+)') AS BIGINT) END AS statements",
+    )
+    .fetch_one(&server.pool())
+    .await
+    .sql_context("reading database statistics")
+}
+
+/// Returns the write-ahead log position in bytes. On `SQLite`, `begin` truncates the log, so that
+/// its later size equals the bytes written.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn wal_bytes(db: &Database, begin: bool) -> Result<i64> {
+    let context = "measuring the write-ahead log";
+    match db.pools() {
+        Pools::Postgres(server) => sqlx::query_scalar(
+            "/* synthetic_fleet::wal_bytes, postgres */ \
+             SELECT CAST(pg_current_wal_insert_lsn() - '0/0' AS BIGINT)",
+        )
+        .fetch_one(&server.pool())
+        .await
+        .sql_context(context),
+        Pools::Sqlite(_) if !begin => {
+            let path = db.url().trim_start_matches("sqlite:").trim_start_matches("//");
+            let size = std::fs::metadata(format!("{path}-wal")).map_or(0, |file| file.len());
+            Ok(i64::try_from(size).unwrap_or(i64::MAX))
+        }
+        Pools::Sqlite(pools) => {
+            let text = "/* synthetic_fleet::wal_bytes, sqlite */ PRAGMA wal_checkpoint(TRUNCATE)";
+            sqlx::query(text).execute(&pools.write).await.sql_context(context)?;
+            Ok(0)
+        }
+    }
+}
+
+/// Returns the PID of a PostgreSQL backend, or `None` for an in-process database.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn backend_pid(db: &Database) -> Result<Option<i32>> {
+    let Pools::Postgres(server) = db.pools() else { return Ok(None) };
+    sqlx::query_scalar("/* synthetic_fleet::backend_pid, postgres */ SELECT pg_backend_pid()")
+        .fetch_one(&server.pool())
+        .await
+        .sql_context("reading the backend PID")
+        .map(Some)
 }

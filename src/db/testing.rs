@@ -46,21 +46,21 @@ pub struct OpenTransaction(Tx);
 impl OpenTransaction {
     /// Begins a transaction and executes `statement` in it.
     pub async fn begin(db: &Database, statement: &'static str) -> Self {
-        let mut tx = Tx::begin(db).await.expect("begin");
+        let mut tx = Tx::begin(db).await.expect("failed to begin a transaction");
         within!(&mut tx, c => sqlx::query(statement).execute(c).await.map(drop)).expect(statement);
         Self(tx)
     }
 
     /// Commits the transaction.
     pub async fn commit(self) {
-        self.0.commit().await.expect("commit");
+        self.0.commit().await.expect("failed to commit");
     }
 }
 
 /// Creates a scratch PostgreSQL database if `TRUED_TEST_POSTGRES_URL` is set.
 pub async fn postgres() -> Option<ScratchDatabase> {
     let url = std::env::var("TRUED_TEST_POSTGRES_URL").ok()?;
-    Some(ScratchDatabase::postgres(&url).await.expect("a scratch database on PostgreSQL"))
+    Some(ScratchDatabase::postgres(&url).await.expect("failed to create a scratch database"))
 }
 
 /// Terminates at least three idle sessions of the pool without its noticing. Does nothing on
@@ -72,9 +72,13 @@ pub async fn terminate_sessions(scratch: &ScratchDatabase) {
     while pool.num_idle() < 3 {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    let mut admin = PgConnection::connect(scratch.url()).await.expect("a connection");
+    let mut admin = PgConnection::connect(scratch.url()).await.expect("failed to connect");
     let text = "SELECT count(pg_terminate_backend(pid, 5000)) FROM pg_stat_activity \
-                 WHERE datname = current_database() AND backend_type = 'client backend' AND pid <> pg_backend_pid()";
-    let terminated: i64 = sqlx::query_scalar(text).fetch_one(&mut admin).await.expect("ended");
+         WHERE datname = current_database() AND backend_type = 'client backend' \
+         AND pid <> pg_backend_pid()";
+    let terminated: i64 = sqlx::query_scalar(text)
+        .fetch_one(&mut admin)
+        .await
+        .expect("failed to terminate connections");
     assert!(terminated >= 3, "{terminated}");
 }

@@ -2,18 +2,20 @@
 
 use super::testing::postgres;
 use super::{Database, fileservers, repositories};
-use trued_model::Millis;
+use base64::Engine as _;
+use trued_model::Timestamp;
 use trued_model::checksum::Checksum;
-use trued_model::finding::{Violation, PlanHints, Subject};
+use trued_model::finding::{PlanHints, Subject, Violation};
 use trued_model::fleet::{ObjectFormat, Repository};
 use trued_model::goal::SubjectKind;
 use trued_model::grant::{Component, Role};
 use trued_model::id::{FileserverId, RepositoryId};
-use base64::Engine as _;
 
 mod attempts;
-mod row_limit;
+mod candidates;
+mod catalog;
 mod circuit_breakers;
+mod concurrency;
 mod dashboards;
 mod drains;
 mod findings;
@@ -21,18 +23,16 @@ mod floods;
 mod history;
 mod inventory;
 mod migrating;
-mod catalog;
+mod operator_actions;
+mod overrides;
 mod pushes;
 mod rebuild;
 mod removals;
 mod replicas;
 mod routing;
-mod synthetic_fleet;
+mod row_limit;
 mod statements;
-mod overrides;
-mod candidates;
-mod concurrency;
-mod operator_actions;
+mod synthetic_fleet;
 
 /// Runs a test body on each available engine.
 macro_rules! on_each_engine {
@@ -44,7 +44,7 @@ macro_rules! on_each_engine {
 
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
             async fn on_sqlite() {
-                let scratch = $crate::scratch::ScratchDatabase::sqlite().await.expect("a scratch database");
+                let scratch = $crate::scratch::ScratchDatabase::sqlite().await.unwrap();
                 body(scratch.database()).await;
                 scratch.close().await;
             }
@@ -60,8 +60,6 @@ macro_rules! on_each_engine {
 }
 pub(super) use on_each_engine;
 
-
-
 fn component(name: &str, byte: u8) -> Component {
     let public_key = base64::engine::general_purpose::STANDARD.encode([byte; 32]);
     Component { id: name.to_owned(), name: name.to_owned(), role: Role::Agent, public_key }
@@ -74,10 +72,10 @@ async fn fileservers(db: &Database, count: u8) -> Vec<FileserverId> {
         let name = format!("fs{number}");
         let (rack, component) = (format!("rack{number}"), component(&name, number));
         let id = fileservers::add(db, &name, &rack, "http://127.0.0.1:1", &component).await;
-        ids.push(id.expect("a new fileserver"));
+        ids.push(id.unwrap());
     }
     let verdicts: Vec<_> = ids.iter().map(|&id| online(id)).collect();
-    fileservers::record_assessments(db, &verdicts).await.expect("verdicts");
+    fileservers::record_assessments(db, &verdicts).await.unwrap();
     ids
 }
 
@@ -98,11 +96,18 @@ fn test_checksum(byte: u8) -> Checksum {
 
 /// Creates a repository with healthy replicas on these fileservers, at version 1 with the test
 /// checksum for byte 1.
-async fn repository(db: &Database, name: &str, replication_factor: u32, on: &[FileserverId]) -> Repository {
+async fn repository(
+    db: &Database,
+    name: &str,
+    replication_factor: u32,
+    on: &[FileserverId],
+) -> Repository {
     let import =
-        repositories::plan_import(db, name, ObjectFormat::Sha1, replication_factor, 10, on).await.expect("a plan");
+        repositories::plan_import(db, name, ObjectFormat::Sha1, replication_factor, 10, on)
+            .await
+            .unwrap();
     let holders: Vec<_> = on.iter().map(|&id| (id, 100)).collect();
-    repositories::finish_import(db, import.id, &test_checksum(1), &holders).await.expect("an import")
+    repositories::finish_import(db, import.id, &test_checksum(1), &holders).await.unwrap()
 }
 
 fn violation(subject: Subject, priority: i32) -> Violation {
@@ -121,14 +126,14 @@ fn repository_rows(ids: impl IntoIterator<Item = i64>) -> Vec<Violation> {
     ids.into_iter().map(|id| violation(Subject::Repository(RepositoryId(id)), 100)).collect()
 }
 
-fn merge_target(name: &str, began_at: Millis) -> super::findings::MergeParams {
+fn merge_target(name: &str, started_at: Timestamp) -> super::findings::MergeParams {
     super::findings::MergeParams {
         goal: name.to_owned(),
         digest: "d".to_owned(),
         subject: SubjectKind::Repository,
         repair: Some("re-replicate".to_owned()),
         last_replicas: false,
-        began_at,
+        started_at,
         lag_ms: 0,
         backoff_ms: vec![0, 60_000],
         stuck_after: 3,
@@ -141,7 +146,7 @@ fn merge_target(name: &str, began_at: Millis) -> super::findings::MergeParams {
 
 /// Merges `rows` as an evaluation that starts now.
 async fn evaluate(db: &Database, name: &str, rows: &[Violation]) -> super::findings::MergeSummary {
-    let now = db.now().await.expect("the clock");
+    let now = db.now().await.unwrap();
     merge(db, merge_target(name, now), rows).await
 }
 
@@ -150,28 +155,28 @@ async fn merge(
     into: super::findings::MergeParams,
     rows: &[Violation],
 ) -> super::findings::MergeSummary {
-    let mut merge = super::findings::FindingMerge::begin(db, into).await.expect("a merge");
+    let mut merge = super::findings::FindingMerge::begin(db, into).await.unwrap();
     for chunk in rows.chunks(1_000) {
-        merge.add(chunk).await.expect("rows");
+        merge.add(chunk).await.unwrap();
     }
-    merge.finish(5).await.expect("merged")
+    merge.finish(5).await.unwrap()
 }
 
 /// Runs a parameterless query that returns one integer.
 async fn query_i64(db: &Database, text: &'static str) -> i64 {
-    super::on!(db, p => sqlx::query_scalar(text).fetch_one(p).await).expect("a number")
+    super::on!(db, p => sqlx::query_scalar(text).fetch_one(p).await).unwrap()
 }
 
 /// Executes raw SQL to set up a state that the database API cannot.
 async fn execute(db: &Database, text: &'static str) {
-    super::on_writer!(db, p => sqlx::query(text).execute(p).await.map(drop)).expect("made");
+    super::on_writer!(db, p => sqlx::query(text).execute(p).await.map(drop)).unwrap();
 }
 
 /// Waits until the database clock advances, so that later timestamps are strictly greater.
-async fn next_tick(db: &Database) -> Millis {
-    let before = db.now().await.expect("the clock");
+async fn next_tick(db: &Database) -> Timestamp {
+    let before = db.now().await.unwrap();
     loop {
-        let now = db.now().await.expect("the clock");
+        let now = db.now().await.unwrap();
         if now > before {
             return now;
         }

@@ -5,7 +5,7 @@
 //! Goals have their own timeouts.
 
 use super::transaction::Tx;
-use super::{Database, SqlContext as _, Result};
+use super::{Database, Result, SqlContext as _};
 use sqlx::{PgConnection, SqliteConnection};
 use std::time::{Duration, Instant};
 
@@ -17,7 +17,7 @@ pub(super) const DEFAULT: Duration = Duration::from_mins(2);
 pub(super) const BULK: Duration = Duration::from_hours(6);
 
 /// SQLite instructions between two checks of the deadline.
-const CHECK_EVERY: i32 = 100_000;
+const DEADLINE_CHECK_INSTRUCTIONS: i32 = 100_000;
 
 /// Applies [`DEFAULT`] to a session, unless the operator has configured a `statement_timeout`.
 pub(super) async fn limit_postgres(connection: &mut PgConnection) -> sqlx::Result<()> {
@@ -27,9 +27,15 @@ pub(super) async fn limit_postgres(connection: &mut PgConnection) -> sqlx::Resul
 }
 
 /// Interrupts any statement that is still running on this connection after `timeout`.
-pub(super) async fn limit_sqlite(connection: &mut SqliteConnection, timeout: Duration) -> sqlx::Result<()> {
+pub(super) async fn limit_sqlite(
+    connection: &mut SqliteConnection,
+    timeout: Duration,
+) -> sqlx::Result<()> {
     let deadline = Instant::now() + timeout;
-    connection.lock_handle().await?.set_progress_handler(CHECK_EVERY, move || Instant::now() < deadline);
+    connection
+        .lock_handle()
+        .await?
+        .set_progress_handler(DEADLINE_CHECK_INSTRUCTIONS, move || Instant::now() < deadline);
     Ok(())
 }
 
@@ -40,7 +46,8 @@ pub(super) async fn begin(db: &Database, timeout: Duration) -> Result<Tx> {
         Tx::Sqlite(transaction) => limit_sqlite(transaction, timeout).await,
         Tx::Dedicated(connection) => limit_sqlite(connection, timeout).await,
         Tx::Postgres(transaction, handle) => {
-            let sql = "/* timeouts::begin, postgres */ SELECT set_config('statement_timeout', $1, true)";
+            let sql =
+                "/* timeouts::begin, postgres */ SELECT set_config('statement_timeout', $1, true)";
             let query = sqlx::query(sql).bind(timeout.as_millis().to_string());
             handle.run(query.execute(&mut **transaction)).await.map(drop)
         }

@@ -3,9 +3,9 @@
 //! Token names are never reused, because the audit log identifies actors by them.
 use super::transaction::{Tx, within};
 use super::values::parse_enum;
-use super::{Database, DatabaseError, SqlContext, Result, on, on_writer};
-use trued_model::Millis;
+use super::{Database, DatabaseError, Result, SqlContext, on, on_writer};
 use trued_model::operator::{Operator, OperatorRole};
+use trued_model::{DurationMs, Timestamp};
 
 /// Maximum number of tokens, including revoked ones. Stops scripts that create a token per run to
 /// evade expiry.
@@ -15,7 +15,7 @@ const MAX_TOKENS: i64 = 10_000;
 const MAX_SESSIONS_PER_TOKEN: i64 = 100;
 
 /// Minimum interval between updates of `used_at`, so that frequent scrapes cause no writes.
-const USAGE_UPDATE_INTERVAL_MS: Millis = 600_000;
+const USAGE_UPDATE_INTERVAL_MS: DurationMs = 600_000;
 
 /// Token metadata for display.
 #[derive(Debug, Clone, PartialEq, Eq, sqlx::FromRow)]
@@ -25,15 +25,15 @@ pub struct TokenRow {
     /// The role that the token grants.
     pub role: String,
     /// Creation time.
-    pub created_at: Millis,
+    pub created_at: Timestamp,
     /// The operator who created it.
     pub created_by: String,
     /// Expiry time, if any.
-    pub expires_at: Option<Millis>,
+    pub expires_at: Option<Timestamp>,
     /// Time of last use, accurate to ten minutes.
-    pub used_at: Option<Millis>,
+    pub used_at: Option<Timestamp>,
     /// Revocation time.
-    pub revoked_at: Option<Millis>,
+    pub revoked_at: Option<Timestamp>,
 }
 
 /// Parameters for creating a token.
@@ -48,7 +48,7 @@ pub struct NewToken<'a> {
     /// The operator who creates it.
     pub created_by: &'a str,
     /// Lifetime, or `None` if it is valid until revoked.
-    pub ttl: Option<Millis>,
+    pub ttl: Option<DurationMs>,
 }
 
 /// The token that matches a token or session hash.
@@ -56,20 +56,20 @@ pub struct NewToken<'a> {
 struct TokenOwnerRow {
     name: String,
     role: String,
-    used_at: Option<Millis>,
-    now: Millis,
+    used_at: Option<Timestamp>,
+    now: Timestamp,
 }
 
 /// Creates a token and returns its expiry time.
 ///
 /// # Errors
 /// Fails if the name was used before or the token limit is reached, or on a database error.
-pub async fn create(db: &Database, new: &NewToken<'_>) -> Result<Option<Millis>> {
+pub async fn create(db: &Database, new: &NewToken<'_>) -> Result<Option<Timestamp>> {
     let context = "creating a token";
-    let created: Option<Option<Millis>> = on_writer!(db, p => sqlx::query_scalar(
-        "/* tokens::create */ INSERT INTO tokens (name, hash, role, created_at, created_by, expires_at) \
-         SELECT $1, $2, $3, now, $4, now + $5 FROM clock WHERE (SELECT count(*) FROM tokens) < $6 \
-         ON CONFLICT (name) DO NOTHING RETURNING expires_at",
+    let created: Option<Option<Timestamp>> = on_writer!(db, p => sqlx::query_scalar(
+        "/* tokens::create */ INSERT INTO tokens (name, hash, role, created_at, created_by, \
+         expires_at) SELECT $1, $2, $3, now, $4, now + $5 FROM clock WHERE (SELECT count(*) \
+         FROM tokens) < $6 ON CONFLICT (name) DO NOTHING RETURNING expires_at",
     )
     .bind(new.name).bind(new.hash.as_slice()).bind(new.role.as_str()).bind(new.created_by).bind(new.ttl).bind(MAX_TOKENS)
     .fetch_optional(p).await)
@@ -84,7 +84,8 @@ pub async fn create(db: &Database, new: &NewToken<'_>) -> Result<Option<Millis>>
     .sql_context(context)?;
     Err(DatabaseError::Rejected(if taken > 0 {
         format!(
-            "token name {} was already used; names identify actors in the audit log and cannot be reused",
+            "token name {} was already used; names identify actors in the audit log and cannot be \
+             reused",
             new.name
         )
     } else {
@@ -98,8 +99,8 @@ pub async fn create(db: &Database, new: &NewToken<'_>) -> Result<Option<Millis>>
 /// Fails on a database error.
 pub async fn page(db: &Database, after: &str, limit: i64) -> Result<Vec<TokenRow>> {
     on!(db, p => sqlx::query_as(
-        "/* tokens::page */ SELECT name, role, created_at, created_by, expires_at, used_at, withdrawn_at \
-           FROM tokens WHERE name > $1 ORDER BY name LIMIT $2",
+        "/* tokens::page */ SELECT name, role, created_at, created_by, expires_at, used_at, \
+         revoked_at FROM tokens WHERE name > $1 ORDER BY name LIMIT $2",
     )
     .bind(after).bind(limit).fetch_all(p).await)
     .sql_context("listing tokens")
@@ -111,8 +112,8 @@ pub async fn page(db: &Database, after: &str, limit: i64) -> Result<Vec<TokenRow
 /// Fails on a database error.
 pub async fn by_name(db: &Database, name: &str) -> Result<Option<TokenRow>> {
     on!(db, p => sqlx::query_as(
-        "/* tokens::by_name */ SELECT name, role, created_at, created_by, expires_at, used_at, withdrawn_at \
-           FROM tokens WHERE name = $1",
+        "/* tokens::by_name */ SELECT name, role, created_at, created_by, expires_at, used_at, \
+         revoked_at FROM tokens WHERE name = $1",
     )
     .bind(name).fetch_optional(p).await)
     .sql_context("reading a token")
@@ -126,12 +127,12 @@ pub async fn revoke(db: &Database, name: &str) -> Result<bool> {
     let context = "revoking a token";
     let mut tx = Tx::begin(db).await?;
     let revoked = within!(&mut tx, c => sqlx::query(
-        "/* tokens::revoke */ UPDATE tokens SET withdrawn_at = (SELECT now FROM clock) \
-          WHERE name = $1 AND withdrawn_at IS NULL",
+        "/* tokens::revoke */ UPDATE tokens SET revoked_at = (SELECT now FROM clock) \
+          WHERE name = $1 AND revoked_at IS NULL",
     )
     .bind(name).execute(c).await.map(|result| result.rows_affected()))
     .sql_context(context)?;
-    within!(&mut tx, c => sqlx::query("/* tokens::log_all_out */ DELETE FROM logins WHERE token = $1")
+    within!(&mut tx, c => sqlx::query("/* tokens::delete_sessions */ DELETE FROM sessions WHERE token = $1")
         .bind(name).execute(c).await.map(drop))
     .sql_context(context)?;
     tx.commit().await?;
@@ -144,8 +145,9 @@ pub async fn revoke(db: &Database, name: &str) -> Result<bool> {
 /// Fails on a database error.
 pub async fn authenticate(db: &Database, hash: &[u8; 32]) -> Result<Option<Operator>> {
     let found: Option<TokenOwnerRow> = on!(db, p => sqlx::query_as(
-        "/* tokens::authenticate */ SELECT t.name, t.role, t.used_at, c.now FROM tokens t, clock c \
-          WHERE t.hash = $1 AND t.withdrawn_at IS NULL AND (t.expires_at IS NULL OR t.expires_at > c.now)",
+        "/* tokens::authenticate */ SELECT t.name, t.role, t.used_at, c.now \
+         FROM tokens t, clock c WHERE t.hash = $1 AND t.revoked_at IS NULL \
+         AND (t.expires_at IS NULL OR t.expires_at > c.now)",
     )
     .bind(hash.as_slice()).fetch_optional(p).await)
     .sql_context("authenticating a token")?;
@@ -159,8 +161,8 @@ pub async fn authenticate(db: &Database, hash: &[u8; 32]) -> Result<Option<Opera
 pub async fn authenticate_session(db: &Database, hash: &[u8; 32]) -> Result<Option<Operator>> {
     let found: Option<TokenOwnerRow> = on!(db, p => sqlx::query_as(
         "/* tokens::authenticate_session */ SELECT t.name, t.role, t.used_at, c.now \
-           FROM logins l JOIN tokens t ON t.name = l.token, clock c \
-          WHERE l.hash = $1 AND l.expires_at > c.now AND t.withdrawn_at IS NULL \
+           FROM sessions l JOIN tokens t ON t.name = l.token, clock c \
+          WHERE l.hash = $1 AND l.expires_at > c.now AND t.revoked_at IS NULL \
             AND (t.expires_at IS NULL OR t.expires_at > c.now)",
     )
     .bind(hash.as_slice()).fetch_optional(p).await)
@@ -186,17 +188,24 @@ async fn resolve_operator(db: &Database, found: Option<TokenOwnerRow>) -> Result
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn create_session(db: &Database, token: &str, hash: &[u8; 32], ttl: Millis) -> Result<()> {
+pub async fn create_session(
+    db: &Database,
+    token: &str,
+    hash: &[u8; 32],
+    ttl: DurationMs,
+) -> Result<()> {
     let context = "creating a session";
     let mut tx = Tx::begin(db).await?;
     within!(&mut tx, c => sqlx::query(
-        "/* tokens::forget_logins */ DELETE FROM logins WHERE expires_at <= (SELECT now FROM clock) OR token = $1 \
-            AND hash NOT IN (SELECT hash FROM logins WHERE token = $1 ORDER BY expires_at DESC LIMIT $2)",
+        "/* tokens::prune_sessions */ DELETE FROM sessions WHERE expires_at <= (SELECT now \
+         FROM clock) OR token = $1 AND hash NOT IN (SELECT hash FROM sessions WHERE token = $1 \
+         ORDER BY expires_at DESC LIMIT $2)",
     )
     .bind(token).bind(MAX_SESSIONS_PER_TOKEN - 1).execute(c).await.map(drop))
     .sql_context(context)?;
     within!(&mut tx, c => sqlx::query(
-        "/* tokens::create_session */ INSERT INTO logins (hash, token, expires_at) SELECT $1, $2, now + $3 FROM clock",
+        "/* tokens::create_session */ INSERT INTO sessions (hash, token, expires_at) \
+         SELECT $1, $2, now + $3 FROM clock",
     )
     .bind(hash.as_slice()).bind(token).bind(ttl).execute(c).await.map(drop))
     .sql_context(context)?;
@@ -208,7 +217,7 @@ pub async fn create_session(db: &Database, token: &str, hash: &[u8; 32], ttl: Mi
 /// # Errors
 /// Fails on a database error.
 pub async fn delete_session(db: &Database, hash: &[u8; 32]) -> Result<()> {
-    on_writer!(db, p => sqlx::query("/* tokens::delete_session */ DELETE FROM logins WHERE hash = $1")
+    on_writer!(db, p => sqlx::query("/* tokens::delete_session */ DELETE FROM sessions WHERE hash = $1")
         .bind(hash.as_slice()).execute(p).await.map(drop))
     .sql_context("deleting a session")
 }

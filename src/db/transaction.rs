@@ -4,9 +4,9 @@
 //! midway because another process wrote first. On PostgreSQL, it runs at read committed with a lock
 //! timeout, and the server aborts it if the client stalls.
 
-use super::sqlite::SqliteBackend;
 use super::postgres::{PoolHandle, PostgresBackend};
-use super::{Database, DatabaseError, SqlContext, Engine, Pools, Result, timeouts};
+use super::sqlite::SqliteBackend;
+use super::{Database, DatabaseError, Engine, Pools, Result, SqlContext, timeouts};
 use sqlx::sqlite::SqliteConnection;
 use sqlx::{Connection, Postgres, Sqlite, Transaction};
 
@@ -19,11 +19,11 @@ const BEGIN: &str = "BEGIN /* transaction::begin */; SET LOCAL lock_timeout = '1
 const BEGIN_NON_DURABLE: &str = "BEGIN /* transaction::begin_non_durable */; SET LOCAL lock_timeout = '10s'; \
      SET LOCAL idle_in_transaction_session_timeout = '60s'; SET LOCAL synchronous_commit = off";
 /// Uses a long idle timeout, because rows arrive as slowly as the goal produces them. The
-/// transaction blocks no other until [`Tx::write`].
+/// transaction blocks no other until [`Tx::start_writing`].
 const BEGIN_STAGING: &str = "BEGIN /* transaction::begin_staging */; SET LOCAL lock_timeout = '10s'; \
      SET LOCAL idle_in_transaction_session_timeout = '15min'";
-/// Commits and chains a new transaction with the same timeouts as after [`Tx::write`].
-const COMMIT_AND_CHAIN: &str = "COMMIT /* transaction::go_on */ AND CHAIN; SET LOCAL lock_timeout = '10s'; \
+/// Commits and chains a new transaction with the same timeouts as after [`Tx::start_writing`].
+const COMMIT_AND_CHAIN: &str = "COMMIT /* transaction::commit_and_chain */ AND CHAIN; SET LOCAL lock_timeout = '10s'; \
      SET LOCAL idle_in_transaction_session_timeout = '15s'";
 
 /// A read-write transaction. Rolls back when dropped.
@@ -110,18 +110,22 @@ impl Tx {
     }
 
     /// Begins a transaction that collects rows in a temporary table and writes shared tables only
-    /// after [`Tx::write`]. On SQLite it uses a dedicated connection and takes no lock until then.
+    /// after [`Tx::start_writing`]. On SQLite it uses a dedicated connection and takes no lock
+    /// until then.
     pub(crate) async fn begin_staging(db: &Database) -> Result<Self> {
         match db.pools() {
-            Pools::Sqlite(pools) => {
-                pools.connect().await.sql_context("opening a dedicated database connection").map(Self::Dedicated)
-            }
+            Pools::Sqlite(pools) => pools
+                .connect()
+                .await
+                .sql_context("opening a dedicated database connection")
+                .map(Self::Dedicated),
             Pools::Postgres(server) => Self::begin_postgres(server, BEGIN_STAGING).await,
         }
     }
 
     async fn begin_sqlite(file: &SqliteBackend, begin: &'static str) -> Result<Self> {
-        retrying!(file.write.begin_with(begin).await.sql_context("beginning a transaction")).map(Self::Sqlite)
+        retrying!(file.write.begin_with(begin).await.sql_context("beginning a transaction"))
+            .map(Self::Sqlite)
     }
 
     async fn begin_postgres(server: &PostgresBackend, begin: &'static str) -> Result<Self> {
@@ -138,13 +142,22 @@ impl Tx {
             Self::Sqlite(_) => Ok(()),
             Self::Dedicated(connection) => {
                 timeouts::limit_sqlite(connection, timeouts::DEFAULT).await.sql_context(context)?;
-                retrying!(sqlx::query("BEGIN IMMEDIATE").execute(&mut *connection).await.sql_context(context))
-                    .map(drop)
+                retrying!(
+                    sqlx::query("BEGIN IMMEDIATE")
+                        .execute(&mut *connection)
+                        .await
+                        .sql_context(context)
+                )
+                .map(drop)
             }
             Self::Postgres(transaction, handle) => {
                 let sql = "/* transaction::start_writing, postgres */ \
                             SELECT set_config('idle_in_transaction_session_timeout', '15s', true)";
-                handle.run(sqlx::query(sql).execute(&mut **transaction)).await.map(drop).sql_context(context)
+                handle
+                    .run(sqlx::query(sql).execute(&mut **transaction))
+                    .await
+                    .map(drop)
+                    .sql_context(context)
             }
         }
     }
@@ -169,7 +182,8 @@ impl Tx {
     /// nothing on SQLite, where no other writer could run meanwhile.
     pub(crate) async fn commit_and_chain(&mut self) -> Result<()> {
         let Self::Postgres(transaction, handle) = self else { return Ok(()) };
-        let committed = handle.run(sqlx::Executor::execute(&mut **transaction, COMMIT_AND_CHAIN)).await;
+        let committed =
+            handle.run(sqlx::Executor::execute(&mut **transaction, COMMIT_AND_CHAIN)).await;
         committed.map(drop).sql_context("committing a transaction")
     }
 
@@ -182,7 +196,9 @@ impl Tx {
                 sqlx::query("COMMIT").execute(&mut connection).await.sql_context(context)?;
                 connection.close().await.sql_context(context)
             }
-            Self::Postgres(transaction, handle) => handle.run(transaction.commit()).await.sql_context(context),
+            Self::Postgres(transaction, handle) => {
+                handle.run(transaction.commit()).await.sql_context(context)
+            }
         }
     }
 }

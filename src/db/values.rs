@@ -5,7 +5,6 @@
 //! `json_each($1)`).
 
 use super::{DatabaseError, Result};
-use trued_model::checksum::Checksum;
 use sqlx::encode::IsNull;
 use sqlx::error::BoxDynError;
 use sqlx::postgres::{PgArgumentBuffer, PgTypeInfo};
@@ -13,6 +12,7 @@ use sqlx::sqlite::{SqliteArgumentsBuffer, SqliteTypeInfo};
 use sqlx::{Encode, Postgres, Sqlite, Type};
 use std::fmt::Display;
 use std::str::FromStr;
+use trued_model::checksum::Checksum;
 
 /// A list of integers bound as one parameter.
 #[derive(Debug, Clone, Default)]
@@ -22,7 +22,8 @@ pub(crate) struct Ids(pub(crate) Vec<i64>);
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Strings(pub(crate) Vec<String>);
 
-macro_rules! set {
+/// Implements the sqlx traits that bind a list type on both engines.
+macro_rules! impl_list_parameter {
     ($name:ident, $item:ty) => {
         impl Type<Postgres> for $name {
             fn type_info() -> PgTypeInfo {
@@ -56,17 +57,8 @@ macro_rules! set {
     };
 }
 
-set!(Ids, i64);
-set!(Strings, String);
-
-/// Encodes bytes as lower-case hexadecimal, for embedding in JSON.
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    use std::fmt::Write as _;
-    bytes.iter().fold(String::with_capacity(bytes.len() * 2), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
-}
+impl_list_parameter!(Ids, i64);
+impl_list_parameter!(Strings, String);
 
 /// Parses an enum value from a text column.
 pub(crate) fn parse_enum<T>(text: &str) -> Result<T>
@@ -80,12 +72,13 @@ where
 /// Decodes a checksum from its two columns.
 pub(crate) fn checksum(sum: Option<&[u8]>, key: Option<i64>) -> Result<Option<Checksum>> {
     let (Some(sum), Some(key)) = (sum, key) else { return Ok(None) };
-    Checksum::from_bytes(key, sum)
-        .map(Some)
-        .ok_or_else(|| DatabaseError::InvalidData("a stored checksum is not 32 bytes long".to_owned()))
+    Checksum::from_bytes(key, sum).map(Some).ok_or_else(|| {
+        DatabaseError::InvalidData("a stored checksum is not 32 bytes long".to_owned())
+    })
 }
 
 /// Converts a `BIGINT` value to `u32`. `field` names it in the error.
 pub(crate) fn to_u32(number: i64, field: &'static str) -> Result<u32> {
-    u32::try_from(number).map_err(|_| DatabaseError::InvalidData(format!("{field} is out of range: {number}")))
+    u32::try_from(number)
+        .map_err(|_| DatabaseError::InvalidData(format!("{field} is out of range: {number}")))
 }

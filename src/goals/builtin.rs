@@ -1,7 +1,7 @@
 //! The built-in goals, which are embedded in the binary and written to a directory that lacks them.
 
 use super::diagnostic::GoalFileError;
-use super::{SqlEngine, Goal};
+use super::{Goal, SqlEngine};
 use std::io::{self, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -80,7 +80,8 @@ pub fn write_new(path: &Path, text: &str) -> io::Result<bool> {
     let dir = path.parent().unwrap_or(Path::new(""));
     std::fs::create_dir_all(dir)?;
     let readable = std::fs::Permissions::from_mode(0o644);
-    let mut file = tempfile::Builder::new().prefix(".goal-").permissions(readable).tempfile_in(dir)?;
+    let mut file =
+        tempfile::Builder::new().prefix(".goal-").permissions(readable).tempfile_in(dir)?;
     file.write_all(text.as_bytes())?;
     file.as_file().sync_all()?;
     match file.persist_noclobber(path) {
@@ -101,8 +102,9 @@ mod tests {
         let names = std::fs::read_dir(directory)
             .unwrap()
             .map(|entry| entry.unwrap().file_name().into_string().unwrap());
-        let mut sorted: Vec<String> =
-            names.filter(|name| Path::new(name).extension().is_some_and(|ending| ending == "sql")).collect();
+        let mut sorted: Vec<String> = names
+            .filter(|name| Path::new(name).extension().is_some_and(|ending| ending == "sql"))
+            .collect();
         sorted.sort_unstable();
         assert!(sorted.iter().eq(FILES.iter().map(|(name, _)| *name)), "{sorted:?}");
     }
@@ -136,7 +138,11 @@ mod tests {
         std::fs::remove_file(goals.join("replicas-match.sql")).unwrap();
         assert_eq!(write_builtin(&goals).unwrap(), [goals.join("replicas-match.sql")]);
         assert_eq!(std::fs::read_to_string(goals.join("racks-differ.sql")).unwrap(), "edited");
-        assert_eq!(std::fs::read_dir(&goals).unwrap().count(), FILES.len() + 1, "no temporary file is left");
+        assert_eq!(
+            std::fs::read_dir(&goals).unwrap().count(),
+            FILES.len() + 1,
+            "no temporary file is left"
+        );
         assert_eq!(std::fs::read_dir(goals.join("tests")).unwrap().count(), FIXTURES.len());
     }
 }

@@ -1,17 +1,17 @@
-//! The column contract of goal queries, and the conversion of a row to an [`Violation`].
+//! The column contract of goal queries, and the conversion of a row to a [`Violation`].
 //!
 //! Column names and types are checked when a goal is loaded. Values are checked per row, and errors
 //! name the row and column. Text is truncated and numbers are range-checked. Duplicate subjects are
 //! not detected here, because that would require all subjects in memory. The merge rejects them in
 //! SQL.
 
-use super::sqlstate::{self, COLUMN, COLUMNS, DATATYPE, DUPLICATE, NULL, VALUE};
 use super::diagnostic::nearest;
-use trued_model::humanize::format_list;
-use trued_model::finding::{Violation, PlanHints, Subject};
-use trued_model::goal::SubjectKind;
-use trued_model::id::{FileserverId, RepositoryId};
+use super::sqlstate::{self, COLUMN, COLUMNS, DATATYPE, DUPLICATE, NULL, VALUE};
 use serde_json::{Map, Value};
+use trued_model::finding::{PlanHints, Subject, Violation};
+use trued_model::goal::SubjectKind;
+use trued_model::humanize::format_list;
+use trued_model::id::{FileserverId, RepositoryId};
 
 /// Maximum number of columns. A row is meant to be a readable summary.
 const MAX_COLUMNS: usize = 64;
@@ -27,7 +27,8 @@ const MAX_KEY: usize = 500;
 const DEFAULT_PRIORITY: i32 = 100;
 
 /// Hint on converting a number to text.
-const TEXT_CONVERSION_HINT: &str = "concatenate with ||, put arithmetic in parentheses, and convert numbers with CAST(x AS TEXT)";
+const TEXT_CONVERSION_HINT: &str =
+    "concatenate with ||, put arithmetic in parentheses, and convert numbers with CAST(x AS TEXT)";
 
 /// The column types that the contract distinguishes.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -93,19 +94,26 @@ pub fn check_subject(
 ) -> Result<(), (String, Option<String>)> {
     if columns.len() > MAX_COLUMNS {
         let message = format!("{} columns exceed the limit of {MAX_COLUMNS}", columns.len());
-        return Err((sqlstate::said(&message, COLUMNS, "return only the columns that operators need"), None));
+        return Err((
+            sqlstate::message(&message, COLUMNS, "return only the columns that operators need"),
+            None,
+        ));
     }
     for (index, column) in columns.iter().enumerate() {
         if columns.iter().take(index).any(|other| other.name == column.name) {
             let message = format!("duplicate column \"{}\"", column.name);
             let hint = format!("rename one with `AS other_{}`", column.name);
-            return Err((sqlstate::said(&message, DUPLICATE, &hint), Some(column.name.clone())));
+            return Err((sqlstate::message(&message, DUPLICATE, &hint), Some(column.name.clone())));
         }
     }
     let text_subject = kind == SubjectKind::Key || subject == BY_NAME_COLUMNS;
     for name in subject {
         require_column(kind, name, columns)?;
-        check_type(columns, name, if text_subject { &ColumnType::Text } else { &ColumnType::Number })?;
+        check_type(
+            columns,
+            name,
+            if text_subject { &ColumnType::Text } else { &ColumnType::Number },
+        )?;
     }
     for (name, kind) in &OPTIONAL_COLUMNS {
         check_type(columns, name, kind)?;
@@ -114,7 +122,11 @@ pub fn check_subject(
     Ok(())
 }
 
-fn require_column(kind: SubjectKind, name: &str, columns: &[Column]) -> Result<(), (String, Option<String>)> {
+fn require_column(
+    kind: SubjectKind,
+    name: &str,
+    columns: &[Column],
+) -> Result<(), (String, Option<String>)> {
     if columns.iter().any(|column| column.name == name) {
         return Ok(());
     }
@@ -126,7 +138,9 @@ fn require_column(kind: SubjectKind, name: &str, columns: &[Column]) -> Result<(
     // With only one of a replica's two columns, the goal may have the wrong subject kind.
     let other = match kind {
         SubjectKind::Replica
-            if columns.iter().any(|column| subject_columns(kind).contains(&column.name.as_str())) =>
+            if columns
+                .iter()
+                .any(|column| subject_columns(kind).contains(&column.name.as_str())) =>
         {
             let other = if name == "fileserver_id" { "repository" } else { "fileserver" };
             format!(" (if each row is a {other}, write `subject: {other}`)")
@@ -135,7 +149,7 @@ fn require_column(kind: SubjectKind, name: &str, columns: &[Column]) -> Result<(
     };
     let message = format!("column \"{name}\" is missing");
     let hint = format!("a {kind} goal must return this column{detail}{other}");
-    Err((sqlstate::said(&message, COLUMN, &hint), near.map(str::to_owned)))
+    Err((sqlstate::message(&message, COLUMN, &hint), near.map(str::to_owned)))
 }
 
 /// Builds a hint that lists the returned columns and suggests an alias.
@@ -162,13 +176,18 @@ fn missing_column_hint(kind: SubjectKind, name: &str, columns: &[Column]) -> Str
     format!("{example} (the query returns {})", format_list(&all, MAX_LISTED_COLUMNS))
 }
 
-fn check_type(columns: &[Column], name: &str, expected: &ColumnType) -> Result<(), (String, Option<String>)> {
+fn check_type(
+    columns: &[Column],
+    name: &str,
+    expected: &ColumnType,
+) -> Result<(), (String, Option<String>)> {
     let Some(column) = columns.iter().find(|column| column.name == name) else { return Ok(()) };
     if column.kind == *expected || column.kind == ColumnType::Unknown {
         return Ok(());
     }
     // The query probably selected the name instead of the ID.
-    let is_id = matches!(name, "repository_id" | "fileserver_id") && column.kind == ColumnType::Text;
+    let is_id =
+        matches!(name, "repository_id" | "fileserver_id") && column.kind == ColumnType::Text;
     let hint = match expected {
         _ if is_id => format!("write `id AS {name}`"),
         ColumnType::Text => TEXT_CONVERSION_HINT.to_owned(),
@@ -176,7 +195,7 @@ fn check_type(columns: &[Column], name: &str, expected: &ColumnType) -> Result<(
     };
     let (found, expected) = (describe_type(&column.kind), describe_type(expected));
     let message = format!("column \"{name}\" is {found} and must be {expected}");
-    Err((sqlstate::said(&message, DATATYPE, &hint), Some(name.to_owned())))
+    Err((sqlstate::message(&message, DATATYPE, &hint), Some(name.to_owned())))
 }
 
 fn describe_type(kind: &ColumnType) -> String {
@@ -197,7 +216,7 @@ fn check_misspelling(columns: &[Column], name: &str) -> Result<(), (String, Opti
         Some(column) => {
             let message = format!("unrecognized column \"{}\"", column.name);
             let hint = format!("did you mean \"{name}\"?");
-            Err((sqlstate::said(&message, COLUMN, &hint), Some(column.name.clone())))
+            Err((sqlstate::message(&message, COLUMN, &hint), Some(column.name.clone())))
         }
         None => Ok(()),
     }
@@ -211,21 +230,40 @@ pub type Cells<'a> = Vec<(&'a str, Value)>;
 /// # Errors
 /// Returns a message that names the row and column, and the column name for locating it in the
 /// query.
-pub fn parse_row(kind: SubjectKind, row: u64, mut cells: Cells<'_>) -> Result<Violation, (String, String)> {
-    let subject = subject(kind, row, &mut cells)?;
-    let priority = integer_value(row, "priority", take(&mut cells, "priority"))?;
+pub fn parse_row(
+    kind: SubjectKind,
+    row: u64,
+    mut cells: Cells<'_>,
+) -> Result<Violation, (String, String)> {
+    let subject = take_subject(kind, row, &mut cells)?;
+    let priority = integer_value(row, "priority", take_cell(&mut cells, "priority"))?;
     let priority = priority.unwrap_or(DEFAULT_PRIORITY.into());
-    let priority =
-        i32::try_from(priority).ok().filter(|priority| (0..=999).contains(priority)).ok_or_else(|| {
+    let priority = i32::try_from(priority)
+        .ok()
+        .filter(|priority| (0..=999).contains(priority))
+        .ok_or_else(|| {
             let problem = format!("is {priority}, not between 0 and 999");
-            column_error(row, "priority", &problem, VALUE, "higher priorities run first, and the default is 100")
+            column_error(
+                row,
+                "priority",
+                &problem,
+                VALUE,
+                "higher priorities run first, and the default is 100",
+            )
         })?;
-    let reason = text(row, "reason", take(&mut cells, "reason"))?.map(|reason| truncate(reason, MAX_REASON));
+    let reason = text_value(row, "reason", take_cell(&mut cells, "reason"))?
+        .map(|reason| truncate(reason, MAX_REASON));
     let hints = PlanHints {
-        source_id: integer_value(row, "source_id", take(&mut cells, "source_id"))?.map(FileserverId),
-        destination_id: integer_value(row, "destination_id", take(&mut cells, "destination_id"))?.map(FileserverId),
-        bytes: integer_value(row, "bytes", take(&mut cells, "bytes"))?,
-        path: text(row, "path", take(&mut cells, "path"))?,
+        source_id: integer_value(row, "source_id", take_cell(&mut cells, "source_id"))?
+            .map(FileserverId),
+        destination_id: integer_value(
+            row,
+            "destination_id",
+            take_cell(&mut cells, "destination_id"),
+        )?
+        .map(FileserverId),
+        bytes: integer_value(row, "bytes", take_cell(&mut cells, "bytes"))?,
+        path: text_value(row, "path", take_cell(&mut cells, "path"))?,
     };
     let mut evidence = Map::new();
     for (name, mut value) in cells {
@@ -237,13 +275,16 @@ pub fn parse_row(kind: SubjectKind, row: u64, mut cells: Cells<'_>) -> Result<Vi
     Ok(Violation { subject, priority, reason, hints, evidence })
 }
 
-fn take(cells: &mut Cells<'_>, name: &str) -> Option<Value> {
+fn take_cell(cells: &mut Cells<'_>, name: &str) -> Option<Value> {
     cells.iter().position(|(own, _)| *own == name).map(|at| cells.swap_remove(at).1)
 }
 
 /// Builds an error for one column of a row. Returns the message and the column name.
 fn column_error(row: u64, name: &str, problem: &str, code: &str, hint: &str) -> (String, String) {
-    (sqlstate::said(&format!("row {row}: column \"{name}\" {problem}"), code, hint), name.to_owned())
+    (
+        sqlstate::message(&format!("row {row}: column \"{name}\" {problem}"), code, hint),
+        name.to_owned(),
+    )
 }
 
 fn null_subject_error(row: u64, name: &str) -> (String, String) {
@@ -251,8 +292,16 @@ fn null_subject_error(row: u64, name: &str) -> (String, String) {
     column_error(row, name, "is NULL or missing", NULL, hint)
 }
 
-fn subject(kind: SubjectKind, row: u64, cells: &mut Cells<'_>) -> Result<Subject, (String, String)> {
-    let mut id = |name: &str| integer_value(row, name, take(cells, name))?.ok_or_else(|| null_subject_error(row, name));
+/// Removes the subject's columns from `cells` and parses them.
+fn take_subject(
+    kind: SubjectKind,
+    row: u64,
+    cells: &mut Cells<'_>,
+) -> Result<Subject, (String, String)> {
+    let mut id = |name: &str| {
+        integer_value(row, name, take_cell(cells, name))?
+            .ok_or_else(|| null_subject_error(row, name))
+    };
     Ok(match kind {
         SubjectKind::Repository => Subject::Repository(RepositoryId(id("repository_id")?)),
         SubjectKind::Replica => {
@@ -260,7 +309,8 @@ fn subject(kind: SubjectKind, row: u64, cells: &mut Cells<'_>) -> Result<Subject
         }
         SubjectKind::Fileserver => Subject::Fileserver(FileserverId(id("fileserver_id")?)),
         SubjectKind::Key => {
-            let key = text(row, "key", take(cells, "key"))?.ok_or_else(|| null_subject_error(row, "key"))?;
+            let key = text_value(row, "key", take_cell(cells, "key"))?
+                .ok_or_else(|| null_subject_error(row, "key"))?;
             if key.is_empty() || key.len() > MAX_KEY {
                 let problem = format!("is empty or longer than {MAX_KEY} bytes");
                 return Err(column_error(row, "key", &problem, VALUE, "return a short name"));
@@ -270,7 +320,11 @@ fn subject(kind: SubjectKind, row: u64, cells: &mut Cells<'_>) -> Result<Subject
     })
 }
 
-fn integer_value(row: u64, name: &str, value: Option<Value>) -> Result<Option<i64>, (String, String)> {
+fn integer_value(
+    row: u64,
+    name: &str,
+    value: Option<Value>,
+) -> Result<Option<i64>, (String, String)> {
     let Some(value) = value.filter(|value| !value.is_null()) else { return Ok(None) };
     let number = value.as_i64().or_else(|| integral_float(&value));
     number.map(Some).ok_or_else(|| {
@@ -286,11 +340,21 @@ fn integral_float(value: &Value) -> Option<i64> {
     (number.fract() == 0.0 && number.abs() < 9.0e15).then_some(number as i64)
 }
 
-fn text(row: u64, name: &str, value: Option<Value>) -> Result<Option<String>, (String, String)> {
+fn text_value(
+    row: u64,
+    name: &str,
+    value: Option<Value>,
+) -> Result<Option<String>, (String, String)> {
     match value {
         None | Some(Value::Null) => Ok(None),
         Some(Value::String(text)) => Ok(Some(text)),
-        Some(value) => Err(column_error(row, name, &format!("is {value} and must be text"), DATATYPE, TEXT_CONVERSION_HINT)),
+        Some(value) => Err(column_error(
+            row,
+            name,
+            &format!("is {value} and must be text"),
+            DATATYPE,
+            TEXT_CONVERSION_HINT,
+        )),
     }
 }
 
@@ -310,33 +374,60 @@ mod tests {
     use serde_json::json;
 
     fn columns(names: &[(&str, ColumnType)]) -> Vec<Column> {
-        names.iter().map(|(name, kind)| Column { name: (*name).to_owned(), kind: kind.clone() }).collect()
+        names
+            .iter()
+            .map(|(name, kind)| Column { name: (*name).to_owned(), kind: kind.clone() })
+            .collect()
     }
 
     fn row(value: &Value) -> Cells<'_> {
-        value.as_object().unwrap().iter().map(|(name, value)| (name.as_str(), value.clone())).collect()
+        value
+            .as_object()
+            .unwrap()
+            .iter()
+            .map(|(name, value)| (name.as_str(), value.clone()))
+            .collect()
     }
 
     #[test]
     fn requires_subject_columns_of_correct_type() {
-        let ok = columns(&[("repository_id", ColumnType::Number), ("priority", ColumnType::Unknown), ("x", ColumnType::Text)]);
+        let ok = columns(&[
+            ("repository_id", ColumnType::Number),
+            ("priority", ColumnType::Unknown),
+            ("x", ColumnType::Text),
+        ]);
         assert_eq!(check(SubjectKind::Repository, &ok), Ok(()));
-        let near = check(SubjectKind::Repository, &columns(&[("repo_id", ColumnType::Number)])).unwrap_err();
+        let near = check(SubjectKind::Repository, &columns(&[("repo_id", ColumnType::Number)]))
+            .unwrap_err();
         assert!(near.0.contains("did you mean \"repository_id\"?"), "{}", near.0);
         assert_eq!(near.1.as_deref(), Some("repo_id"));
         let plain = columns(&[("id", ColumnType::Number), ("name", ColumnType::Text)]);
         let plain = check(SubjectKind::Repository, &plain).unwrap_err().0;
-        assert!(plain.ends_with("; write `id AS repository_id` (the query returns id, name)"), "{plain}");
-        let other = check(SubjectKind::Key, &columns(&[("zorkmid", ColumnType::Text)])).unwrap_err().0;
+        assert!(
+            plain.ends_with("; write `id AS repository_id` (the query returns id, name)"),
+            "{plain}"
+        );
+        let other =
+            check(SubjectKind::Key, &columns(&[("zorkmid", ColumnType::Text)])).unwrap_err().0;
         assert!(other.ends_with("must return this column (the query returns zorkmid)"), "{other}");
         let named = columns(&[("name", ColumnType::Text), ("bytes", ColumnType::Number)]);
         let named = check(SubjectKind::Repository, &named).unwrap_err().0;
-        assert!(named.ends_with("; write `id AS repository_id` (the query returns name, bytes)"), "{named}");
+        assert!(
+            named.ends_with("; write `id AS repository_id` (the query returns name, bytes)"),
+            "{named}"
+        );
         for name in ["count(*)", "count"] {
-            let count = check(SubjectKind::Repository, &columns(&[(name, ColumnType::Number)])).unwrap_err().0;
-            assert!(count.contains("; return one row per repository instead of a count"), "{count}");
+            let count = check(SubjectKind::Repository, &columns(&[(name, ColumnType::Number)]))
+                .unwrap_err()
+                .0;
+            assert!(
+                count.contains("; return one row per repository instead of a count"),
+                "{count}"
+            );
         }
-        let text = check(SubjectKind::Repository, &columns(&[("repository_id", ColumnType::Text)])).unwrap_err().0;
+        let text = check(SubjectKind::Repository, &columns(&[("repository_id", ColumnType::Text)]))
+            .unwrap_err()
+            .0;
         assert!(
             text.ends_with("is text and must be a number (42804); write `id AS repository_id`"),
             "{text}"
@@ -346,7 +437,11 @@ mod tests {
             columns(&[("repository_id", ColumnType::Number), ("priority", ColumnType::Text)]),
             columns(&[("repository_id", ColumnType::Number), ("reason", ColumnType::Number)]),
             columns(&[("repository_id", ColumnType::Number), ("priorty", ColumnType::Number)]),
-            columns(&[("repository_id", ColumnType::Number), ("x", ColumnType::Text), ("x", ColumnType::Text)]),
+            columns(&[
+                ("repository_id", ColumnType::Number),
+                ("x", ColumnType::Text),
+                ("x", ColumnType::Text),
+            ]),
         ] {
             assert!(check(SubjectKind::Repository, &wrong).is_err(), "{wrong:?}");
         }
@@ -354,8 +449,7 @@ mod tests {
 
     #[test]
     fn extra_columns_become_evidence() {
-        let values =
-            json!({"repository_id": 7, "fileserver_id": 3, "reason": "behind", "bytes": 5.0, "version": 4});
+        let values = json!({"repository_id": 7, "fileserver_id": 3, "reason": "behind", "bytes": 5.0, "version": 4});
         let parse_row = parse_row(SubjectKind::Replica, 1, row(&values)).unwrap();
         assert_eq!(parse_row.subject, Subject::Replica(RepositoryId(7), FileserverId(3)));
         assert_eq!((parse_row.priority, parse_row.reason.as_deref()), (100, Some("behind")));
@@ -376,10 +470,17 @@ mod tests {
                 json!({"repository_id": 7, "priority": 1000}),
                 "row 4: column \"priority\" is 1000, not between 0 and 999",
             ),
-            (json!({"repository_id": 7, "reason": 1}), "row 4: column \"reason\" is 1 and must be text"),
+            (
+                json!({"repository_id": 7, "reason": 1}),
+                "row 4: column \"reason\" is 1 and must be text",
+            ),
         ] {
             let error = parse_row(SubjectKind::Repository, 4, row(&values)).unwrap_err();
-            assert!(error.0.starts_with(part) && error.0.contains(&format!("\"{}\"", error.1)), "{}", error.0);
+            assert!(
+                error.0.starts_with(part) && error.0.contains(&format!("\"{}\"", error.1)),
+                "{}",
+                error.0
+            );
         }
         assert!(parse_row(SubjectKind::Key, 1, row(&json!({"key": "x".repeat(501)}))).is_err());
     }
@@ -387,7 +488,8 @@ mod tests {
     // If a goal could supply a URL, the repair would send requests to it.
     #[test]
     fn rejects_url_as_source() {
-        let columns = columns(&[("repository_id", ColumnType::Number), ("source_id", ColumnType::Text)]);
+        let columns =
+            columns(&[("repository_id", ColumnType::Number), ("source_id", ColumnType::Text)]);
         assert!(check(SubjectKind::Repository, &columns).is_err());
         let values = json!({"repository_id": 7, "source_id": "http://169.254.169.254"});
         let error = parse_row(SubjectKind::Repository, 1, row(&values)).unwrap_err();

@@ -40,7 +40,7 @@ impl Diagnostic {
     /// Creates an error with a SQLSTATE code and a hint.
     #[must_use]
     pub fn with_code(offset: usize, problem: &str, code: &str, hint: &str) -> Self {
-        Self { offset, message: sqlstate::said(problem, code, hint), has_code: true }
+        Self { offset, message: sqlstate::message(problem, code, hint), has_code: true }
     }
 
     /// Prefixes the message with a header key.
@@ -81,8 +81,12 @@ pub fn whole_file_error(path: &Path, problem: &str, code: &str, hint: &str) -> G
 pub fn utf8(path: &Path, bytes: Vec<u8>) -> Result<String, GoalFileError> {
     String::from_utf8(bytes).map_err(|error| {
         let hint = "save the whole file as UTF-8";
-        let at =
-            Diagnostic::with_code(error.utf8_error().valid_up_to(), "the file is not valid UTF-8", sqlstate::ENCODING, hint);
+        let at = Diagnostic::with_code(
+            error.utf8_error().valid_up_to(),
+            "the file is not valid UTF-8",
+            sqlstate::ENCODING,
+            hint,
+        );
         at.in_file(path, &String::from_utf8_lossy(error.as_bytes()))
     })
 }
@@ -97,14 +101,6 @@ pub fn position(text: &str, offset: usize) -> (usize, usize) {
     let before = &text[..end];
     let line_start = before.rfind('\n').map_or(0, |at| at + 1);
     (before.matches('\n').count() + 1, before[line_start..].chars().count() + 1)
-}
-
-/// Quotes `text` as a single shell word if needed.
-#[must_use]
-pub fn shell_quote(text: &str) -> String {
-    let is_plain = |c: char| !c.is_whitespace() && !"<>|&;()$*'\"".contains(c);
-    let quote = if text.contains('\'') { '"' } else { '\'' };
-    if text.chars().all(is_plain) { text.to_owned() } else { format!("{quote}{text}{quote}") }
 }
 
 /// Returns the candidate that a mistyped word most likely meant.
@@ -148,8 +144,10 @@ fn similarity(word: &str, candidate: &str) -> f64 {
         return if strsim::osa_distance(word, candidate) == 1 { 0.95 } else { 0.0 };
     }
     let spelling = strsim::jaro_winkler(word, candidate);
-    let (short, long) = if word.len() < candidate.len() { (word, candidate) } else { (candidate, word) };
-    let is_timestamp = word.strip_suffix("_on").is_some_and(|stem| candidate.strip_suffix("_at") == Some(stem));
+    let (short, long) =
+        if word.len() < candidate.len() { (word, candidate) } else { (candidate, word) };
+    let is_timestamp =
+        word.strip_suffix("_on").is_some_and(|stem| candidate.strip_suffix("_at") == Some(stem));
     let mut letters = long.chars();
     let abbreviates = short.len() >= 4
         && short.chars().next() == long.chars().next()
@@ -183,9 +181,12 @@ mod tests {
 
     #[test]
     fn invalid_utf8_reports_position() {
-        let read = |bytes: &[u8]| utf8(Path::new("x.sql"), bytes.to_vec()).map_err(|error| error.to_string());
+        let read = |bytes: &[u8]| {
+            utf8(Path::new("x.sql"), bytes.to_vec()).map_err(|error| error.to_string())
+        };
         assert_eq!(read(b"a\nb\n"), Ok("a\nb\n".to_owned()));
-        let expected = "x.sql:2:2: the file is not valid UTF-8 (22021); save the whole file as UTF-8";
+        let expected =
+            "x.sql:2:2: the file is not valid UTF-8 (22021); save the whole file as UTF-8";
         assert_eq!(read(b"a\nb\xffc\n"), Err(expected.to_owned()));
     }
 

@@ -2,20 +2,23 @@
 //! versions on live data. Nothing is written.
 
 use super::Goal;
+use super::SqlEngine;
 use super::file;
 use super::library::{self, RepairSubjects};
 use super::lint::{LintWarning, lint};
 use super::session::plan::QueryPlan;
 use super::session::{EvaluationSummary, GoalError, GoalEvaluator};
-use trued_model::Millis;
-use trued_model::finding::{Violation, Subject};
-use trued_model::id::RepositoryId;
-use serde::{Deserialize, Serialize};
 use std::collections::hash_map::DefaultHasher;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::hash::{Hash as _, Hasher as _};
 use std::path::Path;
 use tokio::sync::mpsc;
+use trued_api_types::CheckGoalResponse;
+use trued_model::Timestamp;
+use trued_model::finding::{Subject, Violation};
+use trued_model::id::RepositoryId;
+
+pub use trued_api_types::GoalDiffRow;
 
 /// Maximum number of rows compared per version. Each row needs a few hundred bytes of memory.
 pub const MAX_COMPARED_ROWS: u64 = 500_000;
@@ -36,19 +39,25 @@ pub struct CheckedGoal {
 ///
 /// # Errors
 /// Fails if validation or planning fails.
-pub async fn check(path: &Path, text: &str, source: &GoalEvaluator, repairs: &RepairSubjects) -> Result<CheckedGoal, GoalError> {
-    let engine = source.engine();
+pub async fn check(
+    path: &Path,
+    text: &str,
+    evaluator: &GoalEvaluator,
+    repairs: &RepairSubjects,
+) -> Result<CheckedGoal, GoalError> {
+    let engine = evaluator.engine();
     if let Some((name, Some(other))) = file::stem(path)
         && other != engine
     {
         let (path, other, engine) = (path.display(), other.as_str(), engine.as_str());
         let message = format!(
-            "{path}: this file is for {other}, but this fleet runs {name}.{engine}.sql or {name}.sql on {engine}"
+            "{path}: this file is for {other}, but this fleet runs {name}.{engine}.sql or \
+             {name}.sql on {engine}"
         );
         return Err(GoalError { message, is_definition_error: true, timed_out: false });
     }
-    let goal = library::check(path, text, source, repairs).await?;
-    let plan = source.plan(&goal).await?;
+    let goal = library::check(path, text, evaluator, repairs).await?;
+    let plan = evaluator.plan(&goal).await?;
     let warnings = lint(&goal, engine, Some(&plan));
     Ok(CheckedGoal { goal, plan, warnings })
 }
@@ -57,7 +66,7 @@ pub async fn check(path: &Path, text: &str, source: &GoalEvaluator, repairs: &Re
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ResultDiff {
     /// The value of `:now` for both evaluations.
-    pub now: Millis,
+    pub now: Timestamp,
     /// Row count of the active version, or `None` if there is none or its evaluation failed.
     pub before: Option<u64>,
     /// The error of the active version's evaluation. Every row of the edit then counts as added.
@@ -84,23 +93,6 @@ pub struct ResultDiff {
     pub duplicate: Option<Subject>,
 }
 
-/// A subject whose row differs between the two versions.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct GoalDiffRow {
-    /// `+` added, `-` removed, `~` changed.
-    pub sign: char,
-    /// The subject of the row.
-    pub subject: Subject,
-    /// Priority in the edited version, or in the active version for a removed row.
-    pub priority: i32,
-    /// Previous priority, if it changed.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub was_priority: Option<i32>,
-    /// Reason in the edited version.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub reason: Option<String>,
-}
-
 /// Fingerprint of a row of the active version.
 #[derive(Clone, Copy)]
 struct RowFingerprint {
@@ -124,7 +116,7 @@ impl RowFingerprint {
 /// # Errors
 /// Fails if the edited version's evaluation fails.
 pub async fn compare(
-    source: &GoalEvaluator,
+    evaluator: &GoalEvaluator,
     running: Option<&Goal>,
     edited: &Goal,
     limit: usize,
@@ -134,7 +126,7 @@ pub async fn compare(
     let mut diff = ResultDiff::default();
     if let Some(goal) = running {
         let fingerprints = &mut before;
-        let evaluated = for_each_row(source, goal, None, |row| {
+        let evaluated = for_each_row(evaluator, goal, None, |row| {
             fingerprints.insert(row.subject.clone(), RowFingerprint::of(&row));
         })
         .await;
@@ -150,7 +142,7 @@ pub async fn compare(
         }
     }
     let mut seen = HashSet::new();
-    let evaluated = for_each_row(source, edited, at, |row| {
+    let evaluated = for_each_row(evaluator, edited, at, |row| {
         if seen.insert(row.subject.clone()) {
             diff.add_row(&mut before, &row, limit);
         } else {
@@ -179,7 +171,12 @@ pub async fn compare(
 
 impl ResultDiff {
     /// Compares one row of the edited version with the active version.
-    fn add_row(&mut self, before: &mut HashMap<Subject, RowFingerprint>, row: &Violation, limit: usize) {
+    fn add_row(
+        &mut self,
+        before: &mut HashMap<Subject, RowFingerprint>,
+        row: &Violation,
+        limit: usize,
+    ) {
         let (sign, previous, count) = match before.remove(&row.subject) {
             None => ('+', None, &mut self.added),
             Some(previous) => {
@@ -187,7 +184,11 @@ impl ResultDiff {
                 if (previous.priority, previous.rest) == (now.priority, now.rest) {
                     return;
                 }
-                ('~', Some(previous.priority).filter(|previous| *previous != now.priority), &mut self.changed)
+                (
+                    '~',
+                    Some(previous.priority).filter(|previous| *previous != now.priority),
+                    &mut self.changed,
+                )
             }
         };
         *count += 1;
@@ -207,9 +208,9 @@ impl ResultDiff {
 }
 
 async fn for_each_row(
-    source: &GoalEvaluator,
+    evaluator: &GoalEvaluator,
     goal: &Goal,
-    now: Option<Millis>,
+    now: Option<Timestamp>,
     mut on_row: impl FnMut(Violation),
 ) -> Result<EvaluationSummary, GoalError> {
     let bounded = Goal { max_rows: goal.max_rows.min(MAX_COMPARED_ROWS), ..goal.clone() };
@@ -219,6 +220,20 @@ async fn for_each_row(
             batch.into_iter().for_each(&mut on_row);
         }
     };
-    let (evaluated, ()) = tokio::join!(source.evaluate_at(&bounded, now, sender), consuming);
+    let (evaluated, ()) = tokio::join!(evaluator.evaluate_at(&bounded, now, sender), consuming);
     evaluated
+}
+
+/// Builds the API response from the checked goal or the error in its file.
+#[must_use]
+pub fn check_response(engine: SqlEngine, result: Result<CheckedGoal, String>) -> CheckGoalResponse {
+    let engine = engine.as_str().to_owned();
+    match result {
+        Ok(CheckedGoal { warnings, plan, .. }) => {
+            CheckGoalResponse { problem: None, warnings, cost: plan.cost, engine }
+        }
+        Err(problem) => {
+            CheckGoalResponse { problem: Some(problem), engine, ..CheckGoalResponse::default() }
+        }
+    }
 }

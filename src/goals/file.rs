@@ -4,32 +4,33 @@
 //! performs only syntactic checks. Tables and columns are checked by the database engine (see
 //! [`session`](super::session)).
 
-use super::SqlEngine;
-use super::header::{self, HeaderLine};
-use super::sql::{self, GoalQuery};
-use super::sqlstate::{HEADER, LIMIT, PARAMETER, SYNTAX};
-use super::diagnostic::{Diagnostic, GoalFileError, did_you_mean};
-use super::value::{self, ParamValue};
-use trued_model::Millis;
-use trued_model::goal::{GoalMode, Severity, SubjectKind};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::Arc;
 
-mod breaker;
-mod stored;
-mod naming;
+use trued_model::DurationMs;
+use trued_model::goal::{GoalMode, Severity, SubjectKind};
+
+use super::SqlEngine;
+use super::diagnostic::{Diagnostic, GoalFileError, did_you_mean};
+use super::header::{self, HeaderLine};
+use super::sql::{self, GoalQuery};
+use super::sqlstate::{HEADER, LIMIT, PARAMETER, SYNTAX};
+use super::value::{self, ParamValue};
+use crate::header::is_valid_param_name;
+use crate::value::humanize;
 
 pub use breaker::BreakerSetting;
-use stored::ScheduleParser;
-pub use naming::{suggest_name, is_valid_name};
+
+mod breaker;
 
 /// Maximum size of a goal file in bytes.
 pub const MAX_FILE_BYTES: usize = 256 * 1024;
 
 /// Extra parameters available in `recheck`. They identify the subject being rechecked.
-pub const SUBJECT_PARAMS: [&str; 5] = ["subject", "repository_id", "repository_name", "fileserver_id", "key"];
+pub const SUBJECT_PARAMS: [&str; 5] =
+    ["subject", "repository_id", "repository_name", "fileserver_id", "key"];
 
 /// A parsed and syntactically checked goal.
 #[derive(Debug, Clone, PartialEq)]
@@ -45,7 +46,7 @@ pub struct Goal {
     /// Cron schedule with seconds, in UTC. If `None`, the configured default applies.
     pub schedule: Option<cron::Schedule>,
     /// Evaluation timeout in milliseconds.
-    pub timeout: Millis,
+    pub timeout: DurationMs,
     /// Maximum number of rows stored as findings.
     pub max_rows: u64,
     /// Whether findings are repaired or only observed.
@@ -103,8 +104,7 @@ impl Goal {
     /// # Errors
     /// Returns the file, line and column, the offending key and the allowed values.
     pub fn parse(path: &Path, text: &str, engine: SqlEngine) -> Result<Self, GoalFileError> {
-        read(path, text, engine, trued_model::cron::parse)
-            .map_err(|error| error.or_code(HEADER).in_file(path, text))
+        parse_goal(path, text, engine).map_err(|error| error.or_code(HEADER).in_file(path, text))
     }
 
     /// Whether the goal runs on the fleet's own database.
@@ -134,7 +134,9 @@ impl Goal {
 pub fn database(text: &str) -> &str {
     let header = header::read(text).ok();
     header
-        .and_then(|header| header.lines.iter().find(|line| line.key == "database").map(|line| line.value))
+        .and_then(|header| {
+            header.lines.iter().find(|line| line.key == "database").map(|line| line.value)
+        })
         .unwrap_or(FLEET_DATABASE)
 }
 
@@ -142,21 +144,28 @@ pub fn database(text: &str) -> &str {
 #[must_use]
 pub fn stem(path: &Path) -> Option<(&str, Option<SqlEngine>)> {
     let stem = path.file_name()?.to_str()?.strip_suffix(".sql")?;
-    let variant = [SqlEngine::Postgres, SqlEngine::Sqlite]
-        .into_iter()
-        .find_map(|engine| Some((stem.strip_suffix(engine.as_str())?.strip_suffix('.')?, Some(engine))));
+    let variant = [SqlEngine::Postgres, SqlEngine::Sqlite].into_iter().find_map(|engine| {
+        Some((stem.strip_suffix(engine.as_str())?.strip_suffix('.')?, Some(engine)))
+    });
     Some(variant.unwrap_or((stem, None)))
 }
 
+/// Whether `name` is a valid goal name: 1 to 100 lower case letters, digits and hyphens.
+#[must_use]
+pub fn is_valid_name(name: &str) -> bool {
+    let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+    (1..=100).contains(&name.len()) && name.chars().all(is_allowed)
+}
+
 /// Returns the error for a file larger than [`MAX_FILE_BYTES`].
-pub(super) fn too_long() -> Diagnostic {
+pub(super) fn too_long_error() -> Diagnostic {
     let message = format!("the file is longer than {MAX_FILE_BYTES} bytes");
     Diagnostic::with_code(0, &message, LIMIT, "shorten the goal")
 }
 
-fn read(path: &Path, text: &str, engine: SqlEngine, parse_schedule: ScheduleParser) -> Result<Goal, Diagnostic> {
+fn parse_goal(path: &Path, text: &str, engine: SqlEngine) -> Result<Goal, Diagnostic> {
     if text.len() > MAX_FILE_BYTES {
-        return Err(too_long());
+        return Err(too_long_error());
     }
     if text.trim().is_empty() {
         let hint = "delete it and create a new one with `trued goal new`";
@@ -164,14 +173,14 @@ fn read(path: &Path, text: &str, engine: SqlEngine, parse_schedule: SchedulePars
     }
     let prefer_truncation_error = |error| prefer_truncation_error(text, error);
     let header = header::read(text).map_err(prefer_truncation_error)?;
-    let keys = HeaderValues { lines: &header.lines, parse_schedule };
+    let keys = HeaderValues { lines: &header.lines };
     let name = keys.name(path).map_err(prefer_truncation_error)?;
     let params = keys.params().map_err(prefer_truncation_error)?;
     let known = bindable_names(&params, &[]);
     let query = sql::parse_query(text, header.end, engine, &known)?;
-    super::constant::check(text, header.end, engine)?;
     check_complete(text)?;
-    let repair = keys.find("repair").filter(|line| line.value != "none").map(|line| line.value.to_owned());
+    let repair =
+        keys.find("repair").filter(|line| line.value != "none").map(|line| line.value.to_owned());
     let subject = keys.required_word("subject", SubjectKind::ALL, SubjectKind::as_str)?;
     Ok(Goal {
         name,
@@ -179,17 +188,21 @@ fn read(path: &Path, text: &str, engine: SqlEngine, parse_schedule: SchedulePars
         subject,
         schedule: keys.schedule()?,
         timeout: keys.timeout()?.unwrap_or(30_000),
-        max_rows: keys.positive("max-rows", "an integer", integer)?.map_or(500_000, i64::unsigned_abs),
+        max_rows: keys
+            .positive("max-rows", "an integer", parse_integer)?
+            .map_or(500_000, i64::unsigned_abs),
         mode: keys.word("mode", GoalMode::ALL, GoalMode::as_str)?.unwrap_or(GoalMode::Repair),
         min_consecutive: keys.min_consecutive()?,
-        last_replicas: keys.one_of("lane", &["common", "last-copies"])? == Some("last-copies"),
-        severity: keys.word("severity", Severity::ALL, Severity::as_str)?.unwrap_or(Severity::Normal),
-        candidates_only: keys.one_of("scope", &["all", "suspects"])? == Some("suspects"),
+        last_replicas: keys.one_of("class", &["common", "last-copies"])? == Some("last-copies"),
+        severity: keys
+            .word("severity", Severity::ALL, Severity::as_str)?
+            .unwrap_or(Severity::Normal),
+        candidates_only: keys.one_of("scope", &["all", "candidates"])? == Some("candidates"),
         circuit_breaker: keys.circuit_breaker(repair.is_some())?,
         population: keys.population(text, engine, &known)?,
         database: keys.find("database").map_or(FLEET_DATABASE, |line| line.value).to_owned(),
         recheck: keys.recheck(text, engine, &bindable_names(&params, &SUBJECT_PARAMS))?,
-        sql: body(text, header.end).to_owned(),
+        sql: query_text(text, header.end).to_owned(),
         repair,
         params,
         overridden_params: BTreeMap::new(),
@@ -201,7 +214,7 @@ fn read(path: &Path, text: &str, engine: SqlEngine, parse_schedule: SchedulePars
 }
 
 /// Returns the text after the header, without the empty `--` line that ends the header.
-fn body(text: &str, end: usize) -> &str {
+fn query_text(text: &str, end: usize) -> &str {
     let rest = text.get(end..).unwrap_or_default().trim();
     let after = rest
         .strip_prefix("--")
@@ -232,17 +245,19 @@ fn prefer_truncation_error(text: &str, error: Diagnostic) -> Diagnostic {
 
 fn bindable_names(params: &BTreeMap<String, ParamValue>, more: &[&str]) -> Vec<String> {
     let now = std::iter::once("now");
-    now.chain(params.keys().map(String::as_str)).chain(more.iter().copied()).map(str::to_owned).collect()
+    now.chain(params.keys().map(String::as_str))
+        .chain(more.iter().copied())
+        .map(str::to_owned)
+        .collect()
 }
 
-fn integer(text: &str) -> Option<i64> {
+fn parse_integer(text: &str) -> Option<i64> {
     text.replace([',', '_'], "").parse().ok()
 }
 
 /// Looks up and parses header values by key.
 struct HeaderValues<'a> {
     lines: &'a [HeaderLine<'a>],
-    parse_schedule: ScheduleParser,
 }
 
 impl<'a> HeaderValues<'a> {
@@ -258,28 +273,42 @@ impl<'a> HeaderValues<'a> {
         };
         let line = self.find(key).ok_or_else(|| {
             // The error applies to the whole header, so report it at the start.
-            let error = self.lines.first().map_or(0, |line| line.key_offset);
-            Diagnostic::new(error, format!("the header has no {key}: add a line `-- {key}: …`, with {value}"))
+            let offset = self.lines.first().map_or(0, |line| line.key_offset);
+            Diagnostic::new(
+                offset,
+                format!("the header has no {key}: add a line `-- {key}: …`, with {value}"),
+            )
         })?;
         if line.value.is_empty() {
-            return Err(Diagnostic::new(line.value_offset, format!("key {key} has no value: write {value}")));
+            return Err(Diagnostic::new(
+                line.value_offset,
+                format!("key {key} has no value: write {value}"),
+            ));
         }
         Ok(line)
     }
 
     fn name(&self, path: &Path) -> Result<String, Diagnostic> {
-        if self.find("goal").is_none() {
-            let error = self.lines.first().map_or(0, |line| line.key_offset);
-            return Err(Diagnostic::new(error, naming::missing_keys_error(path, |key| self.find(key).is_some())));
-        }
         let line = self.required("goal")?;
-        match naming::name_error(line.value, path) {
-            Some(message) => Err(Diagnostic::new(line.value_offset, message)),
-            None => Ok(line.value.to_owned()),
+        let name = line.value;
+        if !is_valid_name(name) {
+            let message =
+                format!("invalid goal name \"{name}\": use lower case letters, digits and -");
+            return Err(Diagnostic::new(line.value_offset, message));
         }
+        if stem(path).map(|(stem, _)| stem) != Some(name) {
+            let message =
+                format!("goal \"{name}\" must have the name of its file: rename one of them");
+            return Err(Diagnostic::new(line.value_offset, message));
+        }
+        Ok(name.to_owned())
     }
 
-    fn one_of(&self, key: &str, allowed: &[&'static str]) -> Result<Option<&'static str>, Diagnostic> {
+    fn one_of(
+        &self,
+        key: &str,
+        allowed: &[&'static str],
+    ) -> Result<Option<&'static str>, Diagnostic> {
         let Some(line) = self.find(key) else { return Ok(None) };
         if let Some(word) = allowed.iter().find(|word| **word == line.value) {
             return Ok(Some(word));
@@ -311,29 +340,39 @@ impl<'a> HeaderValues<'a> {
         self.word(key, all, as_str)?.ok_or_else(|| invalid_value(line, "a valid value", ""))
     }
 
-    fn positive(&self, key: &str, expected: &str, read: fn(&str) -> Option<i64>) -> Result<Option<i64>, Diagnostic> {
+    fn positive(
+        &self,
+        key: &str,
+        expected: &str,
+        read: fn(&str) -> Option<i64>,
+    ) -> Result<Option<i64>, Diagnostic> {
         let Some(line) = self.find(key) else { return Ok(None) };
         let number = read(line.value).filter(|number| *number > 0);
         number.map(Some).ok_or_else(|| invalid_value(line, &format!("{expected}, above 0"), ""))
     }
 
-    fn timeout(&self) -> Result<Option<i64>, Diagnostic> {
-        let hint = self.find("timeout").map_or_else(String::new, |line| value::duration_hint(line.value));
+    fn timeout(&self) -> Result<Option<DurationMs>, Diagnostic> {
+        let hint =
+            self.find("timeout").map_or_else(String::new, |line| value::duration_hint(line.value));
         let read = self.positive("timeout", value::DURATION_SYNTAX, value::duration);
         read.map_err(|error| Diagnostic::new(error.offset, error.message + &hint))
     }
 
     fn min_consecutive(&self) -> Result<u32, Diagnostic> {
-        let number = self.positive("for", "an integer number of evaluations", integer)?.unwrap_or(1);
+        let number =
+            self.positive("for", "an integer number of evaluations", parse_integer)?.unwrap_or(1);
         let line = self.find("for");
-        u32::try_from(number)
-            .map_err(|_| line.map_or(Diagnostic::new(0, ""), |line| invalid_value(line, "within the supported range", "")))
+        u32::try_from(number).map_err(|_| {
+            line.map_or(Diagnostic::new(0, ""), |line| {
+                invalid_value(line, "within the supported range", "")
+            })
+        })
     }
 
     fn schedule(&self) -> Result<Option<cron::Schedule>, Diagnostic> {
         let Some(line) = self.find("schedule") else { return Ok(None) };
         let expected = "cron with seconds, UTC, such as `0 */2 * * * *`";
-        let schedule = (self.parse_schedule)(line.value);
+        let schedule = trued_model::cron::parse(line.value);
         schedule.map(Some).map_err(|reason| invalid_value(line, expected, &format!("; {reason}")))
     }
 
@@ -342,19 +381,20 @@ impl<'a> HeaderValues<'a> {
         for line in self.lines.iter().filter(|line| line.key == "param") {
             let expected = "name = value, the name in lower case, digits and _";
             let (name, text) =
-                line.value.split_once('=').ok_or_else(|| invalid_value(line, expected, &naming::param_hint(line.value)))?;
+                line.value.split_once('=').ok_or_else(|| invalid_value(line, expected, ""))?;
             let (name, text) = (name.trim(), text.trim());
             if !header::is_valid_param_name(name) {
-                return Err(invalid_value(line, expected, &naming::param_hint(line.value)));
+                return Err(invalid_value(line, expected, ""));
             }
-            let is_reserved = name == "now" || SUBJECT_PARAMS.contains(&name) || params.contains_key(name);
+            let is_reserved =
+                name == "now" || SUBJECT_PARAMS.contains(&name) || params.contains_key(name);
             if is_reserved {
-                let message =
-                    format!("param {name}: this name is already in use: rename it or remove the line");
+                let message = format!(
+                    "param {name}: this name is already in use: rename it or remove the line"
+                );
                 return Err(Diagnostic::new(line.value_offset, message));
             }
             let value = ParamValue::parse(text).map_err(|reason| {
-                let reason = naming::trailing_text_hint(text).map_or(reason, str::to_owned);
                 Diagnostic::new(line.value_offset, format!("param {name}: {reason}"))
             })?;
             params.insert(name.to_owned(), value);
@@ -364,41 +404,68 @@ impl<'a> HeaderValues<'a> {
 
     /// Parses the circuit breaker threshold: `100`, `20%`, both, or `none`.
     fn circuit_breaker(&self, has_repair: bool) -> Result<BreakerSetting, Diagnostic> {
-        let Some(line) = self.find("brake") else {
+        let Some(line) = self.find("breaker") else {
             return Ok(if has_repair { BreakerSetting::DEFAULT } else { BreakerSetting::Never });
         };
         BreakerSetting::parse(line.value).ok_or_else(|| invalid_value(line, breaker::SYNTAX, ""))
     }
 
-    fn population(&self, text: &str, engine: SqlEngine, known: &[String]) -> Result<Option<Population>, Diagnostic> {
+    fn population(
+        &self,
+        text: &str,
+        engine: SqlEngine,
+        known: &[String],
+    ) -> Result<Option<Population>, Diagnostic> {
         let Some(line) = self.find("population") else { return Ok(None) };
         if let Some(counter) = COUNTERS.iter().find(|counter| **counter == line.value) {
             return Ok(Some(Population::Counter(counter)));
         }
         if !line.value.contains(char::is_whitespace) {
             let near = did_you_mean(line.value, COUNTERS);
-            return Err(invalid_value(line, &format!("one of {}, or a query on one line", COUNTERS.join(", ")), &near));
+            return Err(invalid_value(
+                line,
+                &format!("one of {}, or a query on one line", COUNTERS.join(", ")),
+                &near,
+            ));
         }
         Ok(self.query(text, "population", engine, known)?.map(Population::Query))
     }
 
     /// Parses the recheck query. It must use a subject parameter, or it would give the same result
     /// for every subject.
-    fn recheck(&self, text: &str, engine: SqlEngine, known: &[String]) -> Result<Option<GoalQuery>, Diagnostic> {
+    fn recheck(
+        &self,
+        text: &str,
+        engine: SqlEngine,
+        known: &[String],
+    ) -> Result<Option<GoalQuery>, Diagnostic> {
         let query = self.query(text, "recheck", engine, known)?;
-        let uses_subject = |query: &GoalQuery| query.names.iter().any(|name| SUBJECT_PARAMS.contains(&name.as_str()));
+        let uses_subject = |query: &GoalQuery| {
+            query.names.iter().any(|name| SUBJECT_PARAMS.contains(&name.as_str()))
+        };
         match (query, self.find("recheck")) {
             (Some(query), Some(line)) if !uses_subject(&query) => {
                 let names = SUBJECT_PARAMS.map(|name| format!(":{name}")).join(", ");
                 let message = "recheck: the query does not use a subject parameter";
-                Err(Diagnostic::with_code(line.value_offset, message, PARAMETER, &format!("compare with one of {names}")))
+                Err(Diagnostic::with_code(
+                    line.value_offset,
+                    message,
+                    PARAMETER,
+                    &format!("compare with one of {names}"),
+                ))
             }
             (query, _) => Ok(query),
         }
     }
 
     /// Parses a single-line query in the header.
-    fn query(&self, text: &str, key: &str, engine: SqlEngine, known: &[String]) -> Result<Option<GoalQuery>, Diagnostic> {
+    fn query(
+        &self,
+        text: &str,
+        key: &str,
+        engine: SqlEngine,
+        known: &[String],
+    ) -> Result<Option<GoalQuery>, Diagnostic> {
         let Some(line) = self.find(key) else { return Ok(None) };
         let until = text.get(..line.value_offset + line.value.len()).unwrap_or(text);
         let query = sql::parse_query(until, line.value_offset, engine, known);
@@ -407,7 +474,43 @@ impl<'a> HeaderValues<'a> {
 }
 
 fn invalid_value(line: &HeaderLine<'_>, allowed: &str, more: &str) -> Diagnostic {
-    Diagnostic::new(line.value_offset, format!("key {}: \"{}\" is not {allowed}{more}", line.key, line.value))
+    Diagnostic::new(
+        line.value_offset,
+        format!("key {}: \"{}\" is not {allowed}{more}", line.key, line.value),
+    )
+}
+
+impl Goal {
+    /// Returns the summary with parameters replaced by their values, such as `7 days` for `:age`.
+    #[must_use]
+    pub fn rendered_summary(&self) -> String {
+        let mut text = self.summary.clone();
+        for (at, name) in summary_params(&self.summary).into_iter().rev() {
+            let written = self
+                .overridden_params
+                .get(name)
+                .map(String::as_str)
+                .or_else(|| header::param(&self.text, name));
+            if let Some(value) = written {
+                text.replace_range(at..=at + name.len(), &humanize(value));
+            }
+        }
+        text
+    }
+}
+
+/// Returns the parameters in a summary, such as `:age`, with the offset of each colon.
+#[must_use]
+pub fn summary_params(summary: &str) -> Vec<(usize, &str)> {
+    let param = |at: usize| {
+        let (before, after) = summary.split_at_checked(at)?;
+        let rest = after.strip_prefix(':')?;
+        let end = rest.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(rest.len());
+        let name = rest.get(..end).filter(|name| is_valid_param_name(name))?;
+        let begins = !before.ends_with(|c: char| c.is_alphanumeric() || c == ':');
+        begins.then_some((at, name))
+    };
+    summary.match_indices(':').filter_map(|(at, _)| param(at)).collect()
 }
 
 #[cfg(test)]

@@ -4,37 +4,34 @@
 //! [`FixtureCase`] documents the defaults. Running a case writes its fleet to a scratch database
 //! and evaluates the goal at a fixed time. It then rechecks every subject to confirm that
 //! evaluation and recheck agree.
+//!
+//! Parse errors include the file, line, column, case and key.
 
-use super::Goal;
-use super::session::{GoalError, GoalEvaluator};
-use super::value;
-use trued_model::Millis;
-use trued_model::finding::{Violation, FindingState, Subject};
-use trued_model::fleet::{Health, Intent, ReplicaState};
-use trued_model::goal::{GoalState, SubjectKind};
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::Path;
+
+use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
+use toml::de::{DeTable, DeValue, Deserializer};
+use trued_model::Timestamp;
+use trued_model::finding::{FindingState, Subject, Violation};
+use trued_model::fleet::{Health, Intent, ReplicaState};
+use trued_model::goal::{GoalState, SubjectKind};
 
-mod rows;
-mod compare;
-mod expected;
-mod names;
-mod meant;
-mod parse;
-mod reversed;
-mod scratch;
-mod unclosed;
-mod values;
+use super::session::{GoalError, GoalEvaluator};
+use super::{Goal, value};
+use crate::diagnostic::{Diagnostic, position};
 
-pub use rows::{AdoptionRow, ReplicaAheadRow, PushRow, QuarantineRow, RemovingRow};
-pub use expected::{Expected, ExpectedRow};
-pub use reversed::reversed;
+pub use compare::{Expected, ExpectedRow};
 pub use scratch::FixtureDatabase;
 
+mod compare;
+mod names;
+mod scratch;
+mod values;
+
 /// The evaluation time of every case: 2026-03-01 12:00 UTC. Times in cases are durations before it.
-pub const FIXTURE_TIME: Millis = 1_772_366_400_000;
+pub const FIXTURE_TIME: Timestamp = 1_772_366_400_000;
 
 /// The test cases of one goal.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
@@ -94,7 +91,7 @@ pub struct FixtureCase {
     pub expect: Vec<Expected>,
 }
 
-/// A fileserver. By default it is serving, online and countable.
+/// A fileserver. By default it is serving, online and counts towards the replication factor.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FileserverRow {
@@ -278,7 +275,7 @@ impl Fixture {
     /// # Errors
     /// Returns the file, line and column, the case, the key and the allowed values.
     pub fn parse(path: &Path, text: &str) -> Result<Self, FixtureError> {
-        parse::read(path, text, None)
+        read(path, text, None)
     }
 
     /// Parses a fixture file and checks that its expectations are valid subjects of `kind`.
@@ -286,7 +283,7 @@ impl Fixture {
     /// # Errors
     /// See [`parse`](Self::parse).
     pub fn parse_for(path: &Path, text: &str, kind: SubjectKind) -> Result<Self, FixtureError> {
-        parse::read(path, text, Some(kind))
+        read(path, text, Some(kind))
     }
 }
 
@@ -296,21 +293,22 @@ impl Fixture {
 /// Fails if the case cannot be run.
 pub async fn run(
     scratch: &mut FixtureDatabase,
-    source: &GoalEvaluator,
+    evaluator: &GoalEvaluator,
     goal: &Goal,
     case: &FixtureCase,
 ) -> Result<Option<String>, FixtureError> {
     let names = scratch.write(case).await?;
-    let returned = evaluate(source, goal).await?;
+    let returned = evaluate(evaluator, goal).await?;
     let mut lines = compare::compare(goal.subject, case, &names, &returned);
     for subject in subjects_to_recheck(goal.subject, case, &names, &returned) {
-        let is_violated = returned.iter().any(|exception| exception.subject == subject);
-        if source.recheck_at(goal, &subject, Some(FIXTURE_TIME)).await? != is_violated {
-            lines.push(compare::disagreement(&names.display_name(&subject), is_violated));
+        let is_violated = returned.iter().any(|violation| violation.subject == subject);
+        if evaluator.recheck_at(goal, &subject, Some(FIXTURE_TIME)).await? != is_violated {
+            lines.push(compare::describe_disagreement(&names.display_name(&subject), is_violated));
         }
     }
     if !lines.is_empty() {
-        let is_returned = |name: &str| returned.iter().any(|row| names.display_name(&row.subject) == name);
+        let is_returned =
+            |name: &str| returned.iter().any(|row| names.display_name(&row.subject) == name);
         lines.extend(compare::size_hints(goal, case, is_returned));
     }
     if !lines.is_empty() && !goal.params.is_empty() {
@@ -321,18 +319,24 @@ pub async fn run(
 
 /// Returns the subjects to recheck: all subjects in the case. Goals generate their own keys, so for
 /// keys these are the returned and expected ones.
-fn subjects_to_recheck(kind: SubjectKind, case: &FixtureCase, names: &CaseIds, returned: &[Violation]) -> Vec<Subject> {
+fn subjects_to_recheck(
+    kind: SubjectKind,
+    case: &FixtureCase,
+    names: &CaseIds,
+    returned: &[Violation],
+) -> Vec<Subject> {
     let mut subjects = names.subjects(kind);
     if kind == SubjectKind::Key {
         subjects.extend(returned.iter().map(|row| row.subject.clone()));
-        subjects.extend(case.expect.iter().map(|expected| Subject::Key(expected.parts().0.to_owned())));
+        subjects
+            .extend(case.expect.iter().map(|expected| Subject::Key(expected.parts().0.to_owned())));
         subjects.sort();
         subjects.dedup();
     }
     subjects
 }
 
-async fn evaluate(source: &GoalEvaluator, goal: &Goal) -> Result<Vec<Violation>, FixtureError> {
+async fn evaluate(evaluator: &GoalEvaluator, goal: &Goal) -> Result<Vec<Violation>, FixtureError> {
     let (sender, mut receiver) = mpsc::channel(4);
     let collect = async {
         let mut all = Vec::new();
@@ -341,7 +345,8 @@ async fn evaluate(source: &GoalEvaluator, goal: &Goal) -> Result<Vec<Violation>,
         }
         all
     };
-    let (evaluated, returned) = tokio::join!(source.evaluate_at(goal, Some(FIXTURE_TIME), sender), collect);
+    let (evaluated, returned) =
+        tokio::join!(evaluator.evaluate_at(goal, Some(FIXTURE_TIME), sender), collect);
     evaluated?;
     Ok(returned)
 }
@@ -384,7 +389,11 @@ impl CaseIds {
             SubjectKind::Repository => repositories.map(Subject::Repository).collect(),
             SubjectKind::Fileserver => fileservers.map(Subject::Fileserver).collect(),
             SubjectKind::Replica => repositories
-                .flat_map(|repository| fileservers.clone().map(move |fileserver| Subject::Replica(repository, fileserver)))
+                .flat_map(|repository| {
+                    fileservers
+                        .clone()
+                        .map(move |fileserver| Subject::Replica(repository, fileserver))
+                })
                 .collect(),
             SubjectKind::Key => Vec::new(),
         }
@@ -392,8 +401,281 @@ impl CaseIds {
 }
 
 /// Converts a duration to the timestamp that long before the fixture time.
-fn ago(text: &str) -> Result<Millis, FixtureError> {
-    let duration = value::duration(text)
-        .ok_or_else(|| FixtureError::File(format!("\"{text}\" is not {}", value::DURATION_SYNTAX)))?;
+fn ago(text: &str) -> Result<Timestamp, FixtureError> {
+    let duration = value::duration(text).ok_or_else(|| {
+        FixtureError::File(format!("\"{text}\" is not {}", value::DURATION_SYNTAX))
+    })?;
     Ok(FIXTURE_TIME - duration)
+}
+
+/// A quarantined replica.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct QuarantineRow {
+    /// Name of a repository or tombstone.
+    pub repository: String,
+    /// Fileserver name.
+    pub fileserver: String,
+    /// Time since it was quarantined.
+    pub since: String,
+}
+
+/// A removal in progress.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RemovingRow {
+    /// Repository name.
+    pub repository: String,
+    /// The goal whose finding caused the removal.
+    pub goal: String,
+}
+
+/// An open push.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PushRow {
+    /// Repository name.
+    pub repository: String,
+    /// Time since its lease expired. By default the lease has 20 s left.
+    pub lease_expired_for: Option<String>,
+    /// Remaining lease time. Default 20 s.
+    pub lease_remaining: Option<String>,
+    /// Reason why the push cannot be recovered automatically.
+    pub undecided: Option<String>,
+}
+
+/// A replica that an operator has asked to adopt.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AdoptionRow {
+    /// Repository name.
+    pub repository: String,
+    /// Fileserver name.
+    pub fileserver: String,
+}
+
+/// A replica whose journal version is ahead of the database.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ReplicaAheadRow {
+    /// Repository name.
+    pub repository: String,
+    /// Fileserver name.
+    pub fileserver: String,
+    /// Journal version. Repositories are at version 5.
+    pub version: i64,
+    /// Time since this was detected. Default zero.
+    pub since: Option<String>,
+}
+
+/// The path and text of a fixture file, used to build errors.
+struct FixtureSource<'a> {
+    path: &'a Path,
+    text: &'a str,
+}
+
+/// Parses and validates a fixture.
+///
+/// # Errors
+/// Returns the first error found.
+fn read(path: &Path, text: &str, kind: Option<SubjectKind>) -> Result<Fixture, FixtureError> {
+    let source = FixtureSource { path, text };
+    let parsed = DeTable::parse(text).map_err(|error| source.syntax_error(&error))?;
+    let sizes = values::parse_sizes(&source, parsed.get_ref())?;
+    let mut with_byte_sizes = DeTable::parse(text).map_err(|error| source.syntax_error(&error))?;
+    values::replace_sizes(with_byte_sizes.get_mut(), &sizes);
+    let fixture = Fixture::deserialize(Deserializer::from(with_byte_sizes))
+        .map_err(|error| source.error(parsed.get_ref(), error_offset(&error), error.message()))?;
+    values::check(&source, parsed.get_ref())?;
+    if let Some(kind) = kind {
+        values::check_expected(&source, parsed.get_ref(), kind)?;
+    }
+    Ok(fixture)
+}
+
+impl FixtureSource<'_> {
+    /// Builds an error at a byte offset, prefixed with the enclosing case and key.
+    fn error(&self, table: &DeTable<'_>, at: usize, message: &str) -> FixtureError {
+        let case =
+            case_name_at(table, at).map_or_else(String::new, |name| format!("case \"{name}\": "));
+        let keys: Vec<_> =
+            key_path_at(table, at).into_iter().filter(|key| *key != "case").collect();
+        let key = if keys.is_empty() { String::new() } else { format!("{}: ", keys.join(".")) };
+        self.error_at(at, format!("{case}{key}{message}"))
+    }
+
+    /// Returns the 1-based line number of a byte offset.
+    fn line(&self, at: usize) -> usize {
+        position(self.text, at).0
+    }
+
+    fn error_at(&self, at: usize, message: String) -> FixtureError {
+        FixtureError::File(Diagnostic::new(at, message).in_file(self.path, self.text).to_string())
+    }
+
+    fn syntax_error(&self, error: &toml::de::Error) -> FixtureError {
+        self.error_at(error_offset(error), error.message().replace('\n', "; "))
+    }
+}
+
+fn error_offset(error: &toml::de::Error) -> usize {
+    error.span().map_or(0, |span| span.start)
+}
+
+/// Returns the name of the case that contains a byte offset. A case's span covers only its heading,
+/// so this takes the last case that starts before the offset.
+fn case_name_at<'a>(table: &'a DeTable<'_>, at: usize) -> Option<&'a str> {
+    let (_, cases) = table.iter().find(|(name, _)| name.get_ref() == "case")?;
+    let before = cases.get_ref().as_array()?.iter().rfind(|case| case.span().start <= at);
+    let (_, name) =
+        before?.get_ref().as_table()?.iter().find(|(name, _)| name.get_ref() == "name")?;
+    name.get_ref().as_str()
+}
+
+/// Returns the key path to a byte offset, outermost first.
+fn key_path_at<'a>(table: &'a DeTable<'_>, at: usize) -> Vec<&'a str> {
+    let mut deepest = Vec::new();
+    for (key, value) in table {
+        let below = match value.get_ref() {
+            DeValue::Table(inner) => key_path_at(inner, at),
+            DeValue::Array(list) => {
+                let inner = list
+                    .iter()
+                    .filter_map(|element| element.get_ref().as_table())
+                    .map(|inner| key_path_at(inner, at));
+                inner.max_by_key(Vec::len).unwrap_or_default()
+            }
+            _ => Vec::new(),
+        };
+        if below.len() >= deepest.len()
+            && (!below.is_empty() || key.span().contains(&at) || value.span().contains(&at))
+        {
+            deepest = std::iter::once(key.get_ref().as_ref()).chain(below).collect();
+        }
+    }
+    deepest
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse_error(text: &str) -> String {
+        let text =
+            format!("[[case]]\nname = \"first\"\nexpect = []\n[[case]]\nname = \"few\"\n{text}\n");
+        read(Path::new("goals/tests/x.toml"), &text, None).unwrap_err().to_string()
+    }
+
+    #[test]
+    fn schema_errors_name_position_case_and_key() {
+        for (text, expected) in [
+            (
+                "repositories = [{ name = \"p\", bytes = true }]",
+                "6:39: case \"few\": repositories.bytes: invalid type: boolean `true`, expected \
+                 i64",
+            ),
+            (
+                "repositories = [{ name = \"p\", bytes = \"1 gb\" }]",
+                "6:39: case \"few\": repositories.bytes: \"1 gb\" is not a number of bytes",
+            ),
+            (
+                "repositories = [{ name = \"p\", byts = 3 }]",
+                "6:31: case \"few\": repositories.byts: unknown field `byts`, expected one of \
+                 `name`,",
+            ),
+            ("expect = [{ priority = 5 }]", "6:11: case \"few\": expect: missing field `subject`"),
+        ] {
+            let message = parse_error(text);
+            assert!(
+                message.starts_with(&format!("goals/tests/x.toml:{expected}")),
+                "{text}: {message}"
+            );
+        }
+    }
+
+    #[test]
+    fn undeclared_name_lists_declared_ones() {
+        let fleet = "repositories = [{ name = \"team/p\", on = [\"a\", \"e\"] }]\nexpect = []";
+        assert_eq!(
+            parse_error(fleet),
+            "goals/tests/x.toml:6:47: case \"few\": repositories.on: the case has no fileserver \
+             \"e\" (fileservers: a, b, c, d)"
+        );
+        let message = parse_error(
+            "repositories = [{ name = \"team/p\" }]\n\
+             replicas = [{ repository = \"team/q\", fileserver = \"a\" }]\nexpect = []",
+        );
+        let diagnostic = "x.toml:7:28: case \"few\": replicas.repository: the case has no repository \
+             \"team/q\" (repositories: team/p)";
+        assert!(message.ends_with(diagnostic), "{message}");
+        let message = parse_error(
+            "fileservers = [{ name = \"x\" }]\n\
+             quarantine = [{ repository = \"p\", fileserver = \"a\", since = \"1d\" }]\n\
+             expect = []",
+        );
+        assert!(
+            message.ends_with(
+                "no repository or tombstone \"p\" (it has no repositories and tombstones)"
+            ),
+            "{message}"
+        );
+        let message = parse_error(
+            "inventory_drift = [{ repository = \"p\", fileserver = \"a\", found = \"mising\" }]\n\
+             repositories = [{ name = \"p\" }]\nexpect = []",
+        );
+        assert!(
+            message.ends_with("found: \"mising\" is not one of missing, changed, untracked"),
+            "{message}"
+        );
+        let message =
+            parse_error("repositories = [{ name = \"p\", age = \"3 days\" }]\nexpect = []");
+        assert!(
+            message.contains("repositories.age: \"3 days\" is not a duration such as 500ms"),
+            "{message}"
+        );
+    }
+
+    #[test]
+    fn rejects_malformed_or_duplicate_cases() {
+        let diagnostic =
+            |text: &str| read(Path::new("x.toml"), text, None).unwrap_err().to_string();
+        let case = "[[case]]\nname = \"a\"\nexpect = []\n";
+        let table = diagnostic(&case.replace("[[case]]", "[case]"));
+        assert!(
+            table.starts_with("x.toml:1:") && table.ends_with("expected a sequence"),
+            "{table}"
+        );
+        assert_eq!(diagnostic(""), "x.toml:1:1: missing field `case`");
+        let duplicate = diagnostic(&format!("{case}{case}"));
+        assert!(
+            duplicate.starts_with("x.toml:5:8: ")
+                && duplicate.ends_with("line 2 already has this name: choose another"),
+            "{duplicate}"
+        );
+    }
+
+    #[test]
+    fn syntax_errors_have_a_position() {
+        for (text, position) in
+            [("name = \"a\"\nname = \"b\"", "3:1: "), ("name = few", "2:8: "), ("name = ", "2:")]
+        {
+            let message = read(Path::new("x.toml"), &format!("[[case]]\n{text}\n"), None)
+                .unwrap_err()
+                .to_string();
+            assert!(
+                message.starts_with(&format!("x.toml:{position}")) && !message.contains('\n'),
+                "{message}"
+            );
+        }
+    }
+
+    #[test]
+    fn sizes_accept_units() {
+        let text = "[[case]]\nname = \"x\"\nrepositories = [{ name = \"p\", bytes = \"1 GiB\" }, { name \
+             = \"q\", bytes = 7 }]\nexpect = []\n";
+        let fixture = read(Path::new("x.toml"), text, None).unwrap();
+        let bytes: Vec<_> =
+            fixture.case[0].repositories.iter().map(|element| element.bytes).collect();
+        assert_eq!(bytes, [Some(1 << 30), Some(7)]);
+    }
 }

@@ -7,25 +7,29 @@
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DenyReason {
     /// Explanation for the denial.
-    pub why: &'static str,
+    pub explanation: &'static str,
     /// Suggested fix.
     pub hint: &'static str,
 }
 
-const fn reason(why: &'static str, hint: &'static str) -> DenyReason {
-    DenyReason { why, hint }
+const fn reason(explanation: &'static str, hint: &'static str) -> DenyReason {
+    DenyReason { explanation, hint }
 }
 
-const CLOCK: DenyReason =
-    reason("an evaluation must be repeatable", "use :now, which is read once from the database's clock");
+const CLOCK: DenyReason = reason(
+    "an evaluation must be repeatable",
+    "use :now, which is read once from the database's clock",
+);
 const NONDETERMINISTIC: DenyReason = reason(
     "an evaluation must be repeatable, and this function is not deterministic",
     "remove it, or select by a column",
 );
 const SLEEP: DenyReason =
     reason("a goal must not wait", "remove it: `-- schedule:` controls when a goal runs");
-const SIDE_EFFECT: DenyReason =
-    reason("it has side effects, and goals are read-only", "remove it: repairs act on the rows that a goal returns");
+const SIDE_EFFECT: DenyReason = reason(
+    "it has side effects, and goals are read-only",
+    "remove it: repairs act on the rows that a goal returns",
+);
 const EXTERNAL_ACCESS: DenyReason = reason(
     "it accesses files, programs or other servers, and goals may only read tables",
     "query tables instead: `-- database:` selects another database",
@@ -34,7 +38,7 @@ const DYNAMIC_SQL: DenyReason =
     reason("it runs text as SQL, which cannot be checked", "write that query inline");
 const SERVER: DenyReason = reason(
     "it acts on the server or other sessions, and goals may only read tables",
-    "use the tables in docs/reference/tables.md",
+    "use the tables in docs/reference/schema.md",
 );
 
 /// Keywords that read the clock without parentheses.
@@ -42,15 +46,35 @@ pub const CLOCK_WORDS: [&str; 5] =
     ["current_timestamp", "current_date", "current_time", "localtime", "localtimestamp"];
 
 /// SQLite functions that read the clock when called without a time argument.
-pub const CLOCK_DEFAULTS: [&str; 6] = ["date", "time", "datetime", "julianday", "unixepoch", "strftime"];
+pub const CLOCK_DEFAULTS: [&str; 6] =
+    ["date", "time", "datetime", "julianday", "unixepoch", "strftime"];
 
 /// Denied function names, grouped by reason.
 const DENIED_NAMES: [(DenyReason, &[&str]); 6] = [
-    (CLOCK, &["now", "age", "clock_timestamp", "statement_timestamp", "transaction_timestamp", "timeofday"]),
-    (NONDETERMINISTIC, &["random", "random_normal", "randomblob", "gen_random_uuid", "gen_random_bytes", "uuid"]),
+    (
+        CLOCK,
+        &[
+            "now",
+            "age",
+            "clock_timestamp",
+            "statement_timestamp",
+            "transaction_timestamp",
+            "timeofday",
+        ],
+    ),
+    (
+        NONDETERMINISTIC,
+        &["random", "random_normal", "randomblob", "gen_random_uuid", "gen_random_bytes", "uuid"],
+    ),
     (NONDETERMINISTIC, &["currval", "lastval", "changes", "total_changes", "last_insert_rowid"]),
-    (SIDE_EFFECT, &["setseed", "nextval", "setval", "set_config", "txid_current", "lowrite", "loread"]),
-    (EXTERNAL_ACCESS, &["readfile", "writefile", "edit", "load_extension", "fts3_tokenizer", "fsdir", "lsmode"]),
+    (
+        SIDE_EFFECT,
+        &["setseed", "nextval", "setval", "set_config", "txid_current", "lowrite", "loread"],
+    ),
+    (
+        EXTERNAL_ACCESS,
+        &["readfile", "writefile", "edit", "load_extension", "fts3_tokenizer", "fsdir", "lsmode"],
+    ),
     (DYNAMIC_SQL, &["ts_stat", "ts_rewrite"]),
 ];
 
@@ -92,6 +116,14 @@ pub fn deny_reason(name: &str) -> Option<DenyReason> {
     if name.contains("_to_xml") {
         return Some(DYNAMIC_SQL);
     }
-    let named = DENIED_NAMES.iter().find(|(_, names)| names.contains(&name)).map(|(why, _)| *why);
-    named.or_else(|| DENIED_PREFIXES.iter().find(|(start, _)| name.starts_with(start)).map(|(_, why)| *why))
+    let named = DENIED_NAMES
+        .iter()
+        .find(|(_, names)| names.contains(&name))
+        .map(|(explanation, _)| *explanation);
+    named.or_else(|| {
+        DENIED_PREFIXES
+            .iter()
+            .find(|(start, _)| name.starts_with(start))
+            .map(|(_, explanation)| *explanation)
+    })
 }

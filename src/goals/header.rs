@@ -19,7 +19,7 @@ pub const KEYS: [&str; 16] = [
     "max-rows",
     "mode",
     "for",
-    "brake",
+    "breaker",
     "population",
     "recheck",
     "param",
@@ -28,8 +28,8 @@ pub const KEYS: [&str; 16] = [
     "database",
 ];
 
-/// Additional keys. See `docs/decisions/0001-lane-key.md`.
-pub const EXTRA_KEYS: [&str; 1] = ["lane"];
+/// Additional keys. See `docs/decisions/0001-last-replica-limits.md`.
+pub const EXTRA_KEYS: [&str; 1] = ["class"];
 
 /// Key names common in other tools, and their equivalents here.
 const KEY_ALIASES: [(&str, &str); 5] = [
@@ -44,7 +44,8 @@ const KEY_ALIASES: [(&str, &str); 5] = [
 pub const LINT: &str = "lint";
 
 /// Error for text above the header.
-const HEADER_FIRST_HINT: &str = "the file must begin with its header, `-- goal: NAME` on the first line; put comments after it, below an empty `--` line";
+const HEADER_FIRST_HINT: &str = "the file must begin with its header, `-- goal: NAME` on the first line; put comments after \
+     it, below an empty `--` line";
 
 /// One `-- key: value` line.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -74,20 +75,26 @@ pub struct Header<'a> {
 /// Fails on a malformed line or on an unknown, duplicate or misplaced key.
 pub fn read(text: &str) -> Result<Header<'_>, Diagnostic> {
     let mut header = Header { lines: Vec::new(), end: 0 };
-    let mut rest_lines = lines(text);
+    let mut rest_lines = line_ranges(text);
     for range in rest_lines.by_ref() {
         let line = &text[range.clone()];
         let Some(comment) = line.trim_start_matches('\u{feff}').strip_prefix("--") else { break };
         if comment.trim().is_empty() {
             break;
         }
-        let read = key_and_value(text, range.start, line)
-            .map_err(|at| if header.lines.is_empty() { Diagnostic::new(at.offset, HEADER_FIRST_HINT) } else { at })?;
+        let read = parse_line(text, range.start, line).map_err(|at| {
+            if header.lines.is_empty() { Diagnostic::new(at.offset, HEADER_FIRST_HINT) } else { at }
+        })?;
         if read.key != LINT {
             check_known_key(&read)?;
         }
-        if !matches!(read.key, "param" | LINT) && header.lines.iter().any(|other| other.key == read.key) {
-            return Err(Diagnostic::new(read.key_offset, format!("duplicate key {}: remove one line", read.key)));
+        if !matches!(read.key, "param" | LINT)
+            && header.lines.iter().any(|other| other.key == read.key)
+        {
+            return Err(Diagnostic::new(
+                read.key_offset,
+                format!("duplicate key {}: remove one line", read.key),
+            ));
         }
         header.end = range.end;
         header.lines.push(read);
@@ -100,7 +107,8 @@ pub fn read(text: &str) -> Result<Header<'_>, Diagnostic> {
 #[must_use]
 pub fn param<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     let lines = read(text).ok()?.lines.into_iter();
-    let mut values = lines.filter(|line| line.key == "param").filter_map(|line| line.value.split_once('='));
+    let mut values =
+        lines.filter(|line| line.key == "param").filter_map(|line| line.value.split_once('='));
     values.find(|(param_name, _)| param_name.trim() == name).map(|(_, value)| value.trim())
 }
 
@@ -112,7 +120,7 @@ pub fn is_valid_param_name(name: &str) -> bool {
 }
 
 /// Returns the byte range of each line, without its line ending.
-fn lines(text: &str) -> impl Iterator<Item = Range<usize>> + '_ {
+fn line_ranges(text: &str) -> impl Iterator<Item = Range<usize>> + '_ {
     let mut at = 0;
     text.split_inclusive('\n').map(move |line| {
         let start = at;
@@ -121,17 +129,28 @@ fn lines(text: &str) -> impl Iterator<Item = Range<usize>> + '_ {
     })
 }
 
-fn key_and_value<'a>(text: &'a str, start: usize, line: &'a str) -> Result<HeaderLine<'a>, Diagnostic> {
+fn parse_line<'a>(
+    text: &'a str,
+    start: usize,
+    line: &'a str,
+) -> Result<HeaderLine<'a>, Diagnostic> {
     let dashes = line.find("--").map_or(0, |at| at + 2);
     let after = &line[dashes..];
     let key_offset = start + dashes + (after.len() - after.trim_start().len());
     let malformed = || {
         // Recognize `-- subject = repository`.
         let intended = after.split_once('=').map(|(key, value)| (key.trim(), value.trim()));
-        let message = match intended.filter(|(key, _)| KEYS.contains(key) || EXTRA_KEYS.contains(key)) {
-            Some((key, value)) => format!("a header line is `-- key: value`: write `-- {key}: {value}`"),
-            None => "a header line is `-- key: value`; end the header with an empty `--` line and put comments after it"
-                .to_owned(),
+        let message = match intended
+            .filter(|(key, _)| KEYS.contains(key) || EXTRA_KEYS.contains(key))
+        {
+            Some((key, value)) => {
+                format!("a header line is `-- key: value`: write `-- {key}: {value}`")
+            }
+            None => {
+                "a header line is `-- key: value`; end the header with an empty `--` line and put \
+                 comments after it"
+                    .to_owned()
+            }
         };
         Diagnostic::new(key_offset, message)
     };
@@ -156,7 +175,10 @@ fn check_known_key(line: &HeaderLine<'_>) -> Result<(), Diagnostic> {
         None => did_you_mean(line.key, keys.by_ref()),
     };
     let near = if near.is_empty() { param_hint(line) } else { near };
-    Err(Diagnostic::new(line.key_offset, format!("unknown key \"{}\"{near} (keys: {all})", line.key)))
+    Err(Diagnostic::new(
+        line.key_offset,
+        format!("unknown key \"{}\"{near} (keys: {all})", line.key),
+    ))
 }
 
 /// Returns a hint for a parameter written as a key, such as `size: 1GiB`.
@@ -171,7 +193,7 @@ fn param_hint(line: &HeaderLine<'_>) -> String {
 /// Rejects known keys after the header, where they would be silently ignored.
 fn reject_late_keys(text: &str, end: usize) -> Result<(), Diagnostic> {
     let mut is_query = false;
-    let after = || lines(text).skip_while(|range| range.end <= end && end > 0);
+    let after = || line_ranges(text).skip_while(|range| range.end <= end && end > 0);
     for range in after() {
         let line = &text[range.clone()];
         let trimmed = line.trim();
@@ -179,7 +201,8 @@ fn reject_late_keys(text: &str, end: usize) -> Result<(), Diagnostic> {
         let at = |key: &str| range.start + line.find(key).unwrap_or(0);
         // No query starts with `#`, but comments in many other formats do.
         if let Some(intended) = trimmed.strip_prefix('#').filter(|_| !is_query) {
-            let message = format!("comments begin with `--`, not #: write `-- {}`", intended.trim());
+            let message =
+                format!("comments begin with `--`, not #: write `-- {}`", intended.trim());
             return Err(Diagnostic::new(at("#"), message));
         }
         match late_key(trimmed) {
@@ -190,9 +213,12 @@ fn reject_late_keys(text: &str, end: usize) -> Result<(), Diagnostic> {
             }
             Some(LINT) if is_comment => {}
             Some(key) if is_comment => {
-                let header_end_hint = if is_query { String::new() } else { header_end_hint(text, after().next()) };
-                let message =
-                    format!("key {key} appears after the end of the header and would be ignored{header_end_hint}");
+                let header_end_hint =
+                    if is_query { String::new() } else { header_end_hint(text, after().next()) };
+                let message = format!(
+                    "key {key} appears after the end of the header and would be \
+                     ignored{header_end_hint}"
+                );
                 return Err(Diagnostic::new(at(key), message));
             }
             Some(key) if !is_query => {
@@ -208,6 +234,7 @@ fn reject_late_keys(text: &str, end: usize) -> Result<(), Diagnostic> {
     Ok(())
 }
 
+/// Returns the header key that a line sets, if it is a known one.
 fn late_key(line: &str) -> Option<&str> {
     let (key, _) = line.trim_start_matches('-').split_once(':')?;
     KEYS.iter().chain(&EXTRA_KEYS).chain(&[LINT]).copied().find(|known| *known == key.trim())
@@ -219,7 +246,9 @@ fn header_end_hint(text: &str, first: Option<Range<usize>>) -> String {
     let number = position(text, range.start).0;
     match text.get(range).unwrap_or_default().trim() {
         "" => format!("; the header ends at empty line {number}: remove that line"),
-        "--" => format!("; the header ends at the empty `--` on line {number}: move the key above that line"),
+        "--" => format!(
+            "; the header ends at the empty `--` on line {number}: move the key above that line"
+        ),
         _ => String::new(),
     }
 }

@@ -1,29 +1,27 @@
 //! Goals: parsing goal files, evaluating them read-only and converting rows to violations.
 //!
 //! A goal is a statement about the fleet, written as a SQL query that returns its violations. This
-//! module parses text into [`Goal`]s and evaluates a [`Goal`] at a timestamp into
+//! crate parses text into [`Goal`]s and evaluates a [`Goal`] at a timestamp into
 //! [`Violation`](trued_model::finding::Violation)s, within time and row limits. It does not depend
-//! on repairs, finding states or the database module's queries.
+//! on repairs, finding states or the `db` crate's queries.
 
-pub mod constant;
+pub mod builtin;
 pub mod contract;
-pub mod draft;
+pub mod diagnostic;
+pub mod dry_run;
 pub mod file;
 pub mod fixture;
 pub mod functions;
 pub mod header;
 pub mod library;
 pub mod lint;
+pub mod overrides;
 pub mod schedule;
 pub mod session;
-pub mod overrides;
-pub mod builtin;
 pub mod sql;
 pub mod sqlstate;
-pub mod summary;
-pub mod diagnostic;
+pub mod template;
 pub mod token;
-pub mod dry_run;
 pub mod value;
 
 pub use file::Goal;

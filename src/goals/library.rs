@@ -4,30 +4,32 @@
 //! the database can prepare it. An invalid or partly written file only sets the goal's error.
 //! Changed files are read twice with a short delay, so that a file being saved is neither loaded
 //! nor considered missing. Hidden files, editor backups and other extensions are ignored.
+//!
+//! Fallback versions of rolled-back goals are shared by all libraries in a process. A library that
+//! never saw the previous version on disk would otherwise have nothing to roll back to.
 
-use super::file::{Goal, MAX_FILE_BYTES, stem, too_long};
-use super::lint;
-use super::session::{GoalError, GoalEvaluator};
-use super::overrides::{self, GoalOverride};
-use super::sqlstate::{FILE, HEADER};
-use super::diagnostic::{whole_file_error, utf8};
-use trued_model::goal::{GoalStatus, SubjectKind};
-use futures::stream::{self, StreamExt as _};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::Instant;
 
-mod fallbacks;
-mod truncation;
-mod repairs;
-mod restore;
-pub mod strays;
+use futures::stream::{self, StreamExt as _};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use trued_model::goal::{GoalStatus, SubjectKind};
+
+use super::diagnostic::{utf8, whole_file_error};
+use super::file::{Goal, MAX_FILE_BYTES, stem, too_long_error};
+use super::lint;
+use super::overrides::{self, GoalOverride};
+use super::session::{GoalError, GoalEvaluator};
+use super::sqlstate::{FILE, HEADER};
+use crate::sqlstate::{self, SYNTAX};
 
 pub use super::builtin::{builtin_goals, write_builtin};
-pub use fallbacks::FallbackVersions;
+
+mod repairs;
 
 /// Maximum number of goal files in a directory. A typical fleet has dozens.
 const MAX_FILES: usize = 1_000;
@@ -63,7 +65,10 @@ impl GoalEntry {
     /// Returns the entry with overrides applied to its active version.
     #[must_use]
     pub fn with_overrides(&self, overrides: &[GoalOverride]) -> Self {
-        let running = self.running.as_ref().map(|goal| Arc::new(overrides::apply_overrides(goal, overrides).0));
+        let running = self
+            .running
+            .as_ref()
+            .map(|goal| Arc::new(overrides::apply_overrides(goal, overrides).0));
         Self { running, ..self.clone() }
     }
 }
@@ -72,12 +77,12 @@ impl GoalEntry {
 #[derive(Debug)]
 pub struct GoalLibrary {
     dir: PathBuf,
-    source: GoalEvaluator,
+    evaluator: GoalEvaluator,
     repairs: RepairSubjects,
     slots: BTreeMap<String, Slot>,
     fallbacks: FallbackVersions,
     removal_grace: Duration,
-    resumed: bool,
+    restored: bool,
     /// When this process first loaded the directory.
     loaded_at: Instant,
 }
@@ -106,12 +111,17 @@ impl GoalLibrary {
     ///
     /// # Errors
     /// Fails if the directory is missing or unreadable.
-    pub async fn load(dir: &Path, source: GoalEvaluator, repairs: RepairSubjects) -> Result<Self, GoalError> {
+    pub async fn load(
+        dir: &Path,
+        evaluator: GoalEvaluator,
+        repairs: RepairSubjects,
+    ) -> Result<Self, GoalError> {
         let (slots, fallbacks) = (BTreeMap::new(), FallbackVersions::default());
-        let (dir, removal_grace, resumed) = (dir.to_owned(), REMOVAL_GRACE_PERIOD, false);
+        let (dir, removal_grace, restored) = (dir.to_owned(), REMOVAL_GRACE_PERIOD, false);
         let loaded_at = Instant::now();
-        let mut library = Self { dir, source, repairs, slots, fallbacks, removal_grace, resumed, loaded_at };
-        let found = library.read().await?;
+        let mut library =
+            Self { dir, evaluator, repairs, slots, fallbacks, removal_grace, restored, loaded_at };
+        let found = library.read_files().await?;
         library.validate_changed(found).await;
         Ok(library)
     }
@@ -122,13 +132,14 @@ impl GoalLibrary {
     /// # Errors
     /// Fails without changing anything if the directory is missing or unreadable.
     pub async fn reload(&mut self) -> Result<bool, GoalError> {
-        let found = self.read().await?;
+        let found = self.read_files().await?;
         if self.is_unchanged(&found) {
             return Ok(false);
         }
         tokio::time::sleep(REREAD_DELAY).await;
-        let mut reread = self.read().await?;
-        let missed = self.handle_missing(|name| !found.contains_key(name) && !reread.contains_key(name));
+        let mut reread = self.read_files().await?;
+        let missed =
+            self.handle_missing(|name| !found.contains_key(name) && !reread.contains_key(name));
         reread.retain(|name, read| found.get(name) == Some(read));
         let changed = self.validate_changed(reread).await;
         Ok(changed || missed)
@@ -143,8 +154,11 @@ impl GoalLibrary {
         for (_, slot) in self.slots.iter_mut().filter(|(name, _)| is_missing(name)) {
             changed |= slot.mark_missing(now, self.removal_grace);
         }
-        let keep = |slot: &Slot| slot.missing_since.is_none_or(|since| now - since < self.removal_grace);
-        self.slots.retain(|_, slot| slot.missing_since.is_none() || (slot.entry.running.is_some() && keep(slot)));
+        let keep =
+            |slot: &Slot| slot.missing_since.is_none_or(|since| now - since < self.removal_grace);
+        self.slots.retain(|_, slot| {
+            slot.missing_since.is_none() || (slot.entry.running.is_some() && keep(slot))
+        });
         changed || self.slots.len() != previous
     }
 
@@ -209,8 +223,11 @@ impl GoalLibrary {
     /// Rolls back a version that has never completed an evaluation, because no static check detects
     /// an endless query. Returns whether it rolled back. The rollback lasts until the file changes.
     pub fn roll_back(&mut self, name: &str, digest: &str, reason: &str) -> bool {
-        let Some(slot) = self.slots.get_mut(name).filter(|slot| slot.runs(digest)) else { return false };
-        let rolled_back = slot.roll_back(format!("{reason}; this version never completed an evaluation"));
+        let Some(slot) = self.slots.get_mut(name).filter(|slot| slot.runs(digest)) else {
+            return false;
+        };
+        let rolled_back =
+            slot.roll_back(format!("{reason}; this version never completed an evaluation"));
         if let Some(running) = slot.entry.running.as_ref().filter(|_| rolled_back) {
             self.fallbacks.put(running);
         }
@@ -239,35 +256,44 @@ impl GoalLibrary {
         };
         let new: Vec<_> = found.into_iter().filter(new).collect();
         // Validate concurrently, so that one unresponsive database does not delay other goals.
-        let (source, repairs) = (&self.source, &self.repairs);
-        let validations: Vec<_> = new.iter().map(|(_, read)| validate_file(read, source, repairs)).collect();
-        let results: Vec<_> = stream::iter(validations).buffered(VALIDATION_CONCURRENCY).collect().await;
+        let (evaluator, repairs) = (&self.evaluator, &self.repairs);
+        let validations: Vec<_> =
+            new.iter().map(|(_, read)| validate_file(read, evaluator, repairs)).collect();
+        let results: Vec<_> =
+            stream::iter(validations).buffered(VALIDATION_CONCURRENCY).collect().await;
         for ((name, read), result) in new.into_iter().zip(results) {
             if let Some(slot) = self.slots.get_mut(&name) {
                 (slot.missing_since, slot.entry.file_missing) = (None, false);
             }
             let entry = GoalEntry { name: name.clone(), ..GoalEntry::default() };
-            let slot =
-                self.slots.entry(name).or_insert(Slot { entry, validated: None, previous: None, missing_since: None });
+            let slot = self.slots.entry(name).or_insert(Slot {
+                entry,
+                validated: None,
+                previous: None,
+                missing_since: None,
+            });
             if slot.entry.running.is_none() {
-                changed |= slot.activate_unvalidated(&read, &self.source, &result);
+                changed |= slot.activate_unvalidated(&read, &self.evaluator, &result);
             }
-            let result = truncation::reject_truncated(result, slot.entry.running.as_deref());
+            let result = reject_truncated(result, slot.entry.running.as_deref());
             changed |= slot.apply_result(read, result);
         }
         changed
     }
 
-    async fn read(&self) -> Result<BTreeMap<String, GoalFile>, GoalError> {
-        let files = list(&self.dir).await.map_err(|error| GoalError {
+    /// Reads the goal files by goal name. A variant for this engine replaces the generic file.
+    async fn read_files(&self) -> Result<BTreeMap<String, GoalFile>, GoalError> {
+        let files = list_goal_files(&self.dir).await.map_err(|error| GoalError {
             message: format!("goals directory {}: {error}", self.dir.display()),
             is_definition_error: false,
             timed_out: false,
         })?;
-        let engine = self.source.engine();
+        let engine = self.evaluator.engine();
         let mut found = BTreeMap::new();
         for path in files {
-            let Some((name, variant)) = stem(&path).map(|(name, variant)| (name.to_owned(), variant)) else {
+            let Some((name, variant)) =
+                stem(&path).map(|(name, variant)| (name.to_owned(), variant))
+            else {
                 continue;
             };
             match variant {
@@ -278,12 +304,12 @@ impl GoalLibrary {
                     found.entry(name).or_insert(GoalFile::Unreadable { path, reason });
                 }
                 Some(_) => {
-                    found.insert(name, open(path).await);
+                    found.insert(name, read_goal_file(path).await);
                 }
                 None => {
                     let own = self.dir.join(format!("{name}.{}.sql", engine.as_str()));
                     if !matches!(tokio::fs::try_exists(&own).await, Ok(true)) {
-                        found.insert(name, open(path).await);
+                        found.insert(name, read_goal_file(path).await);
                     }
                 }
             }
@@ -298,12 +324,17 @@ impl Slot {
     }
 
     fn sync_states(&mut self, state: &GoalStatus, fallback: Option<Arc<Goal>>) {
-        let runs = |digest: &Option<String>| digest.as_ref().is_some_and(|digest| self.runs(digest));
+        let runs =
+            |digest: &Option<String>| digest.as_ref().is_some_and(|digest| self.runs(digest));
         let matches_state = |goal: &Arc<Goal>| state.digest.as_ref() == Some(&goal.digest);
         if runs(&state.completed_digest) {
             self.previous = None;
         } else if runs(&state.rolled_back_digest)
-            && let Some(previous) = self.previous.clone().filter(matches_state).or_else(|| fallback.filter(matches_state))
+            && let Some(previous) = self
+                .previous
+                .clone()
+                .filter(matches_state)
+                .or_else(|| fallback.filter(matches_state))
         {
             self.previous = Some(previous);
             self.roll_back(state.file_error.clone().unwrap_or_default());
@@ -313,18 +344,26 @@ impl Slot {
     fn roll_back(&mut self, error: String) -> bool {
         let Some(previous) = self.previous.take() else { return false };
         self.entry.error = Some(error);
-        self.entry.rolled_back = self.entry.running.replace(previous).map(|edit| edit.digest.clone());
+        self.entry.rolled_back =
+            self.entry.running.replace(previous).map(|edit| edit.digest.clone());
         true
     }
 
     /// Activates a goal whose external database has been unavailable since startup. Its evaluations
     /// then report it as unknown instead of leaving a stale state. It is validated when the
     /// database returns.
-    fn activate_unvalidated(&mut self, read: &GoalFile, source: &GoalEvaluator, result: &Result<Goal, GoalError>) -> bool {
-        let (Err(GoalError { is_definition_error: false, .. }), GoalFile::Text { path, text }) = (result, read) else {
+    fn activate_unvalidated(
+        &mut self,
+        read: &GoalFile,
+        evaluator: &GoalEvaluator,
+        result: &Result<Goal, GoalError>,
+    ) -> bool {
+        let (Err(GoalError { is_definition_error: false, .. }), GoalFile::Text { path, text }) =
+            (result, read)
+        else {
             return false;
         };
-        let Ok(goal) = Goal::parse(path, text, source.engine_of(text)) else { return false };
+        let Ok(goal) = Goal::parse(path, text, evaluator.engine_of(text)) else { return false };
         if goal.uses_fleet_database() {
             return false;
         }
@@ -358,10 +397,16 @@ impl Slot {
 }
 
 /// Validates a file: parses it, checks its repair and prepares it on the database.
-async fn validate_file(read: &GoalFile, source: &GoalEvaluator, repairs: &RepairSubjects) -> Result<Goal, GoalError> {
+async fn validate_file(
+    read: &GoalFile,
+    evaluator: &GoalEvaluator,
+    repairs: &RepairSubjects,
+) -> Result<Goal, GoalError> {
     match read {
-        GoalFile::Text { path, text } => check(path, text, source, repairs).await,
-        GoalFile::Unreadable { reason, .. } => Err(GoalError { message: reason.clone(), is_definition_error: true, timed_out: false }),
+        GoalFile::Text { path, text } => check(path, text, evaluator, repairs).await,
+        GoalFile::Unreadable { reason, .. } => {
+            Err(GoalError { message: reason.clone(), is_definition_error: true, timed_out: false })
+        }
     }
 }
 
@@ -369,18 +414,24 @@ async fn validate_file(read: &GoalFile, source: &GoalEvaluator, repairs: &Repair
 ///
 /// # Errors
 /// Returns the file, line and column. The definition is not blamed if the database was unavailable.
-pub async fn check(path: &Path, text: &str, source: &GoalEvaluator, repairs: &RepairSubjects) -> Result<Goal, GoalError> {
-    validate_goal(Goal::parse(path, text, source.engine_of(text))?, source, repairs).await
+pub async fn check(
+    path: &Path,
+    text: &str,
+    evaluator: &GoalEvaluator,
+    repairs: &RepairSubjects,
+) -> Result<Goal, GoalError> {
+    validate_goal(Goal::parse(path, text, evaluator.engine_of(text))?, evaluator, repairs).await
 }
 
 /// Checks a parsed goal against the known repairs and the database.
-async fn validate_goal(goal: Goal, source: &GoalEvaluator, repairs: &RepairSubjects) -> Result<Goal, GoalError> {
+async fn validate_goal(
+    goal: Goal,
+    evaluator: &GoalEvaluator,
+    repairs: &RepairSubjects,
+) -> Result<Goal, GoalError> {
     check_repair(&goal, repairs)?;
-    if let Some(message) = lint::blocking_error(&goal, source.engine_of(&goal.text)) {
-        return Err(GoalError { message, is_definition_error: true, timed_out: false });
-    }
-    source.check(&goal).await?;
-    let engine = source.engine_of(&goal.text);
+    evaluator.check(&goal).await?;
+    let engine = evaluator.engine_of(&goal.text);
     Ok(lint::guard_unconditional(goal, engine))
 }
 
@@ -389,7 +440,11 @@ fn check_repair(goal: &Goal, repairs: &RepairSubjects) -> Result<(), GoalError> 
     let Some(repair) = &goal.repair else { return Ok(()) };
     let reject = |message: String| {
         let at = goal.text.find("repair:").unwrap_or(0);
-        Err(GoalError { message: goal.format_error(at, format!("{message} ({HEADER})")), is_definition_error: true, timed_out: false })
+        Err(GoalError {
+            message: goal.format_error(at, format!("{message} ({HEADER})")),
+            is_definition_error: true,
+            timed_out: false,
+        })
     };
     match repairs.get(repair) {
         None => {
@@ -417,7 +472,7 @@ pub fn is_goal_file(path: &Path) -> bool {
 }
 
 /// Lists the goal files in a directory, sorted by name.
-async fn list(dir: &Path) -> io::Result<Vec<PathBuf>> {
+async fn list_goal_files(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut entries = tokio::fs::read_dir(dir).await?;
     let mut files = Vec::new();
     while let Some(entry) = entries.next_entry().await? {
@@ -432,20 +487,185 @@ async fn list(dir: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-async fn open(path: PathBuf) -> GoalFile {
+async fn read_goal_file(path: PathBuf) -> GoalFile {
     let max_bytes = u64::try_from(MAX_FILE_BYTES).unwrap_or(u64::MAX);
     let io_error = |error: io::Error| {
-        whole_file_error(&path, &error.to_string(), FILE, "check any symlink target and the file's permissions")
+        whole_file_error(
+            &path,
+            &error.to_string(),
+            FILE,
+            "check any symlink target and the file's permissions",
+        )
     };
     let read = async {
         if tokio::fs::metadata(&path).await.map_err(io_error)?.len() > max_bytes {
-            return Err(too_long().in_file(&path, ""));
+            return Err(too_long_error().in_file(&path, ""));
         }
         utf8(&path, tokio::fs::read(&path).await.map_err(io_error)?)
     };
     match read.await {
         Ok(text) => GoalFile::Text { path, text },
         Err(error) => GoalFile::Unreadable { path, reason: error.to_string() },
+    }
+}
+
+/// The latest fallback version of each goal. Clones share state.
+#[derive(Debug, Clone, Default)]
+pub struct FallbackVersions(Arc<Mutex<BTreeMap<String, Arc<Goal>>>>);
+
+impl FallbackVersions {
+    fn put(&self, goal: &Arc<Goal>) {
+        let mut all = self.0.lock();
+        all.insert(goal.name.clone(), Arc::clone(goal));
+    }
+
+    fn get(&self, name: &str) -> Option<Arc<Goal>> {
+        self.0.lock().get(name).cloned()
+    }
+
+    fn is_empty(&self) -> bool {
+        self.0.lock().is_empty()
+    }
+}
+
+/// Rejects a valid definition that has lost the previous version's ending. Without its `WHERE`
+/// clause it would return everything.
+fn reject_truncated(
+    result: Result<Goal, GoalError>,
+    previous: Option<&Goal>,
+) -> Result<Goal, GoalError> {
+    match (result, previous) {
+        (Ok(goal), Some(previous)) if is_truncated(&goal, previous) => {
+            let problem = "the final semicolon is missing: the file may be truncated";
+            let message = sqlstate::message(problem, SYNTAX, "end it with a semicolon");
+            Err(GoalError {
+                message: goal.format_error(goal.text.len(), message),
+                is_definition_error: true,
+                timed_out: false,
+            })
+        }
+        (result, _) => result,
+    }
+}
+
+fn is_truncated(goal: &Goal, previous: &Goal) -> bool {
+    let ends = |goal: &Goal| goal.text.trim_end().ends_with(';');
+    let is_cut = || previous.text.starts_with(&*goal.text) || lint::has_unused_param(goal);
+    ends(previous) && !ends(goal) && is_cut()
+}
+
+impl GoalLibrary {
+    /// Whether stored versions have yet to be restored with [`Self::restore`].
+    #[must_use]
+    pub const fn needs_restore(&self) -> bool {
+        !self.restored
+    }
+
+    /// Returns the goals that have no active version.
+    #[must_use]
+    pub fn inactive(&self) -> Vec<String> {
+        self.entries()
+            .filter(|entry| entry.running.is_none())
+            .map(|entry| entry.name.clone())
+            .collect()
+    }
+
+    /// Returns the goals that are in the database but have no file.
+    #[must_use]
+    pub fn goals_without_file(&self, known: &[GoalStatus]) -> Vec<String> {
+        let names = known.iter().map(|state| &state.goal);
+        names.filter(|name| !self.slots.contains_key(*name)).cloned().collect()
+    }
+
+    /// Restores the definitions that ran before the restart, given by name in `stored`.
+    ///
+    /// A goal without an active version uses its stored definition and keeps its error. For other
+    /// goals the stored definition becomes the fallback for [`Self::sync_states`]. A goal without a
+    /// file gets the usual grace period. Definitions that are no longer valid are skipped. If the
+    /// database is unavailable, the restore must be repeated.
+    pub async fn restore(&mut self, stored: &BTreeMap<String, String>) {
+        let mut complete = true;
+        for (name, text) in stored {
+            let path = self.slots.get(name).and_then(Slot::path);
+            let path = path.unwrap_or_else(|| self.dir.join(format!("{name}.sql")));
+            // Boxed to keep the startup future small.
+            let result =
+                Box::pin(validate_stored(&path, text, &self.evaluator, &self.repairs)).await;
+            let goal = match result {
+                Ok(goal) => Arc::new(goal),
+                Err(GoalError { is_definition_error: true, .. }) => continue,
+                Err(_) => {
+                    complete = false;
+                    // Keep the goal, because declaring the goals without it would close its
+                    // findings.
+                    match Goal::parse(&path, text, self.evaluator.engine_of(text)) {
+                        Ok(goal) if !self.slots.contains_key(name) => Arc::new(goal),
+                        _ => continue,
+                    }
+                }
+            };
+            match self.slots.get_mut(name) {
+                Some(slot) if slot.entry.running.is_none() => slot.entry.running = Some(goal),
+                Some(_) => self.fallbacks.put(&goal),
+                // After this time, the file must have disappeared while this process was running,
+                // and its grace period is over.
+                None if self.loaded_at.elapsed() < self.removal_grace => {
+                    self.slots.insert(name.clone(), Slot::without_file(goal, self.removal_grace));
+                }
+                None => {}
+            }
+        }
+        self.restored = complete;
+    }
+}
+
+/// Returns the error for a goal whose file is missing.
+fn missing_file_error(running: Option<&Goal>, after: Duration) -> String {
+    let path = running.map_or(Path::new(""), |goal| &goal.path);
+    let minutes = after.as_secs() / 60;
+    let hint = format!(
+        "the goal will be removed after {minutes} minutes; if that is intended, no action is \
+         needed"
+    );
+    crate::diagnostic::whole_file_error(path, "the file is missing", FILE, &hint).to_string()
+}
+
+async fn validate_stored(
+    path: &Path,
+    text: &str,
+    evaluator: &GoalEvaluator,
+    repairs: &RepairSubjects,
+) -> Result<Goal, GoalError> {
+    validate_goal(Goal::parse(path, text, evaluator.engine_of(text))?, evaluator, repairs).await
+}
+
+impl Slot {
+    /// Creates the slot for a goal that ran before the restart and no longer has a file.
+    fn without_file(goal: Arc<Goal>, removal_grace: Duration) -> Self {
+        let entry =
+            GoalEntry { name: goal.name.clone(), running: Some(goal), ..GoalEntry::default() };
+        let mut slot = Self { entry, validated: None, previous: None, missing_since: None };
+        slot.mark_missing(Instant::now(), removal_grace);
+        slot
+    }
+
+    /// Marks the file as missing. Returns `false` if it was already marked.
+    fn mark_missing(&mut self, now: Instant, removal_grace: Duration) -> bool {
+        self.validated = None;
+        if self.missing_since.is_some() {
+            return false;
+        }
+        (self.missing_since, self.entry.file_missing) = (Some(now), true);
+        self.entry.error = Some(missing_file_error(self.entry.running.as_deref(), removal_grace));
+        true
+    }
+
+    /// Returns the path of the last validated file.
+    fn path(&self) -> Option<PathBuf> {
+        let path = |read: &GoalFile| match read {
+            GoalFile::Text { path, .. } | GoalFile::Unreadable { path, .. } => path.clone(),
+        };
+        self.validated.as_ref().map(path)
     }
 }
 

@@ -3,16 +3,16 @@
 //!
 //! A `-- lint: ignore ID reason` comment line suppresses a warning. The reason is required, and
 //! unnecessary ignores are reported. Safety rules cannot be ignored. Rules inspect the query's
-//! tokens and its plan. Lints do not block a goal from running, except for errors that SQLite fails
-//! to reject (see [`blocking_error`]).
+//! tokens and its plan. Lints never stop a goal from running.
 
+use super::diagnostic::{Diagnostic, did_you_mean};
 use super::file::BreakerSetting;
 use super::session::plan::QueryPlan;
-use super::sqlstate::{self, DATATYPE, NULL};
-use super::diagnostic::{Diagnostic, did_you_mean};
-use super::{SqlEngine, Goal, header};
+use super::{Goal, SqlEngine, header};
+use serde::Serialize;
 use trued_model::goal::SubjectKind;
-use serde::{Deserialize, Serialize};
+
+pub use trued_api_types::{LintWarning, SuppressedWarning};
 
 mod rules;
 
@@ -29,29 +29,39 @@ pub struct LintRule {
     pub fix: &'static str,
 }
 
-const fn rule(id: &'static str, safety: bool, why: &'static str, fix: &'static str) -> LintRule {
-    LintRule { id, safety, rationale: why, fix }
+const fn rule(
+    id: &'static str,
+    safety: bool,
+    rationale: &'static str,
+    fix: &'static str,
+) -> LintRule {
+    LintRule { id, safety, rationale, fix }
 }
 
 /// All rules. Limited to a dozen so that each stays worth reading.
-pub const RULES: [LintRule; 12] = [
+pub const RULES: [LintRule; 11] = [
     rule(
         "no-condition",
         true,
-        "a goal with a repair and no condition returns everything, and everything would be repaired",
+        "a goal with a repair and no condition returns everything, and everything would be \
+         repaired",
         "add a WHERE, HAVING or ON clause that defines a violation",
     ),
     rule(
         "limit-order",
         true,
-        "LIMIT without ORDER BY returns arbitrary rows, so findings would close and reopen on every evaluation",
+        "LIMIT without ORDER BY returns arbitrary rows, so findings would close and reopen on \
+         every evaluation",
         "add ORDER BY with the subject's columns last",
     ),
     rule(
         "limit-recheck",
         false,
-        "the goal is rechecked for one subject before each repair: a LIMIT computes the whole result first, and a full scan of a large table takes seconds, thousands of times over",
-        "add `-- recheck: SELECT 1 FROM … WHERE … = :subject` that finds the subject by index; if that is impossible, explain with `-- lint: ignore limit-recheck REASON`",
+        "the goal is rechecked for one subject before each repair: a LIMIT computes the whole \
+         result first, and a full scan of a large table takes seconds, thousands of times over",
+        "add `-- recheck: SELECT 1 FROM … \
+         WHERE … = :subject` that finds the subject by index; if that is impossible, explain with \
+         `-- lint: ignore limit-recheck REASON`",
     ),
     rule(
         "select-star",
@@ -78,16 +88,10 @@ pub const RULES: [LintRule; 12] = [
         "use the parameter as :name, add a `repair` if the goal should repair, or remove the line",
     ),
     rule(
-        "other-kind",
+        "enum-value",
         false,
-        "a comparison with a mismatched type or an impossible value runs silently or fails on PostgreSQL, so the goal would always be met, return everything, or be unknown",
-        "compare values of the same type; a parameter's type follows from its value: 7d, 1GiB, 20%, or quoted text",
-    ),
-    rule(
-        "odd-condition",
-        false,
-        "the condition is always true, never true (like `= NULL`, or NOT IN when the subquery returns NULL), or groups unexpectedly, so the goal would always be met or report false violations",
-        "write IS NULL or IS NOT NULL; replace NOT IN with NOT EXISTS; group conditions with parentheses",
+        "a comparison with a value that the column never has gives the same result for every row",
+        "use one of the listed values",
     ),
     rule(
         "union-distinct",
@@ -99,30 +103,19 @@ pub const RULES: [LintRule; 12] = [
         "summary-sentence",
         false,
         "the summary is displayed as a statement that is true when the goal is met",
-        "write a sentence that starts with a capital letter and ends with a full stop; `:name` is replaced by that parameter's value",
+        "write a sentence that starts with a capital letter and ends with a full stop; `:name` is \
+         replaced by that parameter's value",
     ),
     rule(
         "large-scan",
         false,
-        "every evaluation scans a table that grows with the fleet, which takes seconds at a million repositories",
-        "filter on an indexed column (in_sync, state, miscounted), join `suspect`, or evaluate at most hourly with a line such as `-- schedule: 0 45 * * * *`; if that is impossible, explain with `-- lint: ignore large-scan REASON`",
+        "every evaluation scans a table that grows with the fleet, which takes seconds at a \
+         million repositories",
+        "filter on an indexed column (in_sync, state, miscounted), join `candidates`, or evaluate \
+         at most hourly with a line such as `-- schedule: 0 45 * * * *`; if that is impossible, \
+         explain with `-- lint: ignore large-scan REASON`",
     ),
 ];
-
-/// A lint warning about a goal.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct LintWarning {
-    /// Rule ID, or `lint` for a problem with a `-- lint:` directive.
-    pub id: String,
-    /// Position and description, such as `goals/x.sql:7:12: …`.
-    pub message: String,
-    /// Rationale for the rule.
-    pub rationale: String,
-    /// Suggested fix.
-    pub fix: String,
-    /// Whether this warning fails the check.
-    pub fatal: bool,
-}
 
 /// Lints a goal and returns the warnings in rule order. Rules that need a plan are skipped without
 /// one.
@@ -130,20 +123,28 @@ pub struct LintWarning {
 pub fn lint(goal: &Goal, engine: SqlEngine, plan: Option<&QueryPlan>) -> Vec<LintWarning> {
     let end = header::read(&goal.text).map_or(0, |header| header.end);
     let found = rules::run_rules(goal, engine, end, plan);
-    let (ignores, mut warnings) = ignores(goal);
+    let (ignores, mut warnings) = parse_ignores(goal);
     for (id, at) in &found {
         let Some(rule) = RULES.iter().find(|rule| rule.id == *id) else { continue };
         if rule.safety || !ignores.iter().any(|ignore| ignore.id == *id) {
-            warnings.push(warning(goal, rule.id, at.clone(), rule.rationale, rule.fix, rule.safety));
+            warnings.push(build_warning(
+                goal,
+                rule.id,
+                at.clone(),
+                rule.rationale,
+                rule.fix,
+                rule.safety,
+            ));
         }
     }
     // A condition that is never true has no meaningful plan, so scans only show once it is fixed.
     let has_suspect_condition = found.iter().any(|(id, _)| CORRECTNESS_RULES.contains(id));
-    let needs_plan = |id: &str| PLAN_RULES.contains(&id) && (plan.is_none() || has_suspect_condition);
+    let needs_plan =
+        |id: &str| PLAN_RULES.contains(&id) && (plan.is_none() || has_suspect_condition);
     for ignore in ignores.iter().filter(|ignore| !needs_plan(ignore.id)) {
         if !found.iter().any(|(id, _)| *id == ignore.id) {
             let at = Diagnostic::new(ignore.at, format!("`ignore {}` is unnecessary", ignore.id));
-            warnings.push(warning(
+            warnings.push(build_warning(
                 goal,
                 "lint",
                 at,
@@ -157,12 +158,15 @@ pub fn lint(goal: &Goal, engine: SqlEngine, plan: Option<&QueryPlan>) -> Vec<Lin
 }
 
 /// Rules that indicate that a goal returns different rows than intended.
-const CORRECTNESS_RULES: [&str; 2] = ["other-kind", "odd-condition"];
+const CORRECTNESS_RULES: [&str; 1] = ["enum-value"];
 
 /// Returns the warnings that suggest the goal returns different rows than intended.
 #[must_use]
 pub fn correctness_warnings(goal: &Goal, engine: SqlEngine) -> Vec<LintWarning> {
-    lint(goal, engine, None).into_iter().filter(|warning| CORRECTNESS_RULES.contains(&warning.id.as_str())).collect()
+    lint(goal, engine, None)
+        .into_iter()
+        .filter(|warning| CORRECTNESS_RULES.contains(&warning.id.as_str()))
+        .collect()
 }
 
 /// Requires operator approval for every finding of a goal that has a repair but no condition,
@@ -171,30 +175,13 @@ pub fn correctness_warnings(goal: &Goal, engine: SqlEngine) -> Vec<LintWarning> 
 #[must_use]
 pub fn guard_unconditional(goal: Goal, engine: SqlEngine) -> Goal {
     let header = header::read(&goal.text);
-    let (end, sets_breaker) =
-        header.map_or((0, true), |all| (all.end, all.lines.iter().any(|line| line.key == "brake")));
+    let (end, sets_breaker) = header
+        .map_or((0, true), |all| (all.end, all.lines.iter().any(|line| line.key == "breaker")));
     let repairs_fleet = goal.repair.is_some() && goal.subject != SubjectKind::Key;
     if sets_breaker || !repairs_fleet || !rules::returns_everything(&goal, engine, end) {
         return goal;
     }
     Goal { circuit_breaker: BreakerSetting::Above { count: Some(0), share: None }, ..goal }
-}
-
-/// Returns an error for a goal that the engine would run but that must not run. That covers
-/// comparing a number with text or anything with `NULL`, which matches all rows or none, and using
-/// a count as the subject. Ignore directives apply.
-#[must_use]
-pub fn blocking_error(goal: &Goal, engine: SqlEngine) -> Option<String> {
-    let end = header::read(&goal.text).map_or(0, |header| header.end);
-    let (ignores, _) = ignores(goal);
-    let is_ignored = |id: &str| ignores.iter().any(|ignore| ignore.id == id);
-    let (id, at) = rules::blocking_errors(goal, engine, end).into_iter().find(|(id, _)| !is_ignored(id))?;
-    let (what, code) = match id {
-        "other-kind" => ("a number is compared with text", DATATYPE),
-        "odd-condition" => ("a comparison with NULL is never true", NULL),
-        _ => ("the subject column does not identify a subject", DATATYPE),
-    };
-    Some(goal.format_error(at.offset, sqlstate::said(what, code, &at.message)))
 }
 
 /// Whether a goal declares a parameter that none of its queries uses.
@@ -208,12 +195,18 @@ const PLAN_RULES: [&str; 2] = ["large-scan", "limit-recheck"];
 
 /// Returns the plan-related warnings of [`lint`], and those that the file suppresses.
 #[must_use]
-pub fn lint_plan(goal: &Goal, engine: SqlEngine, plan: &QueryPlan) -> (Vec<LintWarning>, Vec<SuppressedWarning>) {
+pub fn lint_plan(
+    goal: &Goal,
+    engine: SqlEngine,
+    plan: &QueryPlan,
+) -> (Vec<LintWarning>, Vec<SuppressedWarning>) {
     let mut warnings = lint(goal, engine, Some(plan));
     warnings.retain(|entry| PLAN_RULES.contains(&entry.id.as_str()));
     let end = header::read(&goal.text).map_or(0, |header| header.end);
-    let (ignores, _) = ignores(goal);
-    let found = rules::run_rules(goal, engine, end, Some(plan)).into_iter().filter(|(id, _)| PLAN_RULES.contains(id));
+    let (ignores, _) = parse_ignores(goal);
+    let found = rules::run_rules(goal, engine, end, Some(plan))
+        .into_iter()
+        .filter(|(id, _)| PLAN_RULES.contains(id));
     let suppressed = found.filter_map(|(id, at)| {
         let ignore = ignores.iter().find(|ignore| ignore.id == id)?;
         Some(SuppressedWarning { message: at.message, reason: ignore.reason.clone() })
@@ -221,15 +214,7 @@ pub fn lint_plan(goal: &Goal, engine: SqlEngine, plan: &QueryPlan) -> (Vec<LintW
     (warnings, suppressed.collect())
 }
 
-/// A lint warning that the goal file suppresses.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct SuppressedWarning {
-    /// The suppressed warning.
-    pub message: String,
-    /// The reason given in the file.
-    pub reason: String,
-}
-
+/// A `-- lint: ignore ID reason` line and its byte offset.
 struct IgnoreDirective {
     id: &'static str,
     at: usize,
@@ -237,32 +222,47 @@ struct IgnoreDirective {
 }
 
 /// Parses a file's ignore directives. Also returns warnings for malformed ones.
-fn ignores(goal: &Goal) -> (Vec<IgnoreDirective>, Vec<LintWarning>) {
+fn parse_ignores(goal: &Goal) -> (Vec<IgnoreDirective>, Vec<LintWarning>) {
     let (mut ignores, mut warnings) = (Vec::new(), Vec::new());
     let mut at = 0;
     for line in goal.text.split_inclusive('\n') {
         let start = at;
         at += line.len();
-        let Some(rest) =
-            line.trim().strip_prefix("--").map(str::trim).and_then(|rest| rest.strip_prefix("lint:"))
+        let Some(rest) = line
+            .trim()
+            .strip_prefix("--")
+            .map(str::trim)
+            .and_then(|rest| rest.strip_prefix("lint:"))
         else {
             continue;
         };
-        match ignore(rest.trim()) {
-            Ok((id, reason)) => ignores.push(IgnoreDirective { id, at: start, reason: reason.to_owned() }),
+        match parse_ignore(rest.trim()) {
+            Ok((id, reason)) => {
+                ignores.push(IgnoreDirective { id, at: start, reason: reason.to_owned() });
+            }
             Err(message) => {
-                let (why, fix) =
-                    ("an ignore directive needs a rule ID and a reason", "write `-- lint: ignore ID reason`");
-                warnings.push(warning(goal, "lint", Diagnostic::new(start, message), why, fix, true));
+                let (rationale, fix) = (
+                    "an ignore directive needs a rule ID and a reason",
+                    "write `-- lint: ignore ID reason`",
+                );
+                warnings.push(build_warning(
+                    goal,
+                    "lint",
+                    Diagnostic::new(start, message),
+                    rationale,
+                    fix,
+                    true,
+                ));
             }
         }
     }
     (ignores, warnings)
 }
 
-fn ignore(text: &str) -> Result<(&'static str, &str), String> {
+fn parse_ignore(text: &str) -> Result<(&'static str, &str), String> {
     let rest = text.strip_prefix("ignore").map(str::trim_start);
-    let rest = rest.ok_or_else(|| format!("`lint: {text}` is not of the form `lint: ignore ID reason`"))?;
+    let rest =
+        rest.ok_or_else(|| format!("`lint: {text}` is not of the form `lint: ignore ID reason`"))?;
     let (id, reason) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
     let known = RULES.iter().find(|rule| rule.id == id).ok_or_else(|| {
         let near = did_you_mean(id, RULES.iter().map(|rule| rule.id));
@@ -277,9 +277,22 @@ fn ignore(text: &str) -> Result<(&'static str, &str), String> {
     Ok((known.id, reason.trim()))
 }
 
-fn warning(goal: &Goal, id: &str, at: Diagnostic, why: &str, fix: &str, refused: bool) -> LintWarning {
+fn build_warning(
+    goal: &Goal,
+    id: &str,
+    at: Diagnostic,
+    rationale: &str,
+    fix: &str,
+    fatal: bool,
+) -> LintWarning {
     let message = goal.format_error(at.offset, at.message);
-    LintWarning { id: id.to_owned(), message, rationale: why.to_owned(), fix: fix.to_owned(), fatal: refused }
+    LintWarning {
+        id: id.to_owned(),
+        message,
+        rationale: rationale.to_owned(),
+        fix: fix.to_owned(),
+        fatal,
+    }
 }
 
 #[cfg(test)]

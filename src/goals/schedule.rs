@@ -1,22 +1,22 @@
 //! Computes when a goal is due: its cron schedule plus a stable per-goal offset. Performs no I/O.
 
 use super::Goal;
-use trued_model::Millis;
-use trued_model::rng;
 use chrono::{DateTime, Utc};
 use cron::Schedule;
 use std::str::FromStr as _;
+use trued_model::rng;
+use trued_model::{DurationMs, Timestamp};
 
 /// Schedule for goals that specify none, unless the configuration overrides it.
 pub const DEFAULT_SCHEDULE: &str = "0 */2 * * * *";
 
 /// Offsets are at most the period divided by this value.
-const SPREAD_DIVISOR: Millis = 4;
+const SPREAD_DIVISOR: i64 = 4;
 /// Maximum offset, so that results appear soon after the scheduled time.
-const MAX_SPREAD: Millis = 10_000;
-/// Maximum delay of maintenance goals relative to other goals (decision 0036).
-const MAX_STAGGER: Millis = 60_000;
-const HOUR: Millis = 3_600_000;
+const MAX_SPREAD: DurationMs = 10_000;
+/// Maximum delay of maintenance goals relative to other goals (decision 0010).
+const MAX_STAGGER: DurationMs = 60_000;
+const HOUR: DurationMs = 3_600_000;
 
 /// Returns the default schedule. A test ensures that it is never `None`.
 #[must_use]
@@ -28,15 +28,15 @@ pub fn default() -> Option<Schedule> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NextRun {
     /// When the evaluation is due.
-    pub at: Millis,
+    pub at: Timestamp,
     /// Interval to the following evaluation.
-    pub period: Millis,
+    pub period: DurationMs,
 }
 
 impl NextRun {
     /// Returns the fallback of one hour from `now`.
     #[must_use]
-    pub const fn hourly(now: Millis) -> Self {
+    pub const fn hourly(now: Timestamp) -> Self {
         Self { at: now + HOUR, period: HOUR }
     }
 }
@@ -57,15 +57,24 @@ impl<'a> Timetable<'a> {
     /// whose repair is in `maintenance` are staggered between the others, unless they set their own
     /// schedule.
     #[must_use]
-    pub fn for_goal(goal: &'a Goal, default_schedule: Option<&'a Schedule>, maintenance: &[&str]) -> Option<Self> {
-        let is_maintenance = goal.repair.as_deref().is_some_and(|repair| maintenance.contains(&repair));
+    pub fn for_goal(
+        goal: &'a Goal,
+        default_schedule: Option<&'a Schedule>,
+        maintenance: &[&str],
+    ) -> Option<Self> {
+        let is_maintenance =
+            goal.repair.as_deref().is_some_and(|repair| maintenance.contains(&repair));
         let schedule = goal.schedule.as_ref().or(default_schedule)?;
-        Some(Self { schedule, goal: &goal.name, staggered: is_maintenance && goal.schedule.is_none() })
+        Some(Self {
+            schedule,
+            goal: &goal.name,
+            staggered: is_maintenance && goal.schedule.is_none(),
+        })
     }
 
     /// Returns the first due time after `now`. An exhausted schedule falls back to one hour.
     #[must_use]
-    pub fn next(self, now: Millis) -> NextRun {
+    pub fn next(self, now: Timestamp) -> NextRun {
         let mut times = self.after(now);
         match (times.next(), times.next()) {
             (Some(at), second) => NextRun { at, period: second.map_or(HOUR, |second| second - at) },
@@ -75,27 +84,31 @@ impl<'a> Timetable<'a> {
 
     /// Counts the due times missed between two timestamps, up to 1,000.
     #[must_use]
-    pub fn missed(self, from: Millis, until: Millis) -> u64 {
+    pub fn missed(self, from: Timestamp, until: Timestamp) -> u64 {
         const MAX_MISSED: usize = 1_000;
         self.after(from).take(MAX_MISSED).take_while(|at| *at <= until).count() as u64
     }
 
     /// Returns the due times after `now`.
-    pub fn after(self, now: Millis) -> impl Iterator<Item = Millis> + 'a {
-        let period = period(self.schedule, now);
-        let offset = offset(self.goal, period) + if self.staggered { delay(period) } else { 0 };
+    pub fn after(self, now: Timestamp) -> impl Iterator<Item = Timestamp> + 'a {
+        let period = schedule_period(self.schedule, now);
+        let offset =
+            goal_offset(self.goal, period) + if self.staggered { stagger_delay(period) } else { 0 };
         // Subtract the offset first, because it belongs to the preceding scheduled time.
-        self.schedule.after(&to_datetime(now - offset)).map(move |at| at.timestamp_millis() + offset)
+        self.schedule
+            .after(&to_datetime(now - offset))
+            .map(move |at| at.timestamp_millis() + offset)
     }
 }
 
 /// Returns half the period, capped. Returns zero for periods so short that all goals run close
 /// together anyway.
-fn delay(period: Millis) -> Millis {
+fn stagger_delay(period: DurationMs) -> DurationMs {
     if period / 2 > MAX_SPREAD { (period / 2).min(MAX_STAGGER) } else { 0 }
 }
 
-fn period(schedule: &Schedule, now: Millis) -> Millis {
+/// Returns the interval between the next two scheduled times, or zero if there are fewer.
+fn schedule_period(schedule: &Schedule, now: Timestamp) -> DurationMs {
     let mut times = schedule.after(&to_datetime(now)).map(|at| at.timestamp_millis());
     match (times.next(), times.next()) {
         (Some(first), Some(second)) => second - first,
@@ -103,13 +116,15 @@ fn period(schedule: &Schedule, now: Millis) -> Millis {
     }
 }
 
-fn offset(goal: &str, period: Millis) -> Millis {
+/// Derives a stable offset from the goal's name, so that goals on one schedule do not all start at
+/// once.
+fn goal_offset(goal: &str, period: DurationMs) -> DurationMs {
     let spread = (period / SPREAD_DIVISOR).clamp(0, MAX_SPREAD);
     let hash = rng::stable_hash(goal);
     i64::try_from(hash % u64::try_from(spread + 1).unwrap_or(1)).unwrap_or(0)
 }
 
-fn to_datetime(at: Millis) -> DateTime<Utc> {
+fn to_datetime(at: Timestamp) -> DateTime<Utc> {
     DateTime::from_timestamp_millis(at).unwrap_or(DateTime::UNIX_EPOCH)
 }
 
@@ -120,7 +135,7 @@ mod tests {
     use proptest::prelude::*;
     use std::path::Path;
 
-    fn next(schedule: &Schedule, goal: &str, now: Millis) -> NextRun {
+    fn next(schedule: &Schedule, goal: &str, now: Timestamp) -> NextRun {
         Timetable { schedule, goal, staggered: false }.next(now)
     }
 
@@ -145,7 +160,8 @@ mod tests {
             })
             .collect();
         assert!(offsets.iter().all(|offset| (0..=MAX_SPREAD).contains(offset)));
-        let distinct: std::collections::BTreeSet<_> = offsets.iter().map(|offset| offset / 1_000).collect();
+        let distinct: std::collections::BTreeSet<_> =
+            offsets.iter().map(|offset| offset / 1_000).collect();
         assert!(distinct.len() > 5, "{offsets:?}");
     }
 
@@ -160,22 +176,28 @@ mod tests {
 
     /// Returns the second within its period at which a goal with this header is due, given the
     /// default schedule.
-    fn second(header: &str, default_schedule: &str) -> Millis {
-        let text = format!("-- goal: g\n-- summary: G.\n-- subject: replica\n{header}\n--\nSELECT 1;\n");
+    fn second(header: &str, default_schedule: &str) -> Timestamp {
+        let text =
+            format!("-- goal: g\n-- summary: G.\n-- subject: replica\n{header}\n--\nSELECT 1;\n");
         let goal = Goal::parse(Path::new("g.sql"), &text, SqlEngine::Sqlite).unwrap();
         let default_schedule = Schedule::from_str(default_schedule).unwrap();
         let times = Timetable::for_goal(&goal, Some(&default_schedule), &["verify"]).unwrap();
         let due = times.next(0);
         assert_eq!(times.next(due.at).at - due.at, due.period);
-        (due.at - offset("g", due.period)) % due.period / 1_000
+        (due.at - goal_offset("g", due.period)) % due.period / 1_000
     }
 
     #[test]
     fn maintenance_goals_are_staggered_by_default() {
-        let (maintenance, own) = ("-- repair: verify", "-- repair: verify\n-- schedule: 0 */2 * * * *");
-        assert_eq!((second("-- repair: resync", DEFAULT_SCHEDULE), second(maintenance, DEFAULT_SCHEDULE)), (0, 60));
+        let (maintenance, own) =
+            ("-- repair: verify", "-- repair: verify\n-- schedule: 0 */2 * * * *");
+        assert_eq!(
+            (second("-- repair: resync", DEFAULT_SCHEDULE), second(maintenance, DEFAULT_SCHEDULE)),
+            (0, 60)
+        );
         assert_eq!(second(own, DEFAULT_SCHEDULE), 0);
-        let others = ["*/5 * * * * *", "0 * * * * *", "0 0 * * * *"].map(|default_schedule| second(maintenance, default_schedule));
+        let others = ["*/5 * * * * *", "0 * * * * *", "0 0 * * * *"]
+            .map(|default_schedule| second(maintenance, default_schedule));
         assert_eq!(others, [0, 30, 60]);
     }
 

@@ -5,33 +5,38 @@
 //! after the goal's timeout and keeps at most `max-rows` rows. This is the only module that sends
 //! SQL loaded at run time to a database.
 
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use serde_json::{Map, Value as Json};
+use tokio::sync::mpsc;
+use trued_model::finding::{Subject, Violation};
+use trued_model::goal::SubjectKind;
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::{DurationMs, Timestamp};
+
 use super::Goal;
 use super::contract::{self, Column};
+use super::diagnostic::GoalFileError;
 use super::file::Population;
 use super::sql::GoalQuery;
 use super::sqlstate::{self, CANCELLED, DATATYPE, PARAMETER};
-use super::diagnostic::GoalFileError;
 use super::value::ParamValue;
-use trued_model::Millis;
-use trued_model::finding::{Violation, Subject};
-use trued_model::goal::SubjectKind;
-use trued_model::id::{FileserverId, RepositoryId};
-use std::future::Future;
-use std::time::{Duration, Instant};
-use tokio::sync::mpsc;
+use crate::contract::Cells;
+use crate::sqlstate::REFERENCE;
+use evaluator::GoalDatabase;
 
+pub use evaluator::{GoalEvaluator, RepositoryResolver};
+pub use rechecks::RecheckBatcher;
+
+mod evaluator;
 mod explain;
 pub mod plan;
 mod postgres;
 mod rechecks;
-mod rows;
-mod evaluator;
 mod sqlite;
-
-pub use rechecks::RecheckBatcher;
-use rows::{RowBatcher, RowSink};
-use evaluator::GoalDatabase;
-pub use evaluator::{RepositoryResolver, GoalEvaluator};
 
 /// Percentage of a goal's timeout during which rows beyond `max-rows` are still read. The remainder
 /// is reserved for merging.
@@ -41,9 +46,9 @@ const TIMEOUT_GRACE: Duration = Duration::from_secs(2);
 /// Timeout for opening a session, so that an unresponsive database does not block other work.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for preparing a query, which reads no rows.
-const CHECK_TIMEOUT: Millis = 10_000;
+const CHECK_TIMEOUT: DurationMs = 10_000;
 /// Timeout for rechecking one subject.
-const RECHECK_TIMEOUT: Millis = 5_000;
+const RECHECK_TIMEOUT: DurationMs = 5_000;
 
 /// The reason an evaluation failed or a goal cannot run.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -63,7 +68,7 @@ pub struct GoalError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EvaluationSummary {
     /// The database timestamp that `:now` was bound to.
-    pub now: Millis,
+    pub now: Timestamp,
     /// Number of rows sent.
     pub rows: u64,
     /// Whether the result had more rows than were sent.
@@ -82,17 +87,22 @@ impl GoalError {
     }
 
     /// Builds a timeout error, positioned at the start of the query.
-    fn timeout(goal: &Goal, limit: Millis) -> Self {
+    fn timeout(goal: &Goal, limit: DurationMs) -> Self {
         let hint = match limit {
-            _ if limit == goal.timeout => {
-                "narrow the WHERE clause, or raise `-- timeout:`"
-            }
+            _ if limit == goal.timeout => "narrow the WHERE clause, or raise `-- timeout:`",
             // These are fixed limits that the goal's timeout does not raise.
             RECHECK_TIMEOUT => "add a `-- recheck:` that finds the subject by index",
             _ => "the query did not start: the database is slow or a table is locked",
         };
-        let message = sqlstate::said(&format!("timed out after {}", seconds(limit)), CANCELLED, hint);
-        Self { timed_out: true, ..Self::unavailable(goal.format_error(goal.query.file_offset(0), message)) }
+        let message = sqlstate::message(
+            &format!("timed out after {}", format_timeout(limit)),
+            CANCELLED,
+            hint,
+        );
+        Self {
+            timed_out: true,
+            ..Self::unavailable(goal.format_error(goal.query.file_offset(0), message))
+        }
     }
 }
 
@@ -115,7 +125,9 @@ impl GoalEvaluator {
         let query = async {
             match database {
                 GoalDatabase::Sqlite(connector) => sqlite::check(connector, goal).await,
-                GoalDatabase::Postgres(connector) => postgres::check(connector, goal, &backend).await,
+                GoalDatabase::Postgres(connector) => {
+                    postgres::check(connector, goal, &backend).await
+                }
             }
         };
         let columns = with_timeout(goal, database, CHECK_TIMEOUT, &backend, query).await?;
@@ -147,8 +159,8 @@ impl GoalEvaluator {
         goal: &Goal,
         rows: mpsc::Sender<Vec<Violation>>,
     ) -> Result<EvaluationSummary, GoalError> {
-        let counting = duration(goal.timeout) * COUNTING_TIME_PERCENT / 100;
-        self.send(goal, None, rows, Instant::now().checked_add(counting)).await
+        let counting = to_duration(goal.timeout) * COUNTING_TIME_PERCENT / 100;
+        self.stream_rows(goal, None, rows, Instant::now().checked_add(counting)).await
     }
 
     /// Evaluates a goal with a given `:now`, as fixtures need. `None` uses the database's clock.
@@ -158,16 +170,16 @@ impl GoalEvaluator {
     pub async fn evaluate_at(
         &self,
         goal: &Goal,
-        now: Option<Millis>,
+        now: Option<Timestamp>,
         rows: mpsc::Sender<Vec<Violation>>,
     ) -> Result<EvaluationSummary, GoalError> {
-        self.send(goal, now, rows, None).await
+        self.stream_rows(goal, now, rows, None).await
     }
 
-    async fn send(
+    async fn stream_rows(
         &self,
         goal: &Goal,
-        now: Option<Millis>,
+        now: Option<Timestamp>,
         rows: mpsc::Sender<Vec<Violation>>,
         overflow_deadline: Option<Instant>,
     ) -> Result<EvaluationSummary, GoalError> {
@@ -176,8 +188,12 @@ impl GoalEvaluator {
         let query = async {
             let sink = RowSink { sender: rows, names: self.names.clone(), overflow_deadline };
             match database {
-                GoalDatabase::Sqlite(connector) => sqlite::evaluate(connector, goal, now, sink).await,
-                GoalDatabase::Postgres(connector) => postgres::evaluate(connector, goal, now, sink, &backend).await,
+                GoalDatabase::Sqlite(connector) => {
+                    sqlite::evaluate(connector, goal, now, sink).await
+                }
+                GoalDatabase::Postgres(connector) => {
+                    postgres::evaluate(connector, goal, now, sink, &backend).await
+                }
             }
         };
         with_timeout(goal, database, goal.timeout, &backend, query).await
@@ -187,7 +203,11 @@ impl GoalEvaluator {
     ///
     /// # Errors
     /// Fails if the evaluation does not complete.
-    pub async fn collect(&self, goal: &Goal, limit: u64) -> Result<(Vec<Violation>, EvaluationSummary), GoalError> {
+    pub async fn collect(
+        &self,
+        goal: &Goal,
+        limit: u64,
+    ) -> Result<(Vec<Violation>, EvaluationSummary), GoalError> {
         let bounded = Goal { max_rows: goal.max_rows.min(limit), ..goal.clone() };
         let (sender, mut receiver) = mpsc::channel::<Vec<Violation>>(1);
         let keep = async {
@@ -217,7 +237,7 @@ impl GoalEvaluator {
         &self,
         goal: &Goal,
         subject: &Subject,
-        now: Option<Millis>,
+        now: Option<Timestamp>,
     ) -> Result<bool, GoalError> {
         let timeout = goal.timeout.min(RECHECK_TIMEOUT);
         let database = self.database(goal)?;
@@ -227,9 +247,13 @@ impl GoalEvaluator {
             match database {
                 GoalDatabase::Sqlite(connector) => {
                     let single = std::slice::from_ref(&subject);
-                    Ok(sqlite::recheck(connector, goal, single, now, timeout).await?.contains(&true))
+                    Ok(sqlite::recheck(connector, goal, single, now, timeout)
+                        .await?
+                        .contains(&true))
                 }
-                GoalDatabase::Postgres(connector) => postgres::recheck(connector, goal, &subject, now, timeout, &backend).await,
+                GoalDatabase::Postgres(connector) => {
+                    postgres::recheck(connector, goal, &subject, now, timeout, &backend).await
+                }
             }
         };
         with_timeout(goal, database, timeout, &backend, query).await
@@ -237,12 +261,20 @@ impl GoalEvaluator {
 
     /// Converts a subject to the form that the goal's database uses, which may be a repository
     /// name. Returns `None` if the repository no longer exists.
-    async fn resolve_subject(&self, goal: &Goal, subject: &Subject) -> Result<Option<Subject>, GoalError> {
-        let (true, Subject::Repository(id), Some(names)) = (goal.is_by_name(), subject, &self.names) else {
+    async fn resolve_subject(
+        &self,
+        goal: &Goal,
+        subject: &Subject,
+    ) -> Result<Option<Subject>, GoalError> {
+        let (true, Subject::Repository(id), Some(names)) =
+            (goal.is_by_name(), subject, &self.names)
+        else {
             return Ok(Some(subject.clone()));
         };
         let name = names.name(*id).await;
-        let name = name.map_err(|reason| GoalError::unavailable(format!("{}: {reason}", goal.path.display())))?;
+        let name = name.map_err(|reason| {
+            GoalError::unavailable(format!("{}: {reason}", goal.path.display()))
+        })?;
         Ok(name.map(Subject::Key))
     }
 }
@@ -251,11 +283,11 @@ impl GoalEvaluator {
 async fn with_timeout<T>(
     goal: &Goal,
     database: &GoalDatabase,
-    timeout: Millis,
+    timeout: DurationMs,
     backend: &postgres::BackendHandle,
     query: impl Future<Output = Result<T, GoalError>>,
 ) -> Result<T, GoalError> {
-    let result = tokio::time::timeout(duration(timeout) + TIMEOUT_GRACE, query).await;
+    let result = tokio::time::timeout(to_duration(timeout) + TIMEOUT_GRACE, query).await;
     if let (Err(_), GoalDatabase::Postgres(connector)) = (&result, database) {
         // The goal may have disabled its own limits, so terminate its session from another
         // connection.
@@ -272,21 +304,23 @@ fn check_external_options(goal: &Goal) -> Result<(), GoalError> {
     };
     match &goal.population {
         _ if goal.uses_fleet_database() => Ok(()),
-        Some(Population::Counter(_)) => {
-            error("population:", "counters exist only in the fleet database, but this goal uses another: write a query")
-        }
-        _ if goal.candidates_only => {
-            error("scope:", "suspects exists only in the fleet database, but this goal uses another")
-        }
+        Some(Population::Counter(_)) => error(
+            "population:",
+            "counters exist only in the fleet database, but this goal uses another: write a query",
+        ),
+        _ if goal.candidates_only => error(
+            "scope:",
+            "candidates exist only in the fleet database, but this goal uses another",
+        ),
         _ => Ok(()),
     }
 }
 
-fn duration(millis: Millis) -> Duration {
+fn to_duration(millis: DurationMs) -> Duration {
     Duration::from_millis(millis.unsigned_abs())
 }
 
-fn seconds(millis: Millis) -> String {
+fn format_timeout(millis: DurationMs) -> String {
     if millis % 1_000 == 0 { format!("{}s", millis / 1_000) } else { format!("{millis}ms") }
 }
 
@@ -295,12 +329,14 @@ fn check_columns(goal: &Goal, columns: &[Column]) -> Result<(), GoalError> {
     let subject = subject_columns(goal);
     contract::check_subject(goal.subject, subject, columns).map_err(|(message, word)| {
         let offset = word.and_then(|word| explain::find_word(&goal.query.text, &word));
-        GoalError::definition(goal.format_error(goal.query.file_offset(offset.unwrap_or(0)), message))
+        GoalError::definition(
+            goal.format_error(goal.query.file_offset(offset.unwrap_or(0)), message),
+        )
     })
 }
 
 /// The only place where text loaded at run time becomes SQL. The text was validated by
-/// [`super::sql::admit`].
+/// [`super::sql::parse_query`].
 #[allow(clippy::disallowed_types, reason = "this function is the designated place for dynamic SQL")]
 fn dynamic_sql(text: String) -> sqlx::SqlStr {
     use sqlx::SqlSafeStr as _;
@@ -309,7 +345,11 @@ fn dynamic_sql(text: String) -> sqlx::SqlStr {
 
 /// Returns the columns that identify a goal's subject.
 fn subject_columns(goal: &Goal) -> &'static [&'static str] {
-    if goal.is_by_name() { &contract::BY_NAME_COLUMNS } else { contract::subject_columns(goal.subject) }
+    if goal.is_by_name() {
+        &contract::BY_NAME_COLUMNS
+    } else {
+        contract::subject_columns(goal.subject)
+    }
 }
 
 /// Returns all queries of a goal, the main one first.
@@ -322,35 +362,43 @@ fn queries(goal: &Goal) -> impl Iterator<Item = &GoalQuery> {
 }
 
 /// Returns the error for a population query that does not return a count.
-fn invalid_population(goal: &Goal, query: &GoalQuery) -> GoalError {
+fn invalid_population_error(goal: &Goal, query: &GoalQuery) -> GoalError {
     let message = "population: the query does not return an integer";
     let hint = "use a count, such as SELECT count(*) FROM racks";
-    GoalError::definition(goal.format_error(query.file_offset(0), sqlstate::said(message, DATATYPE, hint)))
+    GoalError::definition(
+        goal.format_error(query.file_offset(0), sqlstate::message(message, DATATYPE, hint)),
+    )
 }
 
 /// Returns the values for a query's placeholders, in order.
 fn bindings(
     goal: &Goal,
     query: &GoalQuery,
-    now: Millis,
+    now: Timestamp,
     subject: Option<&Subject>,
 ) -> Result<Vec<ParamValue>, GoalError> {
     query
         .names
         .iter()
         .map(|name| {
-            let value = goal.params.get(name).cloned().or_else(|| builtin_param(name, now, subject));
-            value.ok_or_else(|| GoalError::definition(goal.format_error(query.file_offset(0), unavailable_param_message(goal.subject, name))))
+            let value =
+                goal.params.get(name).cloned().or_else(|| builtin_param(name, now, subject));
+            value.ok_or_else(|| {
+                GoalError::definition(goal.format_error(
+                    query.file_offset(0),
+                    unavailable_param_message(goal.subject, name),
+                ))
+            })
         })
         .collect()
 }
 
 fn unavailable_param_message(kind: SubjectKind, name: &str) -> String {
     let message = format!("parameter :{name} is not available for a {kind}");
-    sqlstate::said(&message, PARAMETER, "a replica has :repository_id and :fileserver_id")
+    sqlstate::message(&message, PARAMETER, "a replica has :repository_id and :fileserver_id")
 }
 
-fn builtin_param(name: &str, now: Millis, subject: Option<&Subject>) -> Option<ParamValue> {
+fn builtin_param(name: &str, now: Timestamp, subject: Option<&Subject>) -> Option<ParamValue> {
     Some(match (name, subject?) {
         ("now", _) => ParamValue::Integer(now),
         ("repository_id", subject) => ParamValue::Integer(subject.repository()?.0),
@@ -384,7 +432,10 @@ fn recheck_text(goal: &Goal, placeholder: impl Fn(usize) -> String) -> (String, 
     let columns = subject_columns(goal).iter().zip(goal.query.names.len() + 1..);
     let narrowed: Vec<_> =
         columns.map(|(column, number)| format!("g.{column} = {}", placeholder(number))).collect();
-    (format!("{head}{}\n) AS g WHERE {} LIMIT 1", goal.query.text, narrowed.join(" AND ")), head.len())
+    (
+        format!("{head}{}\n) AS g WHERE {} LIMIT 1", goal.query.text, narrowed.join(" AND ")),
+        head.len(),
+    )
 }
 
 /// Renders a standard `$n` placeholder.
@@ -393,13 +444,151 @@ fn numbered_placeholder(number: usize) -> String {
 }
 
 /// Returns the values for the placeholders of [`recheck_text`], in order.
-fn recheck_values(goal: &Goal, subject: &Subject, now: Millis) -> Result<Vec<ParamValue>, GoalError> {
+fn recheck_values(
+    goal: &Goal,
+    subject: &Subject,
+    now: Timestamp,
+) -> Result<Vec<ParamValue>, GoalError> {
     if let Some(query) = &goal.recheck {
         return bindings(goal, query, now, Some(subject));
     }
     let mut values = bindings(goal, &goal.query, now, Some(subject))?;
-    values.extend(subject_columns(goal).iter().filter_map(|column| builtin_param(column, now, Some(subject))));
+    values.extend(
+        subject_columns(goal).iter().filter_map(|column| builtin_param(column, now, Some(subject))),
+    );
     Ok(values)
+}
+
+/// Number of rows per batch.
+const BATCH_SIZE: usize = 500;
+
+/// The receiver of rows, and the resolver for repository names.
+struct RowSink {
+    sender: mpsc::Sender<Vec<Violation>>,
+    names: Option<Arc<dyn RepositoryResolver>>,
+    /// Deadline until which rows beyond the goal's limit are also sent. If `None`, they are not
+    /// sent.
+    overflow_deadline: Option<Instant>,
+}
+
+/// Collects rows into batches and stops at the goal's row limit.
+struct RowBatcher<'a> {
+    goal: &'a Goal,
+    sink: RowSink,
+    by_name: bool,
+    batch: Vec<Violation>,
+    unresolved: Vec<Map<String, Json>>,
+    rows: u64,
+}
+
+impl<'a> RowBatcher<'a> {
+    fn new(goal: &'a Goal, sink: RowSink) -> Self {
+        Self {
+            goal,
+            sink,
+            by_name: goal.is_by_name(),
+            batch: Vec::new(),
+            unresolved: Vec::new(),
+            rows: 0,
+        }
+    }
+
+    fn is_full(&self) -> bool {
+        self.rows >= self.goal.max_rows
+            && self.sink.overflow_deadline.is_none_or(|until| Instant::now() >= until)
+    }
+
+    async fn push_row(&mut self, cells: Cells<'_>) -> Result<(), GoalError> {
+        self.rows += 1;
+        if self.by_name {
+            self.unresolved
+                .push(cells.into_iter().map(|(name, value)| (name.to_owned(), value)).collect());
+        } else {
+            let row = self.to_violation(self.rows, cells)?;
+            self.batch.push(row);
+        }
+        if self.batch.len() + self.unresolved.len() >= BATCH_SIZE {
+            self.flush().await
+        } else {
+            Ok(())
+        }
+    }
+
+    async fn flush(&mut self) -> Result<(), GoalError> {
+        self.resolve_names().await?;
+        if self.batch.is_empty() {
+            return Ok(());
+        }
+        let batch = std::mem::take(&mut self.batch);
+        let sent = self.sink.sender.send(batch).await;
+        sent.map_err(|_| {
+            GoalError::unavailable(format!(
+                "{}: the receiver of the rows was closed",
+                self.goal.path.display()
+            ))
+        })
+    }
+
+    fn to_violation(&self, row: u64, cells: Cells<'_>) -> Result<Violation, GoalError> {
+        let parsed = contract::parse_row(self.goal.subject, row, cells);
+        parsed.map_err(|(message, column)| self.row_error(message, &column))
+    }
+
+    /// Builds a row error, positioned at the column or else at the start of the query.
+    fn row_error(&self, message: String, column: &str) -> GoalError {
+        let offset = explain::find_word(&self.goal.query.text, column).unwrap_or(0);
+        GoalError::definition(self.goal.format_error(self.goal.query.file_offset(offset), message))
+    }
+
+    /// Resolves the repository names of pending rows. An unknown name is an error, because skipping
+    /// the row would hide a violation.
+    async fn resolve_names(&mut self) -> Result<(), GoalError> {
+        let pending = std::mem::take(&mut self.unresolved);
+        let first = self.rows - pending.len() as u64 + 1;
+        let names: Vec<String> = pending.iter().filter_map(name_of).map(str::to_owned).collect();
+        let ids = if names.is_empty() { BTreeMap::new() } else { self.resolve_ids(&names).await? };
+        for (row, mut values) in (first..).zip(pending) {
+            let row_error = |message: &str, code: &str, hint: &str| {
+                self.row_error(sqlstate::message(message, code, hint), "repository_name")
+            };
+            let id = match name_of(&values) {
+                None => {
+                    let message = format!("row {row}: column \"repository_name\" is not a name");
+                    return Err(row_error(&message, DATATYPE, "exclude rows without a name"));
+                }
+                Some(name) => ids.get(name).copied().ok_or_else(|| {
+                    let message = format!("row {row}: the fleet has no repository \"{name}\"");
+                    let hint = "exclude it, or use `-- subject: key` for names that may not exist";
+                    row_error(&message, REFERENCE, hint)
+                })?,
+            };
+            values.insert("repository_id".to_owned(), Json::from(id.0));
+            let cells = values.iter_mut().map(|(name, value)| (name.as_str(), value.take()));
+            let row = self.to_violation(row, cells.collect())?;
+            self.batch.push(row);
+        }
+        Ok(())
+    }
+
+    async fn resolve_ids(
+        &self,
+        names: &[String],
+    ) -> Result<BTreeMap<String, trued_model::id::RepositoryId>, GoalError> {
+        let Some(resolver) = &self.sink.names else {
+            return Err(GoalError::unavailable(format!(
+                "{}: repository names cannot be resolved in this process",
+                self.goal.path.display()
+            )));
+        };
+        let ids = resolver.ids(names).await;
+        ids.map_err(|reason| {
+            GoalError::unavailable(format!("{}: {reason}", self.goal.path.display()))
+        })
+    }
+}
+
+fn name_of(values: &Map<String, Json>) -> Option<&str> {
+    values.get("repository_name").and_then(Json::as_str)
 }
 
 #[cfg(test)]
@@ -410,14 +599,16 @@ mod tests {
 
     #[test]
     fn timeout_hint_matches_expired_limit() {
-        let text = "-- goal: x\n-- summary: X.\n-- subject: key\n-- timeout: 1m\n--\nSELECT 'a' AS key;\n";
+        let text =
+            "-- goal: x\n-- summary: X.\n-- subject: key\n-- timeout: 1m\n--\nSELECT 'a' AS key;\n";
         let goal = Goal::parse(Path::new("x.sql"), text, SqlEngine::Sqlite).unwrap();
         for (limit, hint) in [
             (goal.timeout, "or raise `-- timeout:`"),
             (RECHECK_TIMEOUT, "add a `-- recheck:` that finds the subject by index"),
             (CHECK_TIMEOUT, "the database is slow or a table is locked"),
         ] {
-            let GoalError { message, is_definition_error: text, timed_out } = GoalError::timeout(&goal, limit);
+            let GoalError { message, is_definition_error: text, timed_out } =
+                GoalError::timeout(&goal, limit);
             assert!(message.starts_with("x.sql:6:1: timed out after "), "{message}");
             assert!(message.ends_with(hint) && timed_out && !text, "{message}");
         }

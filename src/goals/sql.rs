@@ -7,10 +7,10 @@
 //! and columns are checked later, when the engine prepares it.
 
 use super::SqlEngine;
+use super::diagnostic::{Diagnostic, nearest};
 use super::functions;
 use super::sqlstate::{FORBIDDEN, PARAMETER, READ_ONLY, SYNTAX};
-use super::diagnostic::{Diagnostic, nearest};
-use super::token::{TokenKind, Token, tokenize};
+use super::token::{Token, TokenKind, tokenize};
 
 /// A validated statement.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -47,7 +47,8 @@ impl GoalQuery {
     /// byte offset in the file.
     #[must_use]
     pub fn file_offset_of_char(&self, n: usize) -> usize {
-        let at = self.text.char_indices().nth(n.saturating_sub(1)).map_or(self.text.len(), |(at, _)| at);
+        let at =
+            self.text.char_indices().nth(n.saturating_sub(1)).map_or(self.text.len(), |(at, _)| at);
         self.file_offset(at)
     }
 
@@ -68,8 +69,14 @@ impl GoalQuery {
 ///
 /// # Errors
 /// Returns the position and reason if the statement is not allowed.
-pub fn parse_query(source: &str, from: usize, engine: SqlEngine, known: &[String]) -> Result<GoalQuery, Diagnostic> {
-    let mut all = tokenize(source, from, engine).map_err(|at| refine_token_error(source, from, engine, at))?;
+pub fn parse_query(
+    source: &str,
+    from: usize,
+    engine: SqlEngine,
+    known: &[String],
+) -> Result<GoalQuery, Diagnostic> {
+    let mut all = tokenize(source, from, engine)
+        .map_err(|at| refine_token_error(source, from, engine, at))?;
     if all.last().is_some_and(|last| last.is_symbol(source, ";")) {
         all.pop();
     }
@@ -86,7 +93,7 @@ pub fn parse_query(source: &str, from: usize, engine: SqlEngine, known: &[String
     for (index, token) in all.iter().enumerate() {
         check_token(source, &all, index, token)?;
     }
-    bind(source, &all, engine, known)
+    bind_parameters(source, &all, engine, known)
 }
 
 /// Hint for a statement that is not a `SELECT`.
@@ -103,28 +110,41 @@ const DDL_STATEMENTS: [&str; 6] = ["create", "drop", "alter", "truncate", "copy"
 /// Builds the error for text that does not start with `SELECT`, with the most likely fix.
 fn not_a_select_error(source: &str, first: &Token, next: Option<&Token>) -> Diagnostic {
     let word = first.text(source);
-    let line = source.get(first.start..).unwrap_or_default().lines().next().unwrap_or_default().trim();
+    let line =
+        source.get(first.start..).unwrap_or_default().lines().next().unwrap_or_default().trim();
     if next.is_some_and(|next| next.start == first.end && next.text(source).starts_with(':')) {
-        return Diagnostic::with_code(first.start, "this line is missing `--`", SYNTAX, &format!("write `-- {line}`"));
+        return Diagnostic::with_code(
+            first.start,
+            "this line is missing `--`",
+            SYNTAX,
+            &format!("write `-- {line}`"),
+        );
     }
     let upper = word.to_uppercase();
-    let near =
-        ["SELECT", "WITH"].into_iter().find(|verb| strsim::osa_distance(&upper, verb) <= verb.len() / 3);
+    let near = ["SELECT", "WITH"]
+        .into_iter()
+        .find(|verb| strsim::osa_distance(&upper, verb) <= verb.len() / 3);
     let (code, hint) = match near {
         Some(near) => (SYNTAX, format!("did you mean {near}?")),
-        None if is_any(word, &DML_STATEMENTS) || is_any(word, &DDL_STATEMENTS) => (READ_ONLY, READ_ONLY_HINT.to_owned()),
+        None if is_any(word, &DML_STATEMENTS) || is_any(word, &DDL_STATEMENTS) => {
+            (READ_ONLY, READ_ONLY_HINT.to_owned())
+        }
         None if is_any(word, &OTHER_STATEMENTS) => (SYNTAX, SELECT_HINT.to_owned()),
         None => (SYNTAX, "if this is a comment, begin the line with `--`".to_owned()),
     };
-    let message = format!("a goal must be one read-only SELECT (or WITH … SELECT), but it begins with \"{word}\"");
+    let message = format!(
+        "a goal must be one read-only SELECT (or WITH … SELECT), but it begins with \"{word}\""
+    );
     Diagnostic::with_code(first.start, &message, code, &hint)
 }
 
 /// Prefers the error about a bad first word, because an apostrophe in uncommented prose looks like
 /// an unterminated string.
 fn refine_token_error(source: &str, from: usize, engine: SqlEngine, at: Diagnostic) -> Diagnostic {
-    let before =
-        source.get(..at.offset).and_then(|before| tokenize(before, from, engine).ok()).unwrap_or_default();
+    let before = source
+        .get(..at.offset)
+        .and_then(|before| tokenize(before, from, engine).ok())
+        .unwrap_or_default();
     match before.first() {
         Some(first) if !first.is(source, "select") && !first.is(source, "with") => {
             not_a_select_error(source, first, before.get(1))
@@ -150,7 +170,10 @@ fn check_single_statement(source: &str, all: &[Token]) -> Result<(), Diagnostic>
         .map(|end| all.get(end + 1).or(all.get(end)))
     {
         Some(Some(token)) if CONTINUATION_KEYWORDS.iter().any(|word| token.is(source, word)) => {
-            let message = format!("the semicolon before {} ends the query", token.text(source).to_uppercase());
+            let message = format!(
+                "the semicolon before {} ends the query",
+                token.text(source).to_uppercase()
+            );
             Err(Diagnostic::with_code(token.start, &message, SYNTAX, "remove it"))
         }
         Some(Some(token)) => {
@@ -168,12 +191,19 @@ fn check_parentheses(source: &str, all: &[Token]) -> Result<(), Diagnostic> {
             "(" => open.push(token.start),
             ")" if open.pop().is_none() => {
                 let hint = "remove it, or add an opening one";
-                return Err(Diagnostic::with_code(token.start, "unmatched closing parenthesis", SYNTAX, hint));
+                return Err(Diagnostic::with_code(
+                    token.start,
+                    "unmatched closing parenthesis",
+                    SYNTAX,
+                    hint,
+                ));
             }
             _ => {}
         }
     }
-    let unclosed = |start| Diagnostic::with_code(start, "this parenthesis is not closed", SYNTAX, "close it with )");
+    let unclosed = |start| {
+        Diagnostic::with_code(start, "this parenthesis is not closed", SYNTAX, "close it with )")
+    };
     open.pop().map_or(Ok(()), |start| Err(unclosed(start)))
 }
 
@@ -191,7 +221,8 @@ fn check_with_statement(source: &str, all: &[Token]) -> Result<(), Diagnostic> {
             _ if token.is(source, "select") => return Ok(()),
             word if is_any(word, &DML_STATEMENTS) => return Err(write_error(source, token)),
             word if is_any(word, &["values", "table"]) => {
-                let message = format!("{} is not allowed: a goal must be one SELECT", word.to_uppercase());
+                let message =
+                    format!("{} is not allowed: a goal must be one SELECT", word.to_uppercase());
                 return Err(Diagnostic::with_code(token.start, &message, SYNTAX, SELECT_HINT));
             }
             _ => {}
@@ -203,7 +234,8 @@ fn check_with_statement(source: &str, all: &[Token]) -> Result<(), Diagnostic> {
 
 /// Builds the error for a keyword that modifies rows.
 fn write_error(source: &str, token: &Token) -> Diagnostic {
-    let message = format!("{} is not allowed: goals are read-only", token.text(source).to_uppercase());
+    let message =
+        format!("{} is not allowed: goals are read-only", token.text(source).to_uppercase());
     Diagnostic::with_code(token.start, &message, READ_ONLY, READ_ONLY_HINT)
 }
 
@@ -212,31 +244,50 @@ fn check_token(source: &str, all: &[Token], index: usize, token: &Token) -> Resu
     let before = index.checked_sub(1).and_then(|before| all.get(before));
     let next = all.get(index + 1);
     let opens = next.is_some_and(|next| next.is_symbol(source, "("));
-    let reject = |message: &str, code: &str, hint: &str| Err(Diagnostic::with_code(token.start, message, code, hint));
+    let reject = |message: &str, code: &str, hint: &str| {
+        Err(Diagnostic::with_code(token.start, message, code, hint))
+    };
     match token.kind {
-        TokenKind::Text | TokenKind::Escaped if is_clock_text(source, text, before, next) => reject(
-            "this time literal reads the clock, but an evaluation must be repeatable",
+        TokenKind::Text | TokenKind::Escaped if is_clock_text(source, text, before, next) => {
+            reject(
+                "this time literal reads the clock, but an evaluation must be repeatable",
+                FORBIDDEN,
+                "use :now",
+            )
+        }
+        TokenKind::Word | TokenKind::Quoted
+            if functions::is_engine_internal(&token.name(source)) =>
+        {
+            reject(
+                &format!("{text} is not allowed: it is internal to the database engine"),
+                FORBIDDEN,
+                "use the tables in docs/reference/schema.md",
+            )
+        }
+        TokenKind::Word | TokenKind::Quoted if opens => check_call(source, all, index),
+        TokenKind::Word
+            if before.is_some_and(|before| before.is_symbol(source, "("))
+                && is_any(text, &DML_STATEMENTS) =>
+        {
+            Err(write_error(source, token))
+        }
+        TokenKind::Word if is_any(text, &functions::CLOCK_WORDS) => reject(
+            &format!("{text} is not allowed: an evaluation must be repeatable"),
             FORBIDDEN,
             "use :now",
         ),
-        TokenKind::Word | TokenKind::Quoted if functions::is_engine_internal(&token.name(source)) => reject(
-            &format!("{text} is not allowed: it is internal to the database engine"),
-            FORBIDDEN,
-            "use the tables in docs/reference/tables.md",
-        ),
-        TokenKind::Word | TokenKind::Quoted if opens => check_call(source, all, index),
-        TokenKind::Word if before.is_some_and(|before| before.is_symbol(source, "(")) && is_any(text, &DML_STATEMENTS) => {
-            Err(write_error(source, token))
-        }
-        TokenKind::Word if is_any(text, &functions::CLOCK_WORDS) => {
-            reject(&format!("{text} is not allowed: an evaluation must be repeatable"), FORBIDDEN, "use :now")
-        }
         TokenKind::Word if token.is(source, "into") => {
             let hint = "remove the INTO clause";
-            reject("SELECT … INTO is refused: a goal only reads", READ_ONLY, hint)
+            reject("SELECT … INTO creates a table, but goals are read-only", READ_ONLY, hint)
         }
-        TokenKind::Word if token.is(source, "for") && next.is_some_and(|next| is_lock(source, next)) => {
-            reject("FOR UPDATE and similar clauses take locks, but goals are read-only", READ_ONLY, "remove the clause")
+        TokenKind::Word
+            if token.is(source, "for") && next.is_some_and(|next| is_lock(source, next)) =>
+        {
+            reject(
+                "FOR UPDATE and similar clauses take locks, but goals are read-only",
+                READ_ONLY,
+                "remove the clause",
+            )
         }
         _ => Ok(()),
     }
@@ -245,17 +296,24 @@ fn check_token(source: &str, all: &[Token], index: usize, token: &Token) -> Resu
 fn check_call(source: &str, all: &[Token], index: usize) -> Result<(), Diagnostic> {
     let Some(token) = all.get(index) else { return Ok(()) };
     let name = token.name(source);
-    let reject = |why: &str, hint: &str| {
-        Err(Diagnostic::with_code(token.start, &format!("{name}() is not allowed: {why}"), FORBIDDEN, hint))
+    let reject = |explanation: &str, hint: &str| {
+        Err(Diagnostic::with_code(
+            token.start,
+            &format!("{name}() is not allowed: {explanation}"),
+            FORBIDDEN,
+            hint,
+        ))
     };
     if let Some(reason) = functions::deny_reason(&name) {
-        return reject(reason.why, reason.hint);
+        return reject(reason.explanation, reason.hint);
     }
-    let closes = |ahead: usize| all.get(index + ahead).is_some_and(|token| token.is_symbol(source, ")"));
+    let closes =
+        |ahead: usize| all.get(index + ahead).is_some_and(|token| token.is_symbol(source, ")"));
     let defaults = closes(2) || (name == "strftime" && closes(3));
     if defaults && functions::CLOCK_DEFAULTS.contains(&name.as_str()) {
-        let why = "without a time argument it reads the clock, but an evaluation must be repeatable";
-        return reject(why, "use :now");
+        let explanation =
+            "without a time argument it reads the clock, but an evaluation must be repeatable";
+        return reject(explanation, "use :now");
     }
     Ok(())
 }
@@ -264,10 +322,11 @@ fn check_call(source: &str, all: &[Token], index: usize) -> Result<(), Diagnosti
 /// or time.
 fn is_clock_text(source: &str, text: &str, before: Option<&Token>, next: Option<&Token>) -> bool {
     let word = text.trim_start_matches(['E', 'e']).trim_matches('\'').trim().to_lowercase();
-    let typed =
-        before.is_some_and(|before| is_any(before.text(source), &["date", "timestamp", "timestamptz"]));
+    let typed = before
+        .is_some_and(|before| is_any(before.text(source), &["date", "timestamp", "timestamptz"]));
     let cast = next.is_some_and(|next| next.is_symbol(source, "::"));
-    word == "now" || ((typed || cast) && ["today", "tomorrow", "yesterday"].contains(&word.as_str()))
+    word == "now"
+        || ((typed || cast) && ["today", "tomorrow", "yesterday"].contains(&word.as_str()))
 }
 
 fn is_any(text: &str, words: &[&str]) -> bool {
@@ -281,7 +340,12 @@ fn is_lock(source: &str, token: &Token) -> bool {
 /// Replaces each parameter with ` $n `, where the spaces separate it from adjacent tokens. On
 /// SQLite, also rewrites quoted identifiers with backticks, because SQLite silently treats an
 /// unknown double-quoted name as a string.
-fn bind(source: &str, all: &[Token], engine: SqlEngine, known: &[String]) -> Result<GoalQuery, Diagnostic> {
+fn bind_parameters(
+    source: &str,
+    all: &[Token],
+    engine: SqlEngine,
+    known: &[String],
+) -> Result<GoalQuery, Diagnostic> {
     let mut query = GoalQuery::default();
     let end = all.last().map_or(source.len(), |last| last.end);
     let mut from = all.first().map_or(end, |first| first.start);
@@ -292,44 +356,55 @@ fn bind(source: &str, all: &[Token], engine: SqlEngine, known: &[String]) -> Res
         let written = token.text(source);
         let replaced = match token.kind {
             TokenKind::Param => {
-                let number = query.number(written, token.start, known)?;
-                let (placeholder, at) = (format!(" ${number} "), query.text.len() + token.start - from);
+                let number = query.placeholder_number(written, token.start, known)?;
+                let (placeholder, at) =
+                    (format!(" ${number} "), query.text.len() + token.start - from);
                 query.placeholders.push((at..at + placeholder.len(), number));
                 placeholder
             }
             TokenKind::Quoted if engine == SqlEngine::Sqlite && written.starts_with('"') => {
-                backticks(token, written)?
+                quote_with_backticks(token, written)?
             }
             _ => continue,
         };
-        query.copy(source, from, token.start);
+        query.append_source(source, from, token.start);
         query.spans.push(SourceSpan { at: query.text.len(), file: token.start, len: 0 });
         query.text.push_str(&replaced);
         from = token.end;
     }
-    query.copy(source, from, end);
+    query.append_source(source, from, end);
     query.words.sort();
     query.words.dedup();
     Ok(query)
 }
 
-fn backticks(token: &Token, written: &str) -> Result<String, Diagnostic> {
+fn quote_with_backticks(token: &Token, written: &str) -> Result<String, Diagnostic> {
     let name = written.trim_matches('"');
     if name.is_empty() || name.contains(['"', '`']) {
         let message = "an identifier must not be empty or contain quotes";
-        return Err(Diagnostic::with_code(token.start, message, SYNTAX, "use a name without quotes"));
+        return Err(Diagnostic::with_code(
+            token.start,
+            message,
+            SYNTAX,
+            "use a name without quotes",
+        ));
     }
     Ok(format!("`{name}`"))
 }
 
 impl GoalQuery {
-    fn copy(&mut self, source: &str, from: usize, to: usize) {
+    fn append_source(&mut self, source: &str, from: usize, to: usize) {
         self.spans.push(SourceSpan { at: self.text.len(), file: from, len: to - from });
         self.text.push_str(&source[from..to]);
     }
 
     /// Returns the placeholder number for a `:name`, assigning one if needed.
-    fn number(&mut self, written: &str, at: usize, known: &[String]) -> Result<usize, Diagnostic> {
+    fn placeholder_number(
+        &mut self,
+        written: &str,
+        at: usize,
+        known: &[String],
+    ) -> Result<usize, Diagnostic> {
         let name = written.trim_start_matches(':');
         if !known.iter().any(|candidate| candidate == name) {
             return Err(unknown_param_error(at, name, known));
@@ -348,7 +423,8 @@ fn unknown_param_error(offset: usize, name: &str, known: &[String]) -> Diagnosti
         Some(near) => format!("did you mean :{near}?"),
         None => format!("declare it with `-- param: {name} = …`"),
     };
-    let known = known.iter().map(|candidate| format!(":{candidate}")).collect::<Vec<_>>().join(", ");
+    let known =
+        known.iter().map(|candidate| format!(":{candidate}")).collect::<Vec<_>>().join(", ");
     let message = format!("unknown parameter :{name}");
     Diagnostic::with_code(offset, &message, PARAMETER, &format!("{hint} (known: {known})"))
 }

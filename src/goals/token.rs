@@ -7,8 +7,8 @@
 //! tokens or an error.
 
 use super::SqlEngine;
-use super::sqlstate::SYNTAX;
 use super::diagnostic::Diagnostic;
+use super::sqlstate::SYNTAX;
 
 /// The kind of a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -87,7 +87,12 @@ pub fn tokenize(source: &str, from: usize, engine: SqlEngine) -> Result<Vec<Toke
         let continues = all.last().is_some_and(|last: &Token| last.kind == TokenKind::Escaped);
         if continues && matches!(token.kind, TokenKind::Text | TokenKind::Escaped) {
             let description = "a string directly after an E'' string is ambiguous";
-            return Err(Diagnostic::with_code(token.start, description, SYNTAX, "join them with ||"));
+            return Err(Diagnostic::with_code(
+                token.start,
+                description,
+                SYNTAX,
+                "join them with ||",
+            ));
         }
         all.push(token);
     }
@@ -95,8 +100,10 @@ pub fn tokenize(source: &str, from: usize, engine: SqlEngine) -> Result<Vec<Toke
 }
 
 /// Hint for characters that were probably meant as a parameter.
-const PARAMETER_HINT: &str = "a parameter is written :name and declared with -- param: name = value";
+const PARAMETER_HINT: &str =
+    "a parameter is written :name and declared with -- param: name = value";
 
+/// Cursor over the query text. Each method consumes the construct that it is named after.
 struct Lexer<'a> {
     source: &'a str,
     position: usize,
@@ -118,7 +125,12 @@ impl Lexer<'_> {
             b'.' if self.peek(1).is_some_and(|next| next.is_ascii_digit()) => self.number(),
             _ if is_word_start(first) => self.word()?,
             b'#' if self.engine == SqlEngine::Sqlite => {
-                return Err(Diagnostic::with_code(start, "unexpected character #", SYNTAX, "a comment begins with --"));
+                return Err(Diagnostic::with_code(
+                    start,
+                    "unexpected character #",
+                    SYNTAX,
+                    "a comment begins with --",
+                ));
             }
             b'?' | b'@' if self.engine == SqlEngine::Sqlite => {
                 let description = format!("unexpected character {}", char::from(first));
@@ -175,13 +187,23 @@ impl Lexer<'_> {
                 }
                 (Some(_), _) => self.position += 1,
                 (None, _) => {
-                    return Err(Diagnostic::with_code(start, "unterminated comment", SYNTAX, "end it with */"));
+                    return Err(Diagnostic::with_code(
+                        start,
+                        "unterminated comment",
+                        SYNTAX,
+                        "end it with */",
+                    ));
                 }
             }
         }
     }
 
-    fn until_quote(&mut self, quote: u8, escapes: bool, description: &str) -> Result<TokenKind, Diagnostic> {
+    fn until_quote(
+        &mut self,
+        quote: u8,
+        escapes: bool,
+        description: &str,
+    ) -> Result<TokenKind, Diagnostic> {
         let start = self.position;
         self.position += 1;
         loop {
@@ -192,7 +214,12 @@ impl Lexer<'_> {
                 Some(_) => self.position += 1,
                 None => {
                     let hint = format!("end it with {}", char::from(quote));
-                    return Err(Diagnostic::with_code(start, &format!("unterminated {description}"), SYNTAX, &hint));
+                    return Err(Diagnostic::with_code(
+                        start,
+                        &format!("unterminated {description}"),
+                        SYNTAX,
+                        &hint,
+                    ));
                 }
             }
         }
@@ -213,7 +240,12 @@ impl Lexer<'_> {
             self.position += 1;
         }
         if self.peek(0).is_none() {
-            return Err(Diagnostic::with_code(start, "unterminated quoted name", SYNTAX, "end it with ]"));
+            return Err(Diagnostic::with_code(
+                start,
+                "unterminated quoted name",
+                SYNTAX,
+                "end it with ]",
+            ));
         }
         self.position += 1;
         Ok(TokenKind::Quoted)
@@ -223,17 +255,24 @@ impl Lexer<'_> {
     /// on SQLite `$` starts a parameter.
     fn dollar(&mut self) -> Result<TokenKind, Diagnostic> {
         let start = self.position;
-        let tag_end = self.rest().iter().skip(1).position(|byte| !(is_word_part(*byte) && *byte != b'$'));
+        let tag_end =
+            self.rest().iter().skip(1).position(|byte| !(is_word_part(*byte) && *byte != b'$'));
         let tag = tag_end.and_then(|end| self.rest().get(..end + 2)).unwrap_or_default();
         let is_quote = tag.ends_with(b"$") && !tag.get(1).is_some_and(u8::is_ascii_digit);
         if self.engine == SqlEngine::Sqlite || !is_quote {
-            let description = if is_quote { "SQLite has no dollar quotes" } else { "unexpected character $" };
+            let description =
+                if is_quote { "SQLite has no dollar quotes" } else { "unexpected character $" };
             return Err(Diagnostic::with_code(start, description, SYNTAX, PARAMETER_HINT));
         }
         let inside = self.rest().get(tag.len()..).unwrap_or_default();
         let Some(length) = inside.windows(tag.len()).position(|window| window == tag) else {
             let hint = format!("end it with {}", String::from_utf8_lossy(tag));
-            return Err(Diagnostic::with_code(start, "unterminated dollar-quoted string", SYNTAX, &hint));
+            return Err(Diagnostic::with_code(
+                start,
+                "unterminated dollar-quoted string",
+                SYNTAX,
+                &hint,
+            ));
         };
         self.position += length + 2 * tag.len();
         Ok(TokenKind::Text)
@@ -284,7 +323,12 @@ impl Lexer<'_> {
             (b"e" | b"E", Some(b'\''), _) => self.until_quote(b'\'', true, "string"),
             (b"u" | b"U", Some(b'&'), Some(b'\'' | b'"')) => {
                 let description = "U& strings and names are not allowed";
-                Err(Diagnostic::with_code(start, description, SYNTAX, "write the characters literally"))
+                Err(Diagnostic::with_code(
+                    start,
+                    description,
+                    SYNTAX,
+                    "write the characters literally",
+                ))
             }
             _ => Ok(TokenKind::Word),
         }

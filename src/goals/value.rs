@@ -3,8 +3,9 @@
 //! A value's type is inferred from its syntax once, when the file is parsed. Queries receive it as
 //! a bound value of that type, never by text substitution.
 
-use trued_model::Millis;
+use trued_model::DurationMs;
 use trued_model::humanize::{format_count, fraction_hint};
+use trued_model::units::{DURATION_UNITS, SIZE_UNITS, parse_duration, parse_size};
 
 /// The value bound to a query parameter.
 #[derive(Debug, Clone, PartialEq)]
@@ -40,21 +41,6 @@ impl ParamValue {
     }
 }
 
-const DURATION_UNITS: [(&str, i64); 5] =
-    [("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
-const SIZE_UNITS: [(&str, i64); 10] = [
-    ("B", 1),
-    ("KiB", 1 << 10),
-    ("MiB", 1 << 20),
-    ("GiB", 1 << 30),
-    ("TiB", 1 << 40),
-    ("kB", 1_000),
-    ("MB", 1_000_000),
-    ("GB", 1_000_000_000),
-    ("TB", 1_000_000_000_000),
-    ("PiB", 1 << 50),
-];
-
 /// Unit names and their symbols.
 const UNIT_NAMES: [(&str, &str); 16] = [
     ("millisecond", "ms"),
@@ -88,16 +74,19 @@ pub fn duration_hint(text: &str) -> String {
     if fraction.is_empty() { unit_hint(text, &DURATION_UNITS) } else { fraction }
 }
 
-/// Returns the symbol of a time unit, such as `h` for `hours`.
-#[must_use]
-pub fn unit_of_time(word: &str) -> Option<&'static str> {
-    let known = UNIT_NAMES.iter().find(|(name, _)| *name == word.trim_end_matches('s'));
-    let unit = known.map_or(word, |(_, unit)| *unit);
-    DURATION_UNITS.iter().map(|(name, _)| *name).find(|name| *name == unit)
-}
-
 /// Describes the duration syntax in error messages.
 pub const DURATION_SYNTAX: &str = "a duration such as 500ms, 30s, 5m, 2h or 7d";
+
+/// Invalid text for a value. Displays the valid syntax and a suggestion.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ValueError {
+    /// The text is not a parameter value.
+    #[error("{}", invalid_value_message(.0))]
+    Param(String),
+    /// The text is not a size.
+    #[error("{}", invalid_size_message(.0))]
+    Size(String),
+}
 
 impl ParamValue {
     /// Parses a value. Digits with a unit are a duration, size or percentage, and digits alone are
@@ -105,7 +94,7 @@ impl ParamValue {
     ///
     /// # Errors
     /// Fails if the value starts like a number but has none of these forms.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, ValueError> {
         if let Some(inner) = strip_quotes(text) {
             return Ok(Self::Text(inner.to_owned()));
         }
@@ -115,15 +104,15 @@ impl ParamValue {
         if let Some(number) = text.strip_suffix('%') {
             return percentage(number)
                 .map(|percent| Self::Fraction(percent / 100.0))
-                .ok_or_else(|| invalid_value_error(text));
+                .ok_or_else(|| ValueError::Param(text.to_owned()));
         }
         if let Ok(integer) = text.parse::<i64>() {
             return Ok(Self::Integer(integer));
         }
-        parse_with_unit(text, &DURATION_UNITS)
-            .or_else(|| parse_with_unit(text, &SIZE_UNITS))
+        duration(text)
+            .or_else(|| size_with_unit(text))
             .map(Self::Integer)
-            .ok_or_else(|| invalid_value_error(text))
+            .ok_or_else(|| ValueError::Param(text.to_owned()))
     }
 }
 
@@ -140,8 +129,8 @@ impl Unit {
     /// Returns the dimension of a written value, or `None` if it has no unit.
     #[must_use]
     pub fn of(text: &str) -> Option<Self> {
-        let time = parse_with_unit(text, &DURATION_UNITS).map(|_| Self::Time);
-        time.or_else(|| parse_with_unit(text, &SIZE_UNITS).map(|_| Self::Bytes))
+        let time = duration(text).map(|_| Self::Time);
+        time.or_else(|| size_with_unit(text).map(|_| Self::Bytes))
     }
 
     /// Describes the dimension for error messages.
@@ -174,19 +163,25 @@ pub fn humanize(text: &str) -> String {
 
 /// Parses a duration into milliseconds.
 #[must_use]
-pub fn duration(text: &str) -> Option<Millis> {
-    parse_with_unit(text, &DURATION_UNITS)
+pub fn duration(text: &str) -> Option<DurationMs> {
+    parse_duration(text).ok()
 }
 
 /// Parses a size into bytes.
 ///
 /// # Errors
 /// Returns the valid units and a suggestion.
-pub fn size(text: &str) -> Result<i64, String> {
-    parse_with_unit(text, &SIZE_UNITS).ok_or_else(|| match fraction_hint(text) {
-        hint if hint.is_empty() => format!("\"{text}\" is not {BYTES_SYNTAX}{}", unit_hint(text, &SIZE_UNITS)),
+pub fn size(text: &str) -> Result<i64, ValueError> {
+    size_with_unit(text).ok_or_else(|| ValueError::Size(text.to_owned()))
+}
+
+fn invalid_size_message(text: &str) -> String {
+    match fraction_hint(text) {
+        hint if hint.is_empty() => {
+            format!("\"{text}\" is not {BYTES_SYNTAX}{}", unit_hint(text, &SIZE_UNITS))
+        }
         hint => format!("\"{text}\" is not {BYTES_SYNTAX}{hint}"),
-    })
+    }
 }
 
 /// Parses a percentage from 0 to 100, given without the `%` sign.
@@ -199,25 +194,25 @@ pub fn percentage(number: &str) -> Option<f64> {
 }
 
 fn strip_quotes(text: &str) -> Option<&str> {
-    ['\'', '"'].iter().find_map(|quote| text.strip_prefix(*quote).and_then(|rest| rest.strip_suffix(*quote)))
+    ['\'', '"']
+        .iter()
+        .find_map(|quote| text.strip_prefix(*quote).and_then(|rest| rest.strip_suffix(*quote)))
 }
 
-fn parse_with_unit(text: &str, units: &[(&str, i64)]) -> Option<i64> {
-    let digits = text.find(|c: char| !c.is_ascii_digit())?;
-    let number: i64 = text[..digits].parse().ok()?;
-    let unit = text[digits..].trim_start();
-    let (_, scale) = units.iter().find(|(name, _)| *name == unit)?;
-    number.checked_mul(*scale)
+/// Parses a size that has a unit. In a goal, a number without a unit is a plain integer.
+fn size_with_unit(text: &str) -> Option<i64> {
+    parse_size(text).ok().filter(|_| text.ends_with('B'))
 }
 
-fn invalid_value_error(text: &str) -> String {
+fn invalid_value_message(text: &str) -> String {
     let fraction = fraction_hint(text);
     if !fraction.is_empty() {
         return format!("\"{text}\" is not a valid value{fraction}");
     }
     let units: Vec<_> = DURATION_UNITS.iter().chain(&SIZE_UNITS).copied().collect();
     format!(
-        "\"{text}\" is not a valid value: write {DURATION_SYNTAX}, a size such as 100MiB or 2GB, a percentage such as 20%, an integer, or text (quoted if it begins with a digit){}",
+        "\"{text}\" is not a valid value: write {DURATION_SYNTAX}, a size such as 100MiB or 2GB, \
+         a percentage such as 20%, an integer, or text (quoted if it begins with a digit){}",
         unit_hint(text, &units)
     )
 }
@@ -226,16 +221,26 @@ fn invalid_value_error(text: &str) -> String {
 /// case-sensitive, and GB differs from GiB.
 fn unit_hint(text: &str, units: &[(&str, i64)]) -> String {
     let digits = text.find(|c: char| !c.is_ascii_digit()).filter(|at| *at > 0);
-    let Some((number, unit)) = digits.and_then(|at| text.split_at_checked(at)) else { return String::new() };
+    let Some((number, unit)) = digits.and_then(|at| text.split_at_checked(at)) else {
+        return String::new();
+    };
     let unit = unit.trim();
-    if !unit.starts_with(|c: char| c.is_ascii_alphabetic()) || units.iter().any(|(name, _)| *name == unit) {
+    if !unit.starts_with(|c: char| c.is_ascii_alphabetic())
+        || units.iter().any(|(name, _)| *name == unit)
+    {
         return String::new();
     }
     // `M` is ambiguous between minutes and mega.
     let matches_ignoring_case = |name: &str| unit != "M" && name.eq_ignore_ascii_case(unit);
     let lower = unit.to_ascii_lowercase();
-    let word = UNIT_NAMES.iter().find(|(word, _)| *word == lower.trim_end_matches('s')).map(|(_, name)| *name);
-    let found = units.iter().map(|(name, _)| *name).find(|name| matches_ignoring_case(name) || word == Some(name));
+    let word = UNIT_NAMES
+        .iter()
+        .find(|(word, _)| *word == lower.trim_end_matches('s'))
+        .map(|(_, name)| *name);
+    let found = units
+        .iter()
+        .map(|(name, _)| *name)
+        .find(|name| matches_ignoring_case(name) || word == Some(name));
     let letter = ["K", "G", "T"].into_iter().find(|letter| letter.eq_ignore_ascii_case(unit));
     let letter = letter.filter(|_| units.iter().any(|(name, _)| *name == "GiB"));
     let near = match (found, letter) {
@@ -284,28 +289,30 @@ mod tests {
     }
 
     #[test]
-    fn parses_time_unit_names() {
-        for (word, unit) in [("hours", "h"), ("min", "m"), ("s", "s"), ("ms", "ms"), ("d", "d")] {
-            assert_eq!(unit_of_time(word), Some(unit), "{word}");
-        }
-        assert_eq!([unit_of_time("bytes"), unit_of_time("night"), unit_of_time("GiB")], [None; 3]);
-    }
-
-    #[test]
     fn rejects_malformed_numbers() {
-        for text in
-            ["7 days", "101%", "1e400", "99999999999999999999", "9223372036854775807d", "0x10", "5 Mib"]
-        {
+        for text in [
+            "7 days",
+            "101%",
+            "1e400",
+            "99999999999999999999",
+            "9223372036854775807d",
+            "0x10",
+            "5 Mib",
+        ] {
             assert!(ParamValue::parse(text).is_err(), "{text}");
         }
     }
 
     #[test]
     fn unknown_unit_lists_units_and_suggestion() {
-        for (text, suggestion) in [("1GIB", "1GiB"), ("1 gb", "1GB"), ("5 Mib", "5MiB"), ("7D", "7d")] {
-            let error = ParamValue::parse(text).unwrap_err();
+        for (text, suggestion) in
+            [("1GIB", "1GiB"), ("1 gb", "1GB"), ("5 Mib", "5MiB"), ("7D", "7d")]
+        {
+            let error = ParamValue::parse(text).unwrap_err().to_string();
             assert!(
-                error.contains(&format!("; did you mean \"{suggestion}\"? (units: ms, s, m, h, d, B, KiB")),
+                error.contains(&format!(
+                    "; did you mean \"{suggestion}\"? (units: ms, s, m, h, d, B, KiB"
+                )),
                 "{error}"
             );
         }
@@ -315,33 +322,46 @@ mod tests {
             ("1G", "\"1GiB\" or \"1GB\"?"),
             ("1k", "\"1KiB\" or \"1kB\"?"),
         ] {
-            let error = ParamValue::parse(text).unwrap_err();
+            let error = ParamValue::parse(text).unwrap_err().to_string();
             assert!(error.contains(&format!("; did you mean {suggestion} (units: ms,")), "{error}");
         }
-        assert!(!duration_hint("1G").contains("did you mean"), "size units should not be suggested for a duration");
+        assert!(
+            !duration_hint("1G").contains("did you mean"),
+            "size units should not be suggested for a duration"
+        );
         for text in ["1 M", "3 parsecs"] {
-            let error = ParamValue::parse(text).unwrap_err();
-            assert!(error.ends_with("kB, MB, GB, TB, PiB)") && !error.contains("did you mean"), "{error}");
+            let error = ParamValue::parse(text).unwrap_err().to_string();
+            assert!(
+                error.ends_with("kB, MB, GB, TB, PiB)") && !error.contains("did you mean"),
+                "{error}"
+            );
         }
         for text in ["0x10", "101%", "9223372036854775807d"] {
-            assert!(!ParamValue::parse(text).unwrap_err().contains("did you mean"), "{text}");
+            assert!(
+                !ParamValue::parse(text).unwrap_err().to_string().contains("did you mean"),
+                "{text}"
+            );
         }
         for (text, suggestion) in
             [("1.5GiB", "1536MiB"), ("1,5 GiB", "1536MiB"), ("0.5h", "30m"), ("2.5TB", "2500GB")]
         {
-            let error = ParamValue::parse(text).unwrap_err();
-            assert_eq!(error, format!("\"{text}\" is not a valid value; fractions are not allowed: write {suggestion}"));
+            let error = ParamValue::parse(text).unwrap_err().to_string();
+            assert_eq!(
+                error,
+                format!(
+                    "\"{text}\" is not a valid value; fractions are not allowed: write \
+                     {suggestion}"
+                )
+            );
         }
-        let error = size("1.5GiB").unwrap_err();
+        let error = size("1.5GiB").unwrap_err().to_string();
         assert!(error.ends_with("\"1 GiB\"; fractions are not allowed: write 1536MiB"), "{error}");
         assert_eq!(duration_hint("1.5s"), "; fractions are not allowed: write 1500ms");
         assert_eq!(duration_hint("30"), "; the unit is missing: write 30s for seconds");
         assert_eq!(size("1 GiB"), Ok(1 << 30));
-        let error = size("1 gib").unwrap_err();
-        assert!(
-            error.starts_with(
-                "\"1 gib\" is not a number of bytes, like 1073741824 or \"1 GiB\"; did you mean"
-            )
-        );
+        let error = size("1 gib").unwrap_err().to_string();
+        assert!(error.starts_with(
+            "\"1 gib\" is not a number of bytes, like 1073741824 or \"1 GiB\"; did you mean"
+        ));
     }
 }

@@ -8,9 +8,9 @@
 //!    └───────────────▶ stale         the finding or the plan no longer applies
 //! ```
 
-use super::Millis;
 use super::finding::{PriorityClass, Subject};
 use super::id::{AttemptId, FileserverId, FindingId, RepositoryId};
+use super::{DurationMs, Timestamp};
 use crate::words;
 use serde::{Deserialize, Serialize};
 
@@ -161,7 +161,7 @@ pub struct Plan {
     /// Expected transfer size in bytes.
     pub bytes: i64,
     /// Maximum time without progress, in milliseconds. Also the base of the overall deadline.
-    pub deadline_ms: Millis,
+    pub deadline_ms: DurationMs,
     /// Bandwidth limit of one copy. 0 means unlimited.
     pub bytes_per_second: i64,
     /// Whether the attempt takes the repository's write lock.
@@ -200,11 +200,11 @@ pub struct Attempt {
     /// The worker that holds the lease.
     pub worker: Option<String>,
     /// Lease expiry by the database clock.
-    pub lease_until: Option<Millis>,
+    pub lease_until: Option<Timestamp>,
     /// Admission time.
-    pub queued_at: Millis,
+    pub queued_at: Timestamp,
     /// Claim time.
-    pub started_at: Option<Millis>,
+    pub started_at: Option<Timestamp>,
     /// The worker's latest progress message.
     pub progress: Option<String>,
 }
@@ -231,14 +231,21 @@ mod tests {
     fn final_states_have_no_transitions() {
         for state in AttemptState::ALL.iter().filter(|state| state.is_final()) {
             for event in AttemptEvent::ALL {
-                assert_eq!(state.transition(*event), None, "{state} must not transition on {event}");
+                assert_eq!(
+                    state.transition(*event),
+                    None,
+                    "{state} must not transition on {event}"
+                );
             }
         }
     }
 
     #[test]
     fn claim_requires_queued_and_expiry_requires_running() {
-        assert_eq!(AttemptState::Queued.transition(AttemptEvent::Claim), Some(AttemptState::Running));
+        assert_eq!(
+            AttemptState::Queued.transition(AttemptEvent::Claim),
+            Some(AttemptState::Running)
+        );
         assert_eq!(AttemptState::Running.transition(AttemptEvent::Claim), None);
         assert_eq!(AttemptState::Queued.transition(AttemptEvent::ExpireLease), None);
     }

@@ -141,6 +141,7 @@ impl ChecksumBuilder {
     }
 }
 
+/// Splits a 256-bit little-endian number into 64-bit words, least significant first.
 fn limbs(bytes: &[u8; 32]) -> [u64; 4] {
     let mut limbs = [0; 4];
     for (limb, chunk) in limbs.iter_mut().zip(bytes.chunks_exact(8)) {
@@ -151,6 +152,7 @@ fn limbs(bytes: &[u8; 32]) -> [u64; 4] {
     limbs
 }
 
+/// Adds two 256-bit numbers modulo 2^256.
 fn wrapping_add(a: [u64; 4], b: [u64; 4]) -> [u64; 4] {
     let mut carry = false;
     let mut out = [0; 4];
@@ -163,6 +165,7 @@ fn wrapping_add(a: [u64; 4], b: [u64; 4]) -> [u64; 4] {
     out
 }
 
+/// Subtracts `b` from `a` modulo 2^256.
 fn wrapping_sub(a: [u64; 4], b: [u64; 4]) -> [u64; 4] {
     let mut borrow = false;
     let mut out = [0; 4];
@@ -249,7 +252,10 @@ mod tests {
         for line in vector.lines() {
             let (first, rest) = line.split_once(' ').unwrap();
             match first {
-                "objectformat" => builder = Some(ChecksumBuilder::new(&key, rest.parse::<ObjectFormat>().unwrap())),
+                "objectformat" => {
+                    builder =
+                        Some(ChecksumBuilder::new(&key, rest.parse::<ObjectFormat>().unwrap()));
+                }
                 "HEAD" => builder.as_mut().unwrap().add_head(&target(rest)),
                 "sum" => documented[0] = rest.to_owned(),
                 "shown" => documented[1] = rest.to_owned(),
@@ -262,8 +268,11 @@ mod tests {
 
     #[test]
     fn matches_documented_test_vectors() {
-        let vectors: Vec<_> =
-            CHECKSUM_DOC.split("```vector\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
+        let vectors: Vec<_> = CHECKSUM_DOC
+            .split("```vector\n")
+            .skip(1)
+            .filter_map(|rest| rest.split("```").next())
+            .collect();
         assert_eq!(vectors.len(), 4);
         let (documented, computed): (Vec<_>, Vec<_>) = vectors.into_iter().map(compare).unzip();
         assert_eq!(documented, computed);

@@ -4,8 +4,8 @@
 //! A breaker has a name and trips as soon as its cause is observed. It resets once the cause has
 //! been absent for a while, or when an operator approves. Callers define the cause.
 
-use super::Millis;
 use super::goal::SubjectKind;
+use super::{DurationMs, Timestamp};
 use serde::{Deserialize, Serialize};
 
 /// Breaker of a controller that has not yet received status from the fleet.
@@ -54,7 +54,8 @@ pub const fn population_counter(kind: SubjectKind) -> Option<&'static str> {
     }
 }
 
-/// Maximum number of unexplained findings before a goal's repairs are blocked. The larger of the
+/// Maximum number of unexplained findings before a goal's repairs are blocked. A finding is
+/// unexplained if no failed, evacuating or retiring fileserver accounts for it. The larger of the
 /// two limits applies.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct BreakerThreshold {
@@ -72,7 +73,7 @@ impl BreakerThreshold {
         clippy::cast_possible_truncation,
         reason = "a share of a population fits in 52 bits and is meant to round down"
     )]
-    pub fn most(self, population: i64) -> i64 {
+    pub fn max_findings(self, population: i64) -> i64 {
         let count = self.count.map_or(0, |count| i64::try_from(count).unwrap_or(i64::MAX));
         let share = self.share.map_or(0, |share| (share * population.max(0) as f64) as i64);
         count.max(share)
@@ -99,15 +100,15 @@ pub struct CircuitBreaker {
     /// One of `start`, `blind`, `offline`, `rack:<name>`, `goal:<name>` or `removals:<goal>`.
     pub name: String,
     /// When the cause was first observed.
-    pub since: Millis,
+    pub since: Timestamp,
     /// Description of the cause.
     pub reason: String,
     /// Consecutive evaluations without the cause.
     pub clear_count: i64,
     /// When the cause disappeared, or `None` while it persists.
-    pub clear_since: Option<Millis>,
+    pub clear_since: Option<Timestamp>,
     /// When an operator approved. Cleared once the cause is gone.
-    pub approved_at: Option<Millis>,
+    pub approved_at: Option<Timestamp>,
     /// Whether the breaker blocks repairs. A reset breaker is retained until its findings are
     /// released or its cause is gone.
     pub tripped: bool,
@@ -119,16 +120,20 @@ pub struct BreakerObservation {
     /// Description of the cause, or `None` if it is absent.
     pub cause: Option<String>,
     /// Observation time.
-    pub at: Millis,
+    pub at: Timestamp,
     /// Consecutive observations without the cause required for a reset.
     pub reset_count: i64,
     /// Time without the cause that is also required for a reset.
-    pub reset_delay: Millis,
+    pub reset_delay: DurationMs,
 }
 
 /// Returns the breaker's state after an observation, or `None` if it never tripped.
 #[must_use]
-pub fn next_state(name: &str, previous: Option<CircuitBreaker>, observation: &BreakerObservation) -> Option<CircuitBreaker> {
+pub fn next_state(
+    name: &str,
+    previous: Option<CircuitBreaker>,
+    observation: &BreakerObservation,
+) -> Option<CircuitBreaker> {
     match (previous, &observation.cause) {
         (None, None) => None,
         (None, Some(reason)) => Some(CircuitBreaker {
@@ -155,7 +160,8 @@ pub fn next_state(name: &str, previous: Option<CircuitBreaker>, observation: &Br
         (Some(breaker), None) => {
             let clear_since = breaker.clear_since.unwrap_or(observation.at);
             let clear = (breaker.clear_count + 1).min(observation.reset_count);
-            let resolved = clear >= observation.reset_count && observation.at - clear_since >= observation.reset_delay;
+            let resolved = clear >= observation.reset_count
+                && observation.at - clear_since >= observation.reset_delay;
             let approved = breaker.approved_at.filter(|_| !resolved);
             Some(CircuitBreaker {
                 clear_count: clear,
@@ -180,7 +186,9 @@ impl CircuitBreaker {
     /// back or no longer awaited.
     #[must_use]
     pub fn is_resetting(&self) -> bool {
-        self.tripped && self.clear_since.is_some() && (self.name == OFFLINE || self.name.starts_with("rack:"))
+        self.tripped
+            && self.clear_since.is_some()
+            && (self.name == OFFLINE || self.name.starts_with("rack:"))
     }
 
     /// Returns the goal name of a goal or removals breaker.
@@ -194,17 +202,22 @@ impl CircuitBreaker {
 mod tests {
     use super::*;
 
-    fn observation(cause: Option<&str>, at: Millis) -> BreakerObservation {
-        BreakerObservation { cause: cause.map(str::to_owned), at, reset_count: RESET_AFTER_EVALUATIONS, reset_delay: 0 }
+    fn observation(cause: Option<&str>, at: Timestamp) -> BreakerObservation {
+        BreakerObservation {
+            cause: cause.map(str::to_owned),
+            at,
+            reset_count: RESET_AFTER_EVALUATIONS,
+            reset_delay: 0,
+        }
     }
 
     #[test]
     fn threshold_is_larger_of_count_and_share() {
         let threshold = |count, share| BreakerThreshold { count, share };
-        assert_eq!(threshold(Some(100), Some(0.2)).most(10), 100);
-        assert_eq!(threshold(Some(100), Some(0.2)).most(10_000), 2_000);
-        assert_eq!(threshold(None, Some(0.5)).most(7), 3);
-        assert_eq!(threshold(Some(5), None).most(1_000_000), 5);
+        assert_eq!(threshold(Some(100), Some(0.2)).max_findings(10), 100);
+        assert_eq!(threshold(Some(100), Some(0.2)).max_findings(10_000), 2_000);
+        assert_eq!(threshold(None, Some(0.5)).max_findings(7), 3);
+        assert_eq!(threshold(Some(5), None).max_findings(1_000_000), 5);
         assert_eq!((max_removals(1_000), max_removals(1_000_000)), (50, 1_000));
         assert_eq!((max_past_grace(4), max_past_grace(300)), (2, 9));
     }
@@ -231,7 +244,9 @@ mod tests {
         let breaker = next_state("goal:a", None, &observation(Some("many"), 1)).unwrap();
         let mut breaker = Some(CircuitBreaker { approved_at: Some(2), tripped: false, ..breaker });
         breaker = next_state("goal:a", breaker, &observation(Some("more"), 3));
-        assert!(!breaker.as_ref().unwrap().tripped && breaker.as_ref().unwrap().approved_at.is_some());
+        assert!(
+            !breaker.as_ref().unwrap().tripped && breaker.as_ref().unwrap().approved_at.is_some()
+        );
         for at in 4..=6 {
             breaker = next_state("goal:a", breaker, &observation(None, at));
         }
@@ -242,7 +257,11 @@ mod tests {
 
     #[test]
     fn reset_waits_for_reset_delay() {
-        let delayed = |cause: Option<&str>, at| BreakerObservation { reset_count: 1, reset_delay: 30_000, ..observation(cause, at) };
+        let delayed = |cause: Option<&str>, at| BreakerObservation {
+            reset_count: 1,
+            reset_delay: 30_000,
+            ..observation(cause, at)
+        };
         let breaker = next_state(PARTITIONED, None, &delayed(Some("cut off"), 0));
         let breaker = next_state(PARTITIONED, breaker, &delayed(None, 1_000));
         let breaker = next_state(PARTITIONED, breaker, &delayed(None, 30_999));

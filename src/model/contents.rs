@@ -1,6 +1,6 @@
 //! An agent's full listing of its replicas, used to compare with the database and to rebuild it.
 
-use super::Millis;
+use super::Timestamp;
 use super::checksum::Checksum;
 use super::id::RepositoryId;
 use super::wire::ReplicaIdentity;
@@ -22,7 +22,7 @@ pub struct RemovalMarker {
     /// False after an undelete.
     pub removed: bool,
     /// Time of the change by the database clock. The newest marker wins.
-    pub changed_at: Millis,
+    pub changed_at: Timestamp,
     /// The repository's version at that time.
     pub version: i64,
 }

@@ -1,6 +1,6 @@
 //! Fleet events that operators are notified of immediately.
 
-use super::Millis;
+use super::Timestamp;
 use crate::words;
 use serde::Serialize;
 
@@ -12,7 +12,7 @@ words!(
         /// An evaluation stopped returning some subjects.
         FindingClosed = "finding-closed",
         /// A circuit breaker tripped or reset.
-        CircuitBreaker = "brake",
+        CircuitBreaker = "breaker",
         /// A finding needs operator intervention.
         Stuck = "stuck",
         /// A draining fileserver is now empty and idle.
@@ -26,7 +26,7 @@ pub struct FleetEvent {
     /// Event kind.
     pub event: FleetEventKind,
     /// Event time by the database clock.
-    pub at: Millis,
+    pub at: Timestamp,
     /// Human-readable message, shown by chat services.
     pub text: String,
     /// The related goal, if any.
@@ -49,7 +49,7 @@ pub struct FleetEvent {
 impl FleetEvent {
     /// Creates an event with no optional fields.
     #[must_use]
-    pub fn new(event: FleetEventKind, at: Millis, text: &str) -> Self {
+    pub fn new(event: FleetEventKind, at: Timestamp, text: &str) -> Self {
         Self {
             event,
             at,
@@ -69,7 +69,8 @@ const MAX_MESSAGE_CHARS: usize = 1_000;
 /// Neutralizes chat markup, because a repository may be named `<!channel>`.
 fn sanitize_for_chat(text: &str) -> String {
     // Bidirectional overrides.
-    let is_bidi_override = |ch: char| matches!(ch, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    let is_bidi_override =
+        |ch: char| matches!(ch, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     let neutralize = |ch: char| match ch {
         '<' => '‹',
         '>' => '›',
@@ -107,6 +108,9 @@ mod tests {
         let text = "<!channel> @all [x](http://y)\n\u{1b}[31m";
         let event = FleetEvent::new(FleetEventKind::Stuck, 0, text);
         assert_eq!(event.text, "‹!channel› ＠all ［x］(http://y)  ［31m");
-        assert_eq!(FleetEvent::new(FleetEventKind::Stuck, 0, &"x".repeat(1 << 20)).text.len(), MAX_MESSAGE_CHARS);
+        assert_eq!(
+            FleetEvent::new(FleetEventKind::Stuck, 0, &"x".repeat(1 << 20)).text.len(),
+            MAX_MESSAGE_CHARS
+        );
     }
 }

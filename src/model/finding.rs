@@ -1,15 +1,17 @@
 //! Findings and deferrals. A finding is one subject's violation of one goal, and a deferral
 //! explains why its repair is waiting.
 
-use super::Millis;
-use super::humanize::{format_count, format_size_pair};
+use super::Timestamp;
 use super::goal::SubjectKind;
+use super::humanize::{format_count, format_size_pair};
 use super::id::{EvaluationId, FileserverId, FindingId, RepositoryId};
 use crate::words;
 use serde::{Deserialize, Serialize};
 
 /// The object that a finding refers to.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(
+    Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, utoipa::ToSchema,
+)]
 #[serde(rename_all = "lowercase")]
 pub enum Subject {
     /// A repository.
@@ -71,7 +73,10 @@ impl Subject {
             "fileserver" => Self::Fileserver(FileserverId(rest.parse().ok()?)),
             "replica" => {
                 let (repository, fileserver) = rest.split_once(':')?;
-                Self::Replica(RepositoryId(repository.parse().ok()?), FileserverId(fileserver.parse().ok()?))
+                Self::Replica(
+                    RepositoryId(repository.parse().ok()?),
+                    FileserverId(fileserver.parse().ok()?),
+                )
             }
             "key" => Self::Key(rest.to_owned()),
             _ => return None,
@@ -92,7 +97,8 @@ impl std::fmt::Display for Subject {
 }
 
 /// Hint for a goal that returns the same subject twice.
-pub const DUPLICATE_SUBJECT_HINT: &str = "return each subject once, using GROUP BY, DISTINCT or EXISTS";
+pub const DUPLICATE_SUBJECT_HINT: &str =
+    "return each subject once, using GROUP BY, DISTINCT or EXISTS";
 
 /// One row returned by a goal's query, validated against the column contract.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -165,7 +171,7 @@ pub struct Finding {
     /// All other columns of the row.
     pub evidence: serde_json::Map<String, serde_json::Value>,
     /// When the goal first returned the subject.
-    pub opened_at: Millis,
+    pub opened_at: Timestamp,
     /// The evaluation that opened the finding.
     pub opened_evaluation: EvaluationId,
     /// Repair state.
@@ -177,7 +183,7 @@ pub struct Finding {
     /// Successful attempts after which the finding persisted and the replica count had not grown.
     pub ineffective: i32,
     /// Earliest start time of the next attempt.
-    pub next_at: Millis,
+    pub next_at: Timestamp,
 }
 
 /// The queue in which a finding waits. A class at its limit is skipped, so one busy fileserver
@@ -256,7 +262,7 @@ pub enum Deferral {
     /// Backing off after an attempt, or waiting for the next evaluation.
     CoolingDown {
         /// End of the backoff, or `None` to wait for the next evaluation.
-        until: Option<Millis>,
+        until: Option<Timestamp>,
     },
     /// The step would leave too few replicas for a write quorum.
     QuorumAtRisk,
@@ -288,7 +294,7 @@ pub enum Deferral {
         /// Operator name.
         by: String,
         /// When the pause expires.
-        until: Option<Millis>,
+        until: Option<Timestamp>,
         /// Reason for the pause.
         reason: String,
     },
@@ -324,6 +330,21 @@ pub enum Deferral {
     },
 }
 
+impl Deferral {
+    /// The cause in [`Self::NoDestination`] for fileservers that already have a replica.
+    pub const HAS_REPLICA: &str = "already storing the repository";
+
+    /// Returns the number of candidate fileservers if every one of them already has a replica.
+    #[must_use]
+    pub fn occupied_fileservers(&self) -> Option<u32> {
+        let Self::NoDestination { causes } = self else { return None };
+        match causes.as_slice() {
+            [(cause, count)] if cause == Self::HAS_REPLICA => Some(*count),
+            _ => None,
+        }
+    }
+}
+
 impl std::fmt::Display for Deferral {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
@@ -333,10 +354,18 @@ impl std::fmt::Display for Deferral {
                 write!(f, "repair {repair} is at its limit of {}", format_count(*limit, "attempt"))
             }
             Self::RepairAtLimit { repair, limit, per_minute: true } => {
-                write!(f, "repair {repair} is at its limit of {} a minute", format_count(*limit, "start"))
+                write!(
+                    f,
+                    "repair {repair} is at its limit of {} a minute",
+                    format_count(*limit, "start")
+                )
             }
             Self::FileserverAtLimit { fileserver, limit } => {
-                write!(f, "fileserver {fileserver} is at its limit of {}", format_count(*limit, "attempt"))
+                write!(
+                    f,
+                    "fileserver {fileserver} is at its limit of {}",
+                    format_count(*limit, "attempt")
+                )
             }
             Self::RackAtLimit { rack, limit } => {
                 write!(f, "rack {rack} is at its limit of {}", format_count(*limit, "attempt"))
@@ -348,10 +377,16 @@ impl std::fmt::Display for Deferral {
             Self::CoolingDown { until: None } => {
                 f.write_str("attempt finished; waiting for the next evaluation")
             }
-            Self::QuorumAtRisk => f.write_str("the step would leave too few replicas for a write quorum"),
-            Self::ReplicaNeeded { others, replication_factor: wanted } => {
+            Self::QuorumAtRisk => {
+                f.write_str("the step would leave too few replicas for a write quorum")
+            }
+            Self::ReplicaNeeded { others, replication_factor } => {
                 let are = if *others == 1 { "other is" } else { "others are" };
-                write!(f, "the replica is needed: {others} {are} known to be healthy, the replication factor is {wanted}")
+                write!(
+                    f,
+                    "the replica is needed: {others} {are} known to be healthy, the replication \
+                     factor is {replication_factor}"
+                )
             }
             Self::NoSource => f.write_str("no reachable replica has the authoritative checksum"),
             Self::NoDestination { causes } => {
@@ -367,14 +402,17 @@ impl std::fmt::Display for Deferral {
             }
             Self::Paused { by, reason, .. } => write!(f, "paused by {by}: {reason}"),
             Self::BreakerTripped { name } => write!(f, "blocked by circuit breaker {name}"),
-            Self::FileserverDown { fileserver } => write!(f, "fileserver {fileserver} is unreachable"),
+            Self::FileserverDown { fileserver } => {
+                write!(f, "fileserver {fileserver} is unreachable")
+            }
             Self::Stuck { reason } => write!(f, "stuck: {reason}"),
             Self::Undone { by } => {
                 write!(f, "stuck: this repair and goal {by} keep reverting each other")
             }
             Self::AwaitingConfirmation { evaluations, until } => write!(
                 f,
-                "must appear in {evaluations} consecutive evaluations, until evaluation {until} of its goal"
+                "must appear in {evaluations} consecutive evaluations, until evaluation {until} \
+                 of its goal"
             ),
         }
     }

@@ -1,8 +1,8 @@
 //! Database records of racks, fileservers, repositories and replicas.
 
-use super::Millis;
 use super::checksum::Checksum;
 use super::id::{FileserverId, RackId, RepositoryId};
+use super::{DurationMs, Timestamp};
 use crate::words;
 use serde::{Deserialize, Serialize};
 
@@ -106,13 +106,13 @@ pub struct Fileserver {
     /// The last observed state.
     pub health: Health,
     /// When `health` last changed.
-    pub health_since: Millis,
+    pub health_since: Timestamp,
     /// Accumulated offline time, so that flapping does not reset the grace period.
-    pub offline_ms: Millis,
+    pub offline_ms: DurationMs,
     /// Whether its live replicas count towards the replication factor.
     pub counts_for_replication: bool,
     /// When its root directory was found to differ from the one that stored its replicas.
-    pub empty_since: Option<Millis>,
+    pub empty_since: Option<Timestamp>,
     /// Start ID of the agent process whose inventory was last compared.
     pub compared_start_id: Option<String>,
     /// Start ID of the current agent process.
@@ -142,7 +142,7 @@ pub struct Fileserver {
     /// Highest inventory generation that was compared.
     pub inventory_generation: i64,
     /// When the last status was received.
-    pub seen_at: Option<Millis>,
+    pub seen_at: Option<Timestamp>,
 }
 
 /// The database record of a repository.
@@ -169,9 +169,9 @@ pub struct Repository {
     /// Highest epoch assigned to a repair.
     pub repair_epoch: i64,
     /// Pushes are rejected until this time.
-    pub write_lock_until: Option<Millis>,
+    pub write_lock_until: Option<Timestamp>,
     /// When the repository was removed.
-    pub removed_at: Option<Millis>,
+    pub removed_at: Option<Timestamp>,
 }
 
 /// The database record of a replica: one repository on one fileserver.
@@ -190,12 +190,12 @@ pub struct Replica {
     /// Whether `checksum` matches the authoritative checksum.
     pub in_sync: bool,
     /// When the replica went out of sync.
-    pub out_of_sync_since: Option<Millis>,
+    pub out_of_sync_since: Option<Timestamp>,
     /// Bytes on disk.
     pub bytes: i64,
     /// Time of the last verification. `None` if it was never verified or has since been found
     /// faulty.
-    pub verified_at: Option<Millis>,
+    pub verified_at: Option<Timestamp>,
     /// Corruption reported by git. The replica has no checksum until it is rebuilt.
     pub corruption: Option<String>,
     /// In state `creating`, the source fileserver from which an interrupted copy resumes.

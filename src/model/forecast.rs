@@ -5,7 +5,7 @@
 //! and with few samples. There is no forecast if nothing completed or if arrivals match
 //! completions. Limits are not modelled: a changed limit shows up in later samples.
 
-use super::Millis;
+use super::{DurationMs, Timestamp};
 
 /// Half-life of a sample's weight, in milliseconds.
 const HALF_LIFE_MS: f64 = 8.0 * 60_000.0;
@@ -16,7 +16,7 @@ const SINGLE_SAMPLE_ERROR: f64 = 0.3;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BacklogSample {
     /// Sample time.
-    pub at: Millis,
+    pub at: Timestamp,
     /// Items remaining.
     pub left: i64,
     /// Items completed since the previous sample.
@@ -25,15 +25,15 @@ pub struct BacklogSample {
     pub added: i64,
 }
 
-/// Estimated time until a backlog is empty, relative to the given current time.
+/// Estimated time until a backlog is empty, in milliseconds from the given current time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Forecast {
     /// Lower bound.
-    pub earliest: Millis,
+    pub earliest: DurationMs,
     /// Best estimate.
-    pub likely: Millis,
+    pub likely: DurationMs,
     /// Upper bound, or `None` if the backlog might never drain at this rate.
-    pub most: Option<Millis>,
+    pub latest: Option<DurationMs>,
     /// Completions per hour.
     pub per_hour: i64,
 }
@@ -42,7 +42,7 @@ pub struct Forecast {
 #[derive(Default)]
 struct RateStats {
     weight: f64,
-    squares: f64,
+    weight_squares: f64,
     /// Weighted sum of rates, in items per millisecond.
     rate: f64,
     rate_squares: f64,
@@ -55,7 +55,7 @@ impl RateStats {
     fn add(&mut self, weight: f64, completed: f64, time: f64) {
         let rate = completed / time;
         self.weight += weight;
-        self.squares += weight * weight;
+        self.weight_squares += weight * weight;
         self.rate += weight * rate;
         self.rate_squares += weight * rate * rate;
         self.completed += completed;
@@ -67,17 +67,28 @@ impl RateStats {
         let mean = self.rate / self.weight;
         let variance = (self.rate_squares / self.weight - mean * mean).max(0.0);
         // The effective sample size.
-        let samples = self.weight * self.weight / self.squares;
+        let samples = self.weight * self.weight / self.weight_squares;
         let counting_variance = self.completed / (self.time * self.time);
-        (mean, (variance / samples + (SINGLE_SAMPLE_ERROR * mean).powi(2) / samples + counting_variance).sqrt())
+        (
+            mean,
+            (variance / samples
+                + (SINGLE_SAMPLE_ERROR * mean).powi(2) / samples
+                + counting_variance)
+                .sqrt(),
+        )
     }
 }
 
 /// Computes a forecast from samples in time order. Returns `None` if the backlog is empty or not
-/// shrinking. `every` is the sampling interval: completed work only shows in the next sample.
+/// shrinking. The estimate allows for `sample_interval`, because completed work only shows in the
+/// next sample.
 #[must_use]
 #[allow(clippy::cast_precision_loss, reason = "a forecast needs only three significant digits")]
-pub fn forecast(samples: &[BacklogSample], now: Millis, every: Millis) -> Option<Forecast> {
+pub fn forecast(
+    samples: &[BacklogSample],
+    now: Timestamp,
+    sample_interval: DurationMs,
+) -> Option<Forecast> {
     let last = samples.last().filter(|last| last.left > 0)?;
     let (mut stats, mut added) = (RateStats::default(), Vec::new());
     for pair in samples.windows(2) {
@@ -97,16 +108,22 @@ pub fn forecast(samples: &[BacklogSample], now: Millis, every: Millis) -> Option
     let (completed, std_error) = stats.rate();
     added.sort_by(f64::total_cmp);
     let added = added.get(added.len() / 2).copied().unwrap_or_default();
-    let (likely, fast, slow) = (completed - added, completed - added + 2.0 * std_error, completed - added - 2.0 * std_error);
+    let (likely, fast, slow) = (
+        completed - added,
+        completed - added + 2.0 * std_error,
+        completed - added - 2.0 * std_error,
+    );
     if likely <= 0.0 {
         return None;
     }
     let elapsed = (now - last.at).max(0) as f64;
-    let after = |rate: f64, samples: f64| round_clamped(last.left as f64 / rate + samples * every as f64 - elapsed);
+    let time_to_empty = |rate: f64, samples: f64| {
+        round_clamped(last.left as f64 / rate + samples * sample_interval as f64 - elapsed)
+    };
     Some(Forecast {
-        earliest: after(fast, 0.0),
-        likely: after(likely, 0.5),
-        most: (slow > 0.0).then(|| after(slow, 1.0)),
+        earliest: time_to_empty(fast, 0.0),
+        likely: time_to_empty(likely, 0.5),
+        latest: (slow > 0.0).then(|| time_to_empty(slow, 1.0)),
         per_hour: round_clamped(completed * 3_600_000.0),
     })
 }

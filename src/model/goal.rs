@@ -1,8 +1,11 @@
 //! Goal state that persists between evaluations.
 
-use super::Millis;
+use super::{DurationMs, Timestamp};
 use crate::words;
 use serde::{Deserialize, Serialize};
+
+/// Prefix of the stored error of a goal whose population has become empty.
+pub const NO_DATA_CODE: &str = "GOAL_NO_DATA";
 
 words!(
     /// Result of a goal's latest evaluation.
@@ -65,11 +68,11 @@ pub struct GoalStatus {
     /// Whether `findings` is a lower bound because counting timed out.
     pub is_lower_bound: bool,
     /// Start time of the last evaluation.
-    pub evaluated_at: Option<Millis>,
+    pub evaluated_at: Option<Timestamp>,
     /// Start time of the last completed evaluation.
-    pub finished_at: Option<Millis>,
+    pub finished_at: Option<Timestamp>,
     /// Duration of the last evaluation.
-    pub duration_ms: Option<Millis>,
+    pub duration_ms: Option<DurationMs>,
     /// Why the state is unknown.
     pub error: Option<String>,
     /// Consecutive evaluations that did not finish.
@@ -84,7 +87,7 @@ pub struct GoalStatus {
     /// version runs instead.
     pub rolled_back_digest: Option<String>,
     /// When the fallback to the previous version began.
-    pub rolled_back_at: Option<Millis>,
+    pub rolled_back_at: Option<Timestamp>,
 }
 
 impl GoalStatus {

@@ -2,9 +2,10 @@
 //!
 //! A grant names the fleet, the signing component, the action, the repository, both endpoints of a
 //! copy, an epoch and an expiry. An agent knows every component's public key and the actions
-//! allowed for each role. It takes peer addresses only from grants.
+//! allowed for each role. It takes peer addresses only from grants. This module also defines the
+//! credentials that hold those keys, and the receipts that agents sign.
 
-use super::Millis;
+use super::Timestamp;
 use super::id::RepositoryId;
 use crate::words;
 use base64::Engine as _;
@@ -66,13 +67,21 @@ impl Role {
             Self::Worker => {
                 matches!(
                     action,
-                    Action::Read | Action::Verify | Action::Repair | Action::Observe | Action::RecoverPush
+                    Action::Read
+                        | Action::Verify
+                        | Action::Repair
+                        | Action::Observe
+                        | Action::RecoverPush
                 )
             }
             Self::Router => {
                 matches!(
                     action,
-                    Action::Read | Action::Observe | Action::Push | Action::RecoverPush | Action::Import
+                    Action::Read
+                        | Action::Observe
+                        | Action::Push
+                        | Action::RecoverPush
+                        | Action::Import
                 )
             }
             Self::Agent => false,
@@ -108,7 +117,7 @@ pub struct Grant {
     /// The repair epoch, or the push epoch for a push. Reads have none.
     pub epoch: Option<i64>,
     /// No new operation may start after this time.
-    pub expires_at: Millis,
+    pub expires_at: Timestamp,
 }
 
 /// The HTTP header that carries a grant.
@@ -142,13 +151,17 @@ impl Grant {
     ///
     /// # Errors
     /// Fails if the grant is malformed, the component is unknown or the signature is invalid.
-    pub fn verify(text: &str, lookup_key: impl FnOnce(&str) -> Option<VerifyingKey>) -> Result<Self, GrantError> {
+    pub fn verify(
+        text: &str,
+        lookup_key: impl FnOnce(&str) -> Option<VerifyingKey>,
+    ) -> Result<Self, GrantError> {
         let (payload, signature) = text.split_once('.').ok_or(GrantError::Malformed)?;
         let bytes = URL_SAFE_NO_PAD.decode(payload).map_err(|_| GrantError::Malformed)?;
         let grant: Self = serde_json::from_slice(&bytes).map_err(|_| GrantError::Malformed)?;
         let signature = URL_SAFE_NO_PAD.decode(signature).map_err(|_| GrantError::Malformed)?;
         let signature = Signature::from_slice(&signature).map_err(|_| GrantError::Malformed)?;
-        let key = lookup_key(&grant.component).ok_or_else(|| GrantError::UnknownComponent(grant.component.clone()))?;
+        let key = lookup_key(&grant.component)
+            .ok_or_else(|| GrantError::UnknownComponent(grant.component.clone()))?;
         key.verify_strict(payload.as_bytes(), &signature).map_err(|_| GrantError::BadSignature)?;
         Ok(grant)
     }
@@ -206,7 +219,11 @@ impl Credentials {
 
 impl std::fmt::Debug for Credentials {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Credentials {{ fleet: {}, part: {:?}, secret_key: … }}", self.fleet, self.component)
+        write!(
+            f,
+            "Credentials {{ fleet: {}, component: {:?}, secret_key: … }}",
+            self.fleet, self.component
+        )
     }
 }
 
@@ -224,7 +241,7 @@ pub struct Receipt {
     /// Bytes on disk.
     pub bytes: i64,
     /// Issue time.
-    pub at: Millis,
+    pub at: Timestamp,
 }
 
 /// A signed [`Receipt`], encoded like a grant header.
@@ -247,14 +264,17 @@ impl SignedReceipt {
     ///
     /// # Errors
     /// Same as [`Grant::verify`].
-    pub fn verify(&self, lookup_key: impl FnOnce(&str) -> Option<VerifyingKey>) -> Result<Receipt, GrantError> {
+    pub fn verify(
+        &self,
+        lookup_key: impl FnOnce(&str) -> Option<VerifyingKey>,
+    ) -> Result<Receipt, GrantError> {
         let (payload, signature) = self.0.split_once('.').ok_or(GrantError::Malformed)?;
         let bytes = URL_SAFE_NO_PAD.decode(payload).map_err(|_| GrantError::Malformed)?;
         let receipt: Receipt = serde_json::from_slice(&bytes).map_err(|_| GrantError::Malformed)?;
         let signature = URL_SAFE_NO_PAD.decode(signature).map_err(|_| GrantError::Malformed)?;
         let signature = Signature::from_slice(&signature).map_err(|_| GrantError::Malformed)?;
-        let key =
-            lookup_key(&receipt.fileserver).ok_or_else(|| GrantError::UnknownComponent(receipt.fileserver.clone()))?;
+        let key = lookup_key(&receipt.fileserver)
+            .ok_or_else(|| GrantError::UnknownComponent(receipt.fileserver.clone()))?;
         key.verify_strict(payload.as_bytes(), &signature).map_err(|_| GrantError::BadSignature)?;
         Ok(receipt)
     }

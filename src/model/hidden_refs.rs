@@ -28,7 +28,10 @@ impl HiddenRefs {
             let prefix = prefix.strip_prefix('^').unwrap_or(prefix).trim_end_matches('/');
             matches!(name.strip_prefix(prefix.as_bytes()), Some([] | [b'/', ..]))
         };
-        self.0.iter().rfind(|pattern| matches(pattern)).is_some_and(|pattern| !pattern.starts_with('!'))
+        self.0
+            .iter()
+            .rfind(|pattern| matches(pattern))
+            .is_some_and(|pattern| !pattern.starts_with('!'))
     }
 
     /// Encodes the list as an ASCII header value.
@@ -51,7 +54,8 @@ mod tests {
 
     #[test]
     fn prefixes_match_whole_components_and_the_last_match_wins() {
-        let hidden = HiddenRefs::parse("!refs/pull/2 refs/pull/ !^refs/pull/1 ^refs/keep refs/tags/*");
+        let hidden =
+            HiddenRefs::parse("!refs/pull/2 refs/pull/ !^refs/pull/1 ^refs/keep refs/tags/*");
         for name in ["refs/pull", "refs/pull/2/head", "refs/pull/10/head", "refs/keep/a"] {
             assert!(hidden.hides(name.as_bytes()), "{name}");
         }

@@ -1,16 +1,20 @@
 //! Human-readable formatting of sizes, counts, durations and untrusted text, and hints for
 //! fractional quantities.
-//!
-//! Each file format parses its own numbers, but all share this display format.
 
-use super::Millis;
+use super::DurationMs;
+use super::units::DURATION_UNITS;
 
 /// Binary size units. Each is a multiple of the previous one.
-const BINARY_UNITS: [(&str, i64); 6] =
-    [("B", 1), ("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30), ("TiB", 1 << 40), ("PiB", 1 << 50)];
+const BINARY_UNITS: [(&str, i64); 6] = [
+    ("B", 1),
+    ("KiB", 1 << 10),
+    ("MiB", 1 << 20),
+    ("GiB", 1 << 30),
+    ("TiB", 1 << 40),
+    ("PiB", 1 << 50),
+];
 const DECIMAL_UNITS: [(&str, i64); 5] =
     [("B", 1), ("kB", 1_000), ("MB", 1_000_000), ("GB", 1_000_000_000), ("TB", 1_000_000_000_000)];
-const TIME_UNITS: [(&str, i64); 5] = [("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
 
 /// Maximum number of fractional digits.
 const MAX_FRACTION_DIGITS: usize = 9;
@@ -19,7 +23,11 @@ const MAX_FRACTION_DIGITS: usize = 9;
 /// it is zero.
 #[must_use]
 pub fn format_size(bytes: i64) -> String {
-    let (unit, scale) = BINARY_UNITS.iter().rev().find(|(_, scale)| bytes.abs() >= *scale).unwrap_or(&BINARY_UNITS[0]);
+    let (unit, scale) = BINARY_UNITS
+        .iter()
+        .rev()
+        .find(|(_, scale)| bytes.abs() >= *scale)
+        .unwrap_or(&BINARY_UNITS[0]);
     let (whole, rest) = (bytes / scale, (bytes % scale).abs());
     match (rest > 0 && whole.abs() < 100).then(|| i128::from(rest) * 10 / i128::from(*scale)) {
         Some(tenth) if tenth > 0 => format!("{whole}.{tenth} {unit}"),
@@ -40,7 +48,7 @@ pub fn format_size_pair(left: i64, right: i64) -> (String, String) {
 
 /// Formats a duration in its two largest units.
 #[must_use]
-pub fn format_duration(duration: Millis) -> String {
+pub fn format_duration(duration: DurationMs) -> String {
     let seconds = duration.max(0) / 1_000;
     let (days, hours, minutes) = (seconds / 86_400, seconds / 3_600 % 24, seconds / 60 % 60);
     match (days, hours, minutes) {
@@ -87,8 +95,10 @@ pub fn truncate(text: &str, max_chars: usize) -> String {
 #[must_use]
 pub fn escape_control_chars(text: &str) -> std::borrow::Cow<'_, str> {
     // Bidirectional overrides are not control characters, but can also hide text.
-    let is_bidi_override = |ch: char| matches!(ch, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-    let needs_escape = |ch: char| (ch.is_control() && !matches!(ch, '\n' | '\t')) || is_bidi_override(ch);
+    let is_bidi_override =
+        |ch: char| matches!(ch, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    let needs_escape =
+        |ch: char| (ch.is_control() && !matches!(ch, '\n' | '\t')) || is_bidi_override(ch);
     if !text.contains(needs_escape) {
         return text.into();
     }
@@ -126,7 +136,8 @@ pub fn format_list<T: AsRef<str>>(items: &[T], max_items: usize) -> String {
 #[must_use]
 pub fn format_list_with<T: AsRef<str>>(items: &[T], max_items: usize, separator: &str) -> String {
     let first: Vec<&str> = items.iter().take(max_items).map(AsRef::as_ref).collect();
-    let (rest, before) = (items.len() - first.len(), if separator == ", " { " " } else { separator });
+    let (rest, before) =
+        (items.len() - first.len(), if separator == ", " { " " } else { separator });
     let more = if rest == 0 { String::new() } else { format!("{before}and {rest} more") };
     first.join(separator) + &more
 }
@@ -135,12 +146,15 @@ pub fn format_list_with<T: AsRef<str>>(items: &[T], max_items: usize, separator:
 /// gives `; fractions are not allowed: write 1536MiB`.
 #[must_use]
 pub fn fraction_hint(text: &str) -> String {
-    to_integer_quantity(text).map_or_else(String::new, |suggestion| format!("; fractions are not allowed: write {suggestion}"))
+    to_integer_quantity(text).map_or_else(String::new, |suggestion| {
+        format!("; fractions are not allowed: write {suggestion}")
+    })
 }
 
 /// Converts a fractional quantity to an integer in a smaller unit, rounding if necessary.
 fn to_integer_quantity(text: &str) -> Option<String> {
-    let (number, unit) = text.trim().split_at_checked(text.trim().find(|c: char| c.is_alphabetic())?)?;
+    let (number, unit) =
+        text.trim().split_at_checked(text.trim().find(|c: char| c.is_alphabetic())?)?;
     let (before, after) = number.trim().split_once(['.', ','])?;
     let all_digits = |part: &str| part.chars().all(|c| c.is_ascii_digit());
     if (before.is_empty() && after.is_empty())
@@ -153,7 +167,7 @@ fn to_integer_quantity(text: &str) -> Option<String> {
     // Accept `1.5 gib` too. A single-letter unit in the wrong case is ambiguous.
     let same = |name: &str| name == unit || (unit.len() > 1 && name.eq_ignore_ascii_case(unit));
     let position = |units: &[(&str, i64)]| units.iter().position(|(name, _)| same(name));
-    let all = [&TIME_UNITS[..], &BINARY_UNITS[..], &DECIMAL_UNITS[..]];
+    let all = [&DURATION_UNITS[..], &BINARY_UNITS[..], &DECIMAL_UNITS[..]];
     let (units, at) = all.into_iter().find_map(|units| Some((units, position(units)?)))?;
     let denominator = 10_i128.pow(u32::try_from(after.len()).ok()?);
     let numerator: i128 = format!("{before}{after}").parse().ok()?;
@@ -161,7 +175,8 @@ fn to_integer_quantity(text: &str) -> Option<String> {
     let amount = numerator.checked_mul(units[at].1.into())?;
     let smaller = units[..=at].iter().rev();
     let exact = smaller.clone().find(|(_, scale)| amount % (i128::from(*scale) * denominator) == 0);
-    let near = || smaller.clone().skip(1).find(|(_, scale)| amount >= i128::from(*scale) * denominator);
+    let near =
+        || smaller.clone().skip(1).find(|(_, scale)| amount >= i128::from(*scale) * denominator);
     let (name, scale) = exact.or_else(near).unwrap_or(&units[0]);
     let scale = i128::from(*scale) * denominator;
     let rounded = (amount + scale / 2) / scale;
@@ -179,15 +194,26 @@ mod tests {
             ["501 B", "5 GiB", "1.5 GiB", "-2 KiB"]
         );
         let (one, other) = format_size_pair(5 << 30, (5 << 30) + 7);
-        assert_eq!([one.as_str(), other.as_str()], ["5 GiB (5368709120 bytes)", "5 GiB (5368709127 bytes)"]);
+        assert_eq!(
+            [one.as_str(), other.as_str()],
+            ["5 GiB (5368709120 bytes)", "5 GiB (5368709127 bytes)"]
+        );
         assert_eq!(format_size_pair(1, 1), ("1 B".into(), "1 B".into()));
     }
 
     #[test]
     fn pluralizes_counts() {
-        let all = [format_count(1, "row"), format_count(0, "row"), format_count(2, "copy"), format_count(3, "push")];
+        let all = [
+            format_count(1, "row"),
+            format_count(0, "row"),
+            format_count(2, "copy"),
+            format_count(3, "push"),
+        ];
         assert_eq!(all, ["1 row", "0 rows", "2 copies", "3 pushes"]);
-        assert_eq!([format_count(1, "repository"), format_count(2, "key")], ["1 repository", "2 keys"]);
+        assert_eq!(
+            [format_count(1, "repository"), format_count(2, "key")],
+            ["1 repository", "2 keys"]
+        );
     }
 
     #[test]
@@ -215,11 +241,25 @@ mod tests {
             ("0.5d", "12h"),
             ("1.5ms", "2ms"),
         ] {
-            assert_eq!(fraction_hint(text), format!("; fractions are not allowed: write {expected}"), "{text}");
+            assert_eq!(
+                fraction_hint(text),
+                format!("; fractions are not allowed: write {expected}"),
+                "{text}"
+            );
         }
-        for text in
-            ["1GiB", "1.5", "1.5 gibibytes", "..GiB", "1.5.5GiB", "GiB", "", "v1.5s", "1.-5s", "1.5%", "1.5M"]
-        {
+        for text in [
+            "1GiB",
+            "1.5",
+            "1.5 gibibytes",
+            "..GiB",
+            "1.5.5GiB",
+            "GiB",
+            "",
+            "v1.5s",
+            "1.-5s",
+            "1.5%",
+            "1.5M",
+        ] {
             assert_eq!(fraction_hint(text), "", "{text}");
         }
     }

@@ -1,36 +1,41 @@
 //! Domain types, their states, and the rules shared between components.
 //!
-//! Nothing here does I/O, reads a clock or blocks. Every module may import this one, and it imports
-//! none of them. Times are milliseconds since the Unix epoch ([`Millis`]) and sizes are bytes.
+//! Nothing here does I/O, reads a clock or blocks. Every other crate may depend on this one, and it
+//! depends on none of them. Times are milliseconds since the Unix epoch ([`Timestamp`]), durations
+//! are milliseconds ([`DurationMs`]) and sizes are bytes.
 
-pub mod humanize;
 pub mod attempt;
-pub mod circuit_breaker;
-pub mod rng;
 pub mod checksum;
+pub mod circuit_breaker;
 pub mod contents;
 pub mod cron;
+pub mod event;
 pub mod finding;
 pub mod fleet;
 pub mod forecast;
 pub mod goal;
 pub mod grant;
-pub mod event;
 pub mod hidden_refs;
 pub mod hmac;
+pub mod humanize;
 pub mod id;
+pub mod keyword;
 pub mod operator;
 pub mod per_id;
 pub mod published;
 pub mod push;
 pub mod refname;
-pub mod token;
+pub mod rng;
+pub mod units;
 pub mod wire;
 
-/// A timestamp or a duration in milliseconds. Timestamps count from the Unix epoch.
-pub type Millis = i64;
+/// A point in time, in milliseconds since 1970-01-01 UTC.
+pub type Timestamp = i64;
+
+/// A length of time in milliseconds, as stored in the database.
+pub type DurationMs = i64;
 
 /// Maximum lease duration of an attempt or a push. A lease that expires further in the future was
 /// granted before the database clock stepped backwards. Its holder may be dead, and honouring it
 /// would block takeover until the clock catches up.
-pub const MAX_LEASE_DURATION: Millis = 600_000;
+pub const MAX_LEASE_DURATION: DurationMs = 600_000;

@@ -3,27 +3,18 @@
 /// Returns whether `name` is a valid ref name under `refs/`.
 #[must_use]
 pub fn is_valid_ref(name: &[u8]) -> bool {
-    name.starts_with(b"refs/") && name.len() <= 4096 && is_well_formed(name)
+    name.starts_with(b"refs/")
+        && name.len() <= 4096
+        && gix_validate::reference::name(name.into()).is_ok()
 }
 
 /// Returns whether `name` is a valid symbolic ref target: a ref, or a top-level name such as
 /// `HEAD`.
 #[must_use]
 pub fn is_valid_symref_target(name: &[u8]) -> bool {
-    let is_top_level = !name.is_empty() && name.iter().all(|byte| byte.is_ascii_uppercase() || *byte == b'_');
+    let is_top_level =
+        !name.is_empty() && name.iter().all(|byte| byte.is_ascii_uppercase() || *byte == b'_');
     is_top_level || is_valid_ref(name)
-}
-
-fn is_well_formed(name: &[u8]) -> bool {
-    let forbidden = |byte: &u8| *byte <= b' ' || *byte == 0x7f || b"~^:?*[\\".contains(byte);
-    !name.iter().any(forbidden)
-        && !name.ends_with(b".")
-        && !name.windows(2).any(|pair| pair == b".." || pair == b"@{")
-        && name.split(|byte| *byte == b'/').all(is_component)
-}
-
-fn is_component(component: &[u8]) -> bool {
-    !component.is_empty() && !component.starts_with(b".") && !component.ends_with(b".lock")
 }
 
 /// Returns the ancestors of a name. `refs/heads/a/b` gives `refs`, `refs/heads` and `refs/heads/a`.
@@ -71,6 +62,10 @@ mod tests {
         for bad in bad {
             assert!(!is_valid_ref(bad), "{}", bad.escape_ascii());
         }
-        assert!(!is_valid_symref_target(b"config") && !is_valid_symref_target(b"../HEAD") && !is_valid_symref_target(b""));
+        assert!(
+            !is_valid_symref_target(b"config")
+                && !is_valid_symref_target(b"../HEAD")
+                && !is_valid_symref_target(b"")
+        );
     }
 }

@@ -3,7 +3,7 @@
 //! Use them for jitter and tie-breaking, never for secrets. Tasks may share one generator, which is
 //! seeded once at startup.
 
-use super::Millis;
+use super::DurationMs;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The `SplitMix64` increment: 2^64 divided by the golden ratio.
@@ -26,14 +26,14 @@ impl Rng {
     }
 
     /// Returns a duration in `0..=ceiling` (full jitter).
-    pub fn up_to(&self, ceiling: Millis) -> Millis {
+    pub fn up_to(&self, ceiling: DurationMs) -> DurationMs {
         let bound = u64::try_from(ceiling).unwrap_or(0).saturating_add(1);
-        Millis::try_from(self.next() % bound).unwrap_or(0)
+        DurationMs::try_from(self.next() % bound).unwrap_or(0)
     }
 
     /// Returns a duration within 25% of `middle`, so that waiters do not all wake at once.
     pub fn jitter(&self, middle: std::time::Duration) -> std::time::Duration {
-        let base_ms = Millis::try_from(middle.as_millis()).unwrap_or(Millis::MAX / 2);
+        let base_ms = DurationMs::try_from(middle.as_millis()).unwrap_or(DurationMs::MAX / 2);
         let millis = base_ms - base_ms / 4 + self.up_to(base_ms / 2);
         std::time::Duration::from_millis(u64::try_from(millis).unwrap_or(0))
     }
@@ -45,6 +45,7 @@ pub fn stable_hash(text: &str) -> u64 {
     text.bytes().fold(GOLDEN_GAMMA, |sum, byte| mix(sum ^ u64::from(byte)))
 }
 
+/// The `SplitMix64` output function.
 const fn mix(mut z: u64) -> u64 {
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -67,7 +68,9 @@ mod tests {
     fn jitter_covers_its_range() {
         let rng = Rng::new(1);
         let samples: Vec<_> = (0..2_000).map(|_| rng.up_to(9)).collect();
-        assert!((0..=9).all(|n| samples.contains(&n)) && samples.iter().all(|n| (0..=9).contains(n)));
+        assert!(
+            (0..=9).all(|n| samples.contains(&n)) && samples.iter().all(|n| (0..=9).contains(n))
+        );
         assert_eq!(rng.up_to(-5), 0);
         let spread = rng.jitter(Duration::from_secs(4));
         assert!(spread >= Duration::from_secs(3) && spread <= Duration::from_secs(5));

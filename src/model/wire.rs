@@ -35,7 +35,7 @@
 //! | `POST /v1/repositories/{id}/hold` | read | [`Manifest`] |
 //! | `GET /v1/repositories/{id}/files/{path}` with `Range` | read | contents of a manifest file |
 //! | `DELETE /v1/repositories/{id}/hold/{hold}`, with `?damaged=true` if the data was corrupt | read | 204 |
-//! | `GET /v1/repositories/{id}/git/info/refs?service=git-upload-pack`, `POST …/git/git-upload-pack`, `POST …/git/git-upload-archive` | read | Git smart HTTP, or [`read::PageLayout`]s |
+//! | `GET /v1/repositories/{id}/git/info/refs?service=git-upload-pack`, `POST …/git/git-upload-pack`, `POST …/git/git-upload-archive` | read | Git smart HTTP, or [`read::Frame`]s |
 //! | `POST /v1/repositories/{id}/read-failures` (body [`read::FailureReport`]) | read | empty |
 //!
 //! **Ref listings** start with `HEAD <oid>` or `HEAD ref:<target>`. Each ref follows as `<oid>
@@ -49,23 +49,19 @@
 //! **Deadlines**: a request may carry its remaining timeout in [`read::DEADLINE_HEADER`]. An
 //! expired request is rejected before any work starts.
 //!
-//! **Errors** are a [`RpcError`] with a 4xx or 5xx status.
+//! **Errors** are an [`RpcError`] with a 4xx or 5xx status.
 
-mod quarantine;
 pub mod push;
 pub mod read;
 
-pub use quarantine::{
-    PurgeResponse, PurgeRequest, PurgeTarget, QuarantineResponse, QuarantineEntry, QuarantinePage, QuarantineRequest,
-};
+use serde::{Deserialize, Serialize};
 
-use super::Millis;
+use super::Timestamp;
 use super::checksum::{Checksum, RefTarget};
 use super::fleet::ObjectFormat;
 use super::grant::{Component, SignedReceipt};
 use super::id::RepositoryId;
 use crate::words;
-use serde::{Deserialize, Serialize};
 
 words!(
     /// Machine-readable reason why an agent request failed.
@@ -209,7 +205,12 @@ impl TrustedComponents {
     pub fn digest(&self) -> String {
         let mut hasher = blake3::Hasher::new();
         for component in &self.components {
-            for field in [component.id.as_str(), component.name.as_str(), component.role.as_str(), component.public_key.as_str()] {
+            for field in [
+                component.id.as_str(),
+                component.name.as_str(),
+                component.role.as_str(),
+                component.public_key.as_str(),
+            ] {
                 hasher.update(field.as_bytes());
                 hasher.update(b"\0");
             }
@@ -427,7 +428,7 @@ pub struct Manifest {
     /// Pin ID.
     pub hold: String,
     /// When the pin expires unless it is renewed.
-    pub until: Millis,
+    pub until: Timestamp,
     /// Hash algorithm of the object IDs.
     pub object_format: ObjectFormat,
     /// Packs, pack indexes, loose objects and the other allow-listed files. Excludes `shallow`.
@@ -440,5 +441,88 @@ pub struct ManifestFile {
     /// Path relative to the repository, for example `objects/pack/pack-….pack`.
     pub path: String,
     /// File size.
+    pub bytes: i64,
+}
+
+/// Moves a replica to quarantine.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QuarantineRequest {
+    /// Human-readable reason.
+    pub reason: String,
+    /// The highest version known to the database. A replica with a higher version is left
+    /// untouched.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<i64>,
+}
+
+/// The location of a quarantined replica.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QuarantineResponse {
+    /// Path relative to the root. If there is no active replica, this is the most recently
+    /// quarantined one, which makes the request idempotent. `None` if neither exists.
+    pub path: Option<String>,
+    /// Bytes on disk.
+    pub bytes: i64,
+}
+
+/// A quarantined replica, as described by its metadata file.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QuarantineEntry {
+    /// Repository ID.
+    pub repository: RepositoryId,
+    /// Path relative to the root.
+    pub path: String,
+    /// When the replica was quarantined.
+    pub since: Timestamp,
+    /// Why the replica was quarantined.
+    pub reason: String,
+    /// Bytes on disk at that time.
+    pub bytes: i64,
+}
+
+/// One page of quarantine entries, ordered bytewise by path and starting after a given path.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QuarantinePage {
+    /// The entries on this page.
+    pub entries: Vec<QuarantineEntry>,
+    /// Whether more pages follow.
+    pub more: bool,
+}
+
+/// Permanently deletes a replica.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PurgeRequest {
+    /// The replica to delete.
+    #[serde(rename = "what")]
+    pub target: PurgeTarget,
+    /// The highest version known to the database. A replica with a higher version is left
+    /// untouched. `None` if the repository was permanently deleted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<i64>,
+}
+
+/// Selects the replica to purge.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum PurgeTarget {
+    /// The replica at its normal path. It is quarantined first, so a partly deleted replica is
+    /// never visible.
+    Place {
+        /// Human-readable reason.
+        reason: String,
+    },
+    /// A quarantined replica.
+    Quarantined {
+        /// Path relative to the root.
+        path: String,
+    },
+}
+
+/// The result of a purge.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PurgeResponse {
+    /// Whether the replica existed.
+    pub existed: bool,
+    /// Bytes freed.
     pub bytes: i64,
 }

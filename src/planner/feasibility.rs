@@ -1,16 +1,16 @@
 //! Checks from aggregate figures whether fileservers can be evacuated, before any data moves.
 //!
 //! An evacuation with no destination would stall silently for days. This check requires enough
-//! fileservers, racks and space below the fill limit, accounting for other evacuations and
-//! transfers in flight. A rejection is definitive. An accepted evacuation may still stall on
-//! individual repositories, which are reported while it runs.
+//! fileservers, racks and space below the utilization limit, accounting for other evacuations and
+//! transfers in flight. A rejected evacuation cannot complete. An accepted evacuation may still
+//! stall on individual repositories, which are reported while it runs.
 
 use super::placement::accepts_replicas;
 use super::view::FleetView;
-use trued_model::humanize::format_size_pair;
-use trued_model::fleet::Fileserver;
-use trued_model::id::{FileserverId, RackId};
 use std::collections::{BTreeMap, BTreeSet};
+use trued_model::fleet::Fileserver;
+use trued_model::humanize::format_size_pair;
+use trued_model::id::{FileserverId, RackId};
 
 /// Placement demand, summed over the repositories that would become under-replicated.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -79,7 +79,7 @@ pub enum InfeasibleEvacuation {
 }
 
 /// Checks whether all of `leaving` can be evacuated. `leaving` must contain every fileserver whose
-/// replicas would not count, including those already evacuating, and `need` must be computed for
+/// replicas would not count, including those already evacuating, and `demand` must be computed for
 /// the same set.
 ///
 /// # Errors
@@ -87,83 +87,128 @@ pub enum InfeasibleEvacuation {
 pub fn check_evacuation(
     fleet: &FleetView,
     leaving: &BTreeSet<FileserverId>,
-    need: &EvacuationDemand,
+    demand: &EvacuationDemand,
 ) -> Result<FeasibleEvacuation, InfeasibleEvacuation> {
-    if need.repositories == 0 {
+    if demand.repositories == 0 {
         return Ok(FeasibleEvacuation { needed: 0, placeable: 0 });
     }
     let stays = |fileserver: &&Fileserver| !leaving.contains(&fileserver.id);
-    let others: Vec<&Fileserver> =
-        fleet.fileservers.values().filter(stays).filter(|fileserver| fileserver.counts_for_replication).collect();
-    let replication_factor = usize::try_from(need.replication_factor).unwrap_or(usize::MAX);
+    let others: Vec<&Fileserver> = fleet
+        .fileservers
+        .values()
+        .filter(stays)
+        .filter(|fileserver| fileserver.counts_for_replication)
+        .collect();
+    let replication_factor = usize::try_from(demand.replication_factor).unwrap_or(usize::MAX);
     if others.len() < replication_factor {
-        return Err(InfeasibleEvacuation::Fileservers { needed: replication_factor, has: others.len() });
+        return Err(InfeasibleEvacuation::Fileservers {
+            needed: replication_factor,
+            has: others.len(),
+        });
     }
     let racks: BTreeSet<RackId> = others.iter().map(|fileserver| fileserver.rack_id).collect();
-    let affected_racks: BTreeSet<RackId> =
-        leaving.iter().filter_map(|id| fleet.fileservers.get(id)).map(|fileserver| fileserver.rack_id).collect();
+    let affected_racks: BTreeSet<RackId> = leaving
+        .iter()
+        .filter_map(|id| fleet.fileservers.get(id))
+        .map(|fileserver| fileserver.rack_id)
+        .collect();
     let racks_before = racks.union(&affected_racks).count();
     if racks.len() < replication_factor.min(racks_before) {
-        return Err(InfeasibleEvacuation::Racks { needed: replication_factor.min(racks_before), has: racks.len() });
+        return Err(InfeasibleEvacuation::Racks {
+            needed: replication_factor.min(racks_before),
+            has: racks.len(),
+        });
     }
     let rack_space = free_space_by_rack(fleet, leaving);
-    let rack_shortage = if racks.len() <= replication_factor { check_same_rack_space(fleet, need, &rack_space) } else { None };
+    let rack_shortage = if racks.len() <= replication_factor {
+        check_same_rack_space(fleet, demand, &rack_space)
+    } else {
+        None
+    };
     if let Some(error) = rack_shortage {
         return Err(error);
     }
-    let placeable = rack_space.values().map(|space| space.sum.min(need.unique_bytes)).fold(0, i64::saturating_add);
-    if placeable < need.bytes {
-        let location =
-            if affected_racks.iter().any(|rack| rack_space.contains_key(rack)) { "elsewhere" } else { "in other racks" };
-        return Err(InfeasibleEvacuation::Bytes { needed: need.bytes, placeable, location: location.to_owned() });
+    let placeable = rack_space
+        .values()
+        .map(|space| space.sum.min(demand.unique_bytes))
+        .fold(0, i64::saturating_add);
+    if placeable < demand.bytes {
+        let location = if affected_racks.iter().any(|rack| rack_space.contains_key(rack)) {
+            "elsewhere"
+        } else {
+            "in other racks"
+        };
+        return Err(InfeasibleEvacuation::Bytes {
+            needed: demand.bytes,
+            placeable,
+            location: location.to_owned(),
+        });
     }
     let largest = rack_space.values().map(|space| space.largest).max().unwrap_or(0);
-    if largest < need.largest {
-        return Err(InfeasibleEvacuation::Largest { needed: need.largest, placeable: largest });
+    if largest < demand.largest {
+        return Err(InfeasibleEvacuation::Largest { needed: demand.largest, placeable: largest });
     }
-    Ok(FeasibleEvacuation { needed: need.bytes, placeable })
+    Ok(FeasibleEvacuation { needed: demand.bytes, placeable })
 }
 
 /// Free space in one rack.
 #[derive(Debug, Clone, Copy, Default)]
 struct RackSpace {
+    /// Available bytes on all of its fileservers together.
     sum: i64,
+    /// Available bytes on its emptiest fileserver.
     largest: i64,
 }
 
 /// Returns the free space per rack on remaining fileservers that accept new replicas.
-fn free_space_by_rack(fleet: &FleetView, leaving: &BTreeSet<FileserverId>) -> BTreeMap<RackId, RackSpace> {
-    let mut free_space_by_rack: BTreeMap<RackId, RackSpace> = BTreeMap::new();
-    let destinations = fleet.fileservers.values().filter(|fileserver| !leaving.contains(&fileserver.id) && accepts_replicas(fileserver));
+fn free_space_by_rack(
+    fleet: &FleetView,
+    leaving: &BTreeSet<FileserverId>,
+) -> BTreeMap<RackId, RackSpace> {
+    let mut by_rack: BTreeMap<RackId, RackSpace> = BTreeMap::new();
+    let destinations = fleet
+        .fileservers
+        .values()
+        .filter(|fileserver| !leaving.contains(&fileserver.id) && accepts_replicas(fileserver));
     for fileserver in destinations {
-        let (rack_total, space) = (free_space_by_rack.entry(fileserver.rack_id).or_default(), fleet.available_bytes(fileserver));
+        let (rack_total, space) =
+            (by_rack.entry(fileserver.rack_id).or_default(), fleet.available_bytes(fileserver));
         rack_total.sum = rack_total.sum.saturating_add(space);
         rack_total.largest = rack_total.largest.max(space);
     }
-    free_space_by_rack
+    by_rack
 }
 
 /// With no more racks than replicas, every rack stores every repository. Data leaving a fileserver
 /// must then stay in its rack.
-fn check_same_rack_space(fleet: &FleetView, need: &EvacuationDemand, rack_space: &BTreeMap<RackId, RackSpace>) -> Option<InfeasibleEvacuation> {
+fn check_same_rack_space(
+    fleet: &FleetView,
+    demand: &EvacuationDemand,
+    rack_space: &BTreeMap<RackId, RackSpace>,
+) -> Option<InfeasibleEvacuation> {
     let mut rack_demand: BTreeMap<RackId, (i64, String)> = BTreeMap::new();
-    for (id, bytes) in &need.bytes_by_fileserver {
+    for (id, bytes) in &demand.bytes_by_fileserver {
         let Some(fileserver) = fleet.fileservers.get(id) else { continue };
-        let sum = rack_demand.entry(fileserver.rack_id).or_insert_with(|| (0, fileserver.rack.clone()));
+        let sum =
+            rack_demand.entry(fileserver.rack_id).or_insert_with(|| (0, fileserver.rack.clone()));
         sum.0 = sum.0.saturating_add(*bytes);
     }
     rack_demand.into_iter().find_map(|(rack, (needed, name))| {
         let space = rack_space.get(&rack)?;
         let location = format!("in rack {name}");
-        (space.sum < needed).then_some(InfeasibleEvacuation::Bytes { needed, placeable: space.sum, location })
+        (space.sum < needed).then_some(InfeasibleEvacuation::Bytes {
+            needed,
+            placeable: space.sum,
+            location,
+        })
     })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use trued_model::fleet::{Health, Intent};
     use crate::testing::fleet;
+    use trued_model::fleet::{Health, Intent};
 
     const GIB: i64 = 1 << 30;
 
@@ -171,19 +216,28 @@ mod tests {
     fn large(racks: i64, fileservers: i64) -> FleetView {
         let mut fleet = fleet(racks, fileservers);
         for fileserver in fleet.fileservers.values_mut() {
-            (fileserver.capacity, fileserver.disk_used, fileserver.disk_free) = (1_000 * GIB, 400 * GIB, 600 * GIB);
+            (fileserver.capacity, fileserver.disk_used, fileserver.disk_free) =
+                (1_000 * GIB, 400 * GIB, 600 * GIB);
         }
         fleet
     }
 
     fn need(replication_factor: u32, gib: i64) -> EvacuationDemand {
         let bytes = gib * GIB;
-        EvacuationDemand { repositories: 10, replication_factor, bytes, unique_bytes: bytes, largest: GIB, bytes_by_fileserver: BTreeMap::new() }
+        EvacuationDemand {
+            repositories: 10,
+            replication_factor,
+            bytes,
+            unique_bytes: bytes,
+            largest: GIB,
+            bytes_by_fileserver: BTreeMap::new(),
+        }
     }
 
     fn outcome(fleet: &FleetView, leaving: &[i64], need: &EvacuationDemand) -> String {
         let leaving = leaving.iter().map(|id| FileserverId(*id)).collect();
-        check_evacuation(fleet, &leaving, need).map_or_else(|error| error.to_string(), |_| "feasible".to_owned())
+        check_evacuation(fleet, &leaving, need)
+            .map_or_else(|error| error.to_string(), |_| "feasible".to_owned())
     }
 
     #[test]
@@ -209,7 +263,10 @@ mod tests {
         fleet.fileservers.get_mut(&FileserverId(2)).unwrap().intent = Intent::Quiesce;
         fleet.fileservers.get_mut(&FileserverId(3)).unwrap().health = Health::Suspect;
         *fleet.arriving.slot(FileserverId(4)) = 404 * GIB;
-        assert_eq!(outcome(&fleet, &[1], &need(3, 412)), "needs 412 GiB in other racks, only 96 GiB available");
+        assert_eq!(
+            outcome(&fleet, &[1], &need(3, 412)),
+            "needs 412 GiB in other racks, only 96 GiB available"
+        );
         assert_eq!(outcome(&fleet, &[1], &need(3, 96)), "feasible");
     }
 
@@ -221,16 +278,26 @@ mod tests {
         // one of each.
         let mut twice = need(2, 600);
         twice.unique_bytes = 300 * GIB;
-        assert_eq!(outcome(&fleet, &[1, 2], &twice), "feasible", "one goes to rack 3, one to rack 4");
+        assert_eq!(
+            outcome(&fleet, &[1, 2], &twice),
+            "feasible",
+            "one goes to rack 3, one to rack 4"
+        );
         fleet.fileservers.get_mut(&FileserverId(3)).unwrap().weight = 0;
-        assert_eq!(outcome(&fleet, &[1, 2], &twice), "needs 600 GiB in other racks, only 300 GiB available");
+        assert_eq!(
+            outcome(&fleet, &[1, 2], &twice),
+            "needs 600 GiB in other racks, only 300 GiB available"
+        );
     }
 
     #[test]
     fn data_stays_in_rack_when_racks_equal_replicas() {
         let mut rack_demand = need(3, 600);
         rack_demand.bytes_by_fileserver.insert(FileserverId(1), 600 * GIB);
-        assert_eq!(outcome(&large(3, 6), &[1], &rack_demand), "needs 600 GiB in rack rack-1, only 500 GiB available");
+        assert_eq!(
+            outcome(&large(3, 6), &[1], &rack_demand),
+            "needs 600 GiB in rack rack-1, only 500 GiB available"
+        );
         assert_eq!(outcome(&large(4, 8), &[1], &rack_demand), "feasible");
     }
 
@@ -239,7 +306,11 @@ mod tests {
         let mut fleet = large(3, 6);
         fleet.fileservers.remove(&FileserverId(4));
         assert_eq!(outcome(&fleet, &[1], &need(3, 1)), "needs 3 racks, has 2 others");
-        assert_eq!(outcome(&large(1, 6), &[1], &need(3, 1)), "feasible", "the fleet only has one rack");
+        assert_eq!(
+            outcome(&large(1, 6), &[1], &need(3, 1)),
+            "feasible",
+            "the fleet only has one rack"
+        );
     }
 
     #[test]

@@ -3,12 +3,12 @@
 //! A directory loads atomically. One invalid file rejects the whole set and every invalid file is
 //! reported, so a partial edit never takes effect.
 
-use super::file::{RepairFileError, Repair};
-use trued_model::goal::SubjectKind;
+use super::file::{Repair, RepairFileError};
 use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use trued_model::goal::SubjectKind;
 
 mod fallback;
 
@@ -88,7 +88,11 @@ impl RepairSet {
     /// Returns the names of preemptible repairs.
     #[must_use]
     pub fn preemptible_names(&self) -> Vec<&str> {
-        self.by_name.values().filter(|repair| repair.is_preemptible()).map(|repair| repair.name.as_str()).collect()
+        self.by_name
+            .values()
+            .filter(|repair| repair.is_preemptible())
+            .map(|repair| repair.name.as_str())
+            .collect()
     }
 }
 
@@ -97,9 +101,9 @@ impl RepairSet {
 /// # Errors
 /// Fails if a built-in file is invalid, which a test rules out.
 pub fn shipped() -> Result<RepairSet, RepairLoadError> {
-    let texts = SHIPPED
-        .iter()
-        .map(|(name, text)| ((*name).to_owned(), format!("repairs/{name}.toml"), (*text).to_owned()));
+    let texts = SHIPPED.iter().map(|(name, text)| {
+        ((*name).to_owned(), format!("repairs/{name}.toml"), (*text).to_owned())
+    });
     parse_all(texts)
 }
 
@@ -111,7 +115,8 @@ pub fn load(directory: &Path) -> Result<RepairSet, RepairLoadError> {
     let mut texts = Vec::new();
     for path in list_files(directory)? {
         let name = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
-        let text = read(&path).map_err(|source| RepairLoadError::Read { path: path.clone(), source })?;
+        let text =
+            read(&path).map_err(|source| RepairLoadError::Read { path: path.clone(), source })?;
         texts.push((name, path.display().to_string(), text));
     }
     parse_all(texts)
@@ -187,7 +192,10 @@ pub fn read(path: &Path) -> std::io::Result<String> {
     Ok(text)
 }
 
-fn parse_all(texts: impl IntoIterator<Item = (String, String, String)>) -> Result<RepairSet, RepairLoadError> {
+/// Parses files given as repair name, file name and text. Collects the error of every invalid file.
+fn parse_all(
+    texts: impl IntoIterator<Item = (String, String, String)>,
+) -> Result<RepairSet, RepairLoadError> {
     let (mut repairs, mut errors) = (RepairSet::default(), Vec::new());
     for (name, file, text) in texts {
         match Repair::parse(&name, &file, &text) {
@@ -237,7 +245,9 @@ mod tests {
     #[test]
     fn ignores_editor_temporary_files() {
         let directory = tempfile::tempdir().unwrap();
-        for name in [".verify.toml", ".#verify.toml", "verify.toml~", "verify.toml.swp", "README.md"] {
+        for name in
+            [".verify.toml", ".#verify.toml", "verify.toml~", "verify.toml.swp", "README.md"]
+        {
             std::fs::write(directory.path().join(name), "{{{").unwrap();
         }
         assert!(load(directory.path()).unwrap().by_name.is_empty());
@@ -259,11 +269,11 @@ mod tests {
 
     #[test]
     fn documentation_lists_every_shipped_repair() {
-        let page = include_str!("../../docs/writing-a-repair.md");
+        let page = include_str!("../../docs/reference/repair-files.md");
         let keys = page.lines().find(|line| line.starts_with("| `step` |")).unwrap();
         for repair in shipped().unwrap().by_name.values() {
             let (name, step) = (&repair.name, repair.step);
-            let row = format!("| [{name}](../repairs/{name}.toml) | `{step}` |");
+            let row = format!("| [{name}](../../repairs/{name}.toml) | `{step}` |");
             assert!(page.contains(&row), "{row}");
             assert!(keys.contains(&format!("`{step}`")), "step {step} is not documented");
         }

@@ -6,9 +6,9 @@
 
 use super::file::{Repair, Throttle};
 use super::library::RepairSet;
-use super::units;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
+use trued_model::units;
 
 /// Name of the fleet-wide limit on queued and running attempts.
 pub const FLEET_IN_FLIGHT: &str = "fleet.in_flight";
@@ -39,32 +39,32 @@ pub const LIMIT_KEYS: [LimitKey; 5] = [
     LimitKey {
         name: "in_flight",
         bounds: (1, 100_000),
-        get: |one| one.in_flight.into(),
-        set: |one, value| one.in_flight = saturating_u32(value),
+        get: |throttle| throttle.in_flight.into(),
+        set: |throttle, value| throttle.in_flight = saturating_u32(value),
     },
     LimitKey {
         name: "per_fileserver",
         bounds: (1, 1_000),
-        get: |one| one.per_fileserver.into(),
-        set: |one, value| one.per_fileserver = saturating_u32(value),
+        get: |throttle| throttle.per_fileserver.into(),
+        set: |throttle, value| throttle.per_fileserver = saturating_u32(value),
     },
     LimitKey {
         name: "per_rack",
         bounds: (1, 10_000),
-        get: |one| one.per_rack.into(),
-        set: |one, value| one.per_rack = saturating_u32(value),
+        get: |throttle| throttle.per_rack.into(),
+        set: |throttle, value| throttle.per_rack = saturating_u32(value),
     },
     LimitKey {
         name: "starts_per_minute",
         bounds: (1, 1_000_000),
-        get: |one| one.starts_per_minute.into(),
-        set: |one, value| one.starts_per_minute = saturating_u32(value),
+        get: |throttle| throttle.starts_per_minute.into(),
+        set: |throttle, value| throttle.starts_per_minute = saturating_u32(value),
     },
     LimitKey {
         name: "bytes_per_second",
         bounds: (*BANDWIDTH_RANGE.start(), *BANDWIDTH_RANGE.end()),
-        get: |one| one.bytes_per_second,
-        set: |one, value| one.bytes_per_second = value,
+        get: |throttle| throttle.bytes_per_second,
+        set: |throttle, value| throttle.bytes_per_second = value,
     },
 ];
 
@@ -72,7 +72,10 @@ impl LimitKey {
     /// Returns the bounds of a limit key.
     #[must_use]
     pub fn bounds_of(name: &str) -> RangeInclusive<i64> {
-        LIMIT_KEYS.iter().find(|key| key.name == name).map_or(0..=i64::MAX, |key| key.bounds.0..=key.bounds.1)
+        LIMIT_KEYS
+            .iter()
+            .find(|key| key.name == name)
+            .map_or(0..=i64::MAX, |key| key.bounds.0..=key.bounds.1)
     }
 
     fn is_rate(&self) -> bool {
@@ -83,7 +86,7 @@ impl LimitKey {
         (self.bounds.0..=self.bounds.1).contains(&value) || self.is_rate() && value == 0
     }
 
-    fn allowed(&self) -> String {
+    fn describe_range(&self) -> String {
         let (from, to) = self.bounds;
         if self.is_rate() {
             "\"0\" (unlimited), or 64KiB to 1TiB".to_owned()
@@ -161,7 +164,9 @@ impl<'a> LimitOverrides<'a> {
     pub fn repairs(&self) -> RepairSet {
         let mut repairs = self.repairs.clone();
         for (name, value) in self.overrides {
-            let Some(LimitRef::Repair(repair, key)) = self.find(name).filter(|limit| limit.allows(*value)) else {
+            let Some(LimitRef::Repair(repair, key)) =
+                self.find(name).filter(|limit| limit.allows(*value))
+            else {
                 continue;
             };
             if let Some(entry) = repairs.by_name.get_mut(&repair.name) {
@@ -174,14 +179,17 @@ impl<'a> LimitOverrides<'a> {
     /// Returns all effective limits.
     #[must_use]
     pub fn all(&self) -> Vec<EffectiveLimit> {
-        let of = |repair: &'a Arc<Repair>| LIMIT_KEYS.iter().map(move |key| (repair, key));
+        let keys_of = |repair: &'a Arc<Repair>| LIMIT_KEYS.iter().map(move |key| (repair, key));
         let names = self
             .repairs
             .by_name
             .values()
-            .flat_map(of)
+            .flat_map(keys_of)
             .map(|(repair, key)| format!("{}.{}", repair.name, key.name));
-        std::iter::once(FLEET_IN_FLIGHT.to_owned()).chain(names).filter_map(|name| self.effective(&name)).collect()
+        std::iter::once(FLEET_IN_FLIGHT.to_owned())
+            .chain(names)
+            .filter_map(|name| self.effective(&name))
+            .collect()
     }
 
     /// Returns the effective limit with this name.
@@ -194,7 +202,13 @@ impl<'a> LimitOverrides<'a> {
         };
         let set = self.override_for(name).filter(|value| limit.allows(*value));
         let (value, set) = (set.unwrap_or(configured), set.is_some());
-        Some(EffectiveLimit { name: name.to_owned(), value, configured, allowed: limit.allowed(), overridden: set })
+        Some(EffectiveLimit {
+            name: name.to_owned(),
+            value,
+            configured,
+            allowed: limit.describe_range(),
+            overridden: set,
+        })
     }
 
     /// Parses a value for a limit.
@@ -208,7 +222,7 @@ impl<'a> LimitOverrides<'a> {
             .ok_or_else(|| LimitError::Unknown { name: name.to_owned() })?;
         let text = text.trim();
         let value = match &limit {
-            LimitRef::Repair(_, key) if key.is_rate() => units::parse_size(text).ok().or_else(|| text.parse().ok()),
+            LimitRef::Repair(_, key) if key.is_rate() => units::parse_size(text).ok(),
             _ => text.parse().ok(),
         };
         value.filter(|value| limit.allows(*value)).ok_or_else(|| LimitError::OutOfRange {
@@ -241,10 +255,10 @@ impl LimitRef<'_> {
         }
     }
 
-    fn allowed(&self) -> String {
+    fn describe_range(&self) -> String {
         match self {
             Self::Fleet => format!("{} to {}", FLEET_BOUNDS.start(), FLEET_BOUNDS.end()),
-            Self::Repair(_, key) => key.allowed(),
+            Self::Repair(_, key) => key.describe_range(),
         }
     }
 }
@@ -252,8 +266,8 @@ impl LimitRef<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use trued_model::attempt::Step;
     use crate::testing::repair;
+    use trued_model::attempt::Step;
 
     fn repairs() -> RepairSet {
         let entry = repair(Step::Replicate);
@@ -307,9 +321,11 @@ mod tests {
     #[test]
     fn ignores_invalid_stored_override() {
         let repairs = repairs();
-        for (name, value) in
-            [("re-replicate.in_flight", 0), ("re-replicate.per_rack", 100_000_000), ("fleet.in_flight", -1)]
-        {
+        for (name, value) in [
+            ("re-replicate.in_flight", 0),
+            ("re-replicate.per_rack", 100_000_000),
+            ("fleet.in_flight", -1),
+        ] {
             let set = set(name, value);
             let limits = LimitOverrides { repairs: &repairs, in_flight: 2_000, overrides: &set };
             assert_eq!(limits.repairs().by_name, repairs.by_name);

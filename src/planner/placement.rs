@@ -1,23 +1,22 @@
 //! Replica placement.
 //!
 //! A fileserver is eligible if it is serving, is online with its original root directory, has no
-//! replica of the repository in any state, and stays below the fill limit after the reservation.
-//! Only eligible fileservers in the racks with the fewest replicas are considered, so replicas
-//! share a rack only when unavoidable. A few of those are sampled at random, weighted by capacity,
-//! and the least utilized wins. This avoids a stampede on the emptiest disk.
+//! replica of the repository in any state, and stays below the utilization limit after the
+//! reservation. Only eligible fileservers in the racks with the fewest replicas are considered, so
+//! replicas share a rack only when unavoidable. A few of those are sampled at random, weighted by
+//! capacity, and the least utilized wins. This avoids a stampede on the emptiest disk.
 //!
-//! The same inputs and seed give the same result on every machine.
+//! Sampling is seeded and its sequence never changes between versions, so a seed gives the same
+//! decision everywhere.
 
-use super::in_flight::{NoLoad, InFlightLoad};
-use super::view::{FleetView, RepositoryView, is_available};
+use std::collections::{BTreeMap, BTreeSet};
+
 use trued_model::finding::Deferral;
 use trued_model::fleet::{Fileserver, Health, Intent, ReplicaState};
 use trued_model::id::{FileserverId, RackId};
-use std::collections::{BTreeMap, BTreeSet};
 
-mod sampler;
-
-use sampler::WeightedSampler;
+use super::view::{FleetView, RepositoryView, is_available};
+use crate::view::{InFlightLoad, NoLoad};
 
 /// Number of candidates sampled before choosing the least utilized.
 const SAMPLE_SIZE: usize = 3;
@@ -26,7 +25,7 @@ const SAMPLE_SIZE: usize = 3;
 #[derive(Debug)]
 struct PlacementRequest {
     /// Fileservers that have a replica of the repository, in any state.
-    holders: BTreeSet<FileserverId>,
+    occupied: BTreeSet<FileserverId>,
     /// Countable replicas per rack.
     racks: BTreeMap<RackId, u32>,
     /// Bytes to reserve. At least 1, so that a full disk rejects even an empty repository.
@@ -42,7 +41,7 @@ struct PlacementRequest {
 #[derive(Debug, Clone, Copy)]
 struct MoveConstraints {
     rack_replicas: u32,
-    fill_below: Option<u128>,
+    utilization_ceiling: Option<u128>,
 }
 
 /// Returns whether a fileserver accepts new replicas, ignoring free space.
@@ -61,7 +60,7 @@ fn ineligibility(server: &Fileserver) -> Option<ExclusionCause> {
         (server.weight <= 0, ExclusionCause::NoWeight),
         (server.capacity <= 0, ExclusionCause::NoStatus),
     ];
-    causes.into_iter().find_map(|(ineligibility, cause)| ineligibility.then_some(cause))
+    causes.into_iter().find_map(|(applies, cause)| applies.then_some(cause))
 }
 
 /// Why a fileserver is ineligible for a replica.
@@ -75,13 +74,14 @@ enum ExclusionCause {
     NoStatus,
     RackOccupied,
     AboveTarget,
+    /// Too little space. Contains the available bytes.
     NoSpace(i64),
 }
 
 impl ExclusionCause {
     const fn description(self) -> &'static str {
         match self {
-            Self::HasReplica => "already storing the repository",
+            Self::HasReplica => Deferral::HAS_REPLICA,
             Self::NotServing => "not serving",
             Self::NotOnline => "not online",
             Self::EmptyRoot => "with an empty root",
@@ -126,8 +126,8 @@ pub fn choose_destination_with_load(
 }
 
 /// Like [`choose_destination_with_load`], for moving a replica. The destination rack may not have
-/// more replicas than the source rack has after the move. `fill_below` limits the destination's
-/// utilization, in hundredths of a percent, including transfers in flight.
+/// more replicas than the source rack has after the move. `utilization_ceiling` limits the
+/// destination's utilization, in hundredths of a percent, including transfers in flight.
 ///
 /// # Errors
 /// Returns a deferral if no fileserver is eligible.
@@ -135,11 +135,12 @@ pub fn choose_move_destination(
     fleet: &FleetView,
     repository: &RepositoryView,
     bytes: i64,
-    (moved_from, fill_below): (FileserverId, Option<u128>),
+    (moved_from, utilization_ceiling): (FileserverId, Option<u128>),
     in_flight: &dyn InFlightLoad,
     seed: u64,
 ) -> Result<FileserverId, Deferral> {
-    let request = PlacementRequest::for_move(fleet, repository, bytes, moved_from, fill_below);
+    let request =
+        PlacementRequest::for_move(fleet, repository, bytes, moved_from, utilization_ceiling);
     choose(fleet, &request, in_flight, &mut WeightedSampler::new(seed))
 }
 
@@ -152,12 +153,13 @@ pub fn check_move_destination(
     fleet: &FleetView,
     repository: &RepositoryView,
     bytes: i64,
-    (moved_from, fill_below): (FileserverId, Option<u128>),
+    (moved_from, utilization_ceiling): (FileserverId, Option<u128>),
     in_flight: &dyn InFlightLoad,
     id: FileserverId,
 ) -> Result<(), Deferral> {
-    let mut request = PlacementRequest::for_move(fleet, repository, bytes, moved_from, fill_below);
-    request.holders = BTreeSet::from([moved_from]);
+    let mut request =
+        PlacementRequest::for_move(fleet, repository, bytes, moved_from, utilization_ceiling);
+    request.occupied = BTreeSet::from([moved_from]);
     check_eligible(fleet, &request, in_flight, id)
 }
 
@@ -175,13 +177,23 @@ pub fn check_destination(
     id: FileserverId,
 ) -> Result<(), Deferral> {
     let mut request = PlacementRequest::additional_replica(fleet, repository, bytes, new_rack);
-    request.holders.clear();
+    request.occupied.clear();
     check_eligible(fleet, &request, in_flight, id)
 }
 
-fn check_eligible(fleet: &FleetView, request: &PlacementRequest, in_flight: &dyn InFlightLoad, id: FileserverId) -> Result<(), Deferral> {
-    let fileserver = fleet.fileservers.get(&id).ok_or_else(|| to_deferral(request, &[ExclusionCause::NotServing]))?;
-    request.exclusion_cause(fleet, in_flight, fileserver).map_or(Ok(()), |cause| Err(to_deferral(request, &[cause])))
+fn check_eligible(
+    fleet: &FleetView,
+    request: &PlacementRequest,
+    in_flight: &dyn InFlightLoad,
+    id: FileserverId,
+) -> Result<(), Deferral> {
+    let fileserver = fleet
+        .fileservers
+        .get(&id)
+        .ok_or_else(|| to_deferral(request, &[ExclusionCause::NotServing]))?;
+    request
+        .exclusion_cause(fleet, in_flight, fileserver)
+        .map_or(Ok(()), |cause| Err(to_deferral(request, &[cause])))
 }
 
 /// Returns whether no eligible fileserver is in a rack with fewer replicas than that of `id`.
@@ -194,10 +206,17 @@ pub fn is_best_rack(
     id: FileserverId,
 ) -> bool {
     let request = PlacementRequest::additional_replica(fleet, repository, bytes, false);
-    let rack_replicas = |server: &Fileserver| request.racks.get(&server.rack_id).copied().unwrap_or(0);
-    let best =
-        fleet.fileservers.values().filter(|server| request.exclusion_cause(fleet, in_flight, server).is_none()).map(rack_replicas);
-    fleet.fileservers.get(&id).is_some_and(|server| best.min().is_none_or(|fewest| rack_replicas(server) <= fewest))
+    let rack_replicas =
+        |server: &Fileserver| request.racks.get(&server.rack_id).copied().unwrap_or(0);
+    let best = fleet
+        .fileservers
+        .values()
+        .filter(|server| request.exclusion_cause(fleet, in_flight, server).is_none())
+        .map(rack_replicas);
+    fleet
+        .fileservers
+        .get(&id)
+        .is_some_and(|server| best.min().is_none_or(|fewest| rack_replicas(server) <= fewest))
 }
 
 /// Finds a healthy leaving replica that can be retained instead of creating a new one. Its rack
@@ -213,21 +232,32 @@ pub fn find_retainable_replica(
 ) -> Option<FileserverId> {
     let racks = fleet.replicas_per_rack(repository);
     let rack_replicas = |server: &Fileserver| racks.get(&server.rack_id).copied().unwrap_or(0);
-    let leaving = repository.replicas.iter().filter(|replica| replica.state == ReplicaState::Leaving);
+    let leaving =
+        repository.replicas.iter().filter(|replica| replica.state == ReplicaState::Leaving);
     let server = leaving
         .filter(|replica| repository.is_authoritative(replica))
         .filter_map(|replica| fleet.fileservers.get(&replica.fileserver_id))
-        .filter(|server| server.counts_for_replication && server.intent == Intent::Serve && is_available(server))
+        .filter(|server| {
+            server.counts_for_replication && server.intent == Intent::Serve && is_available(server)
+        })
         .min_by_key(|server| (rack_replicas(server), server.id))?;
-    let fits =
-        if new_rack { rack_replicas(server) == 0 } else { is_best_rack(fleet, repository, bytes, in_flight, server.id) };
+    let fits = if new_rack {
+        rack_replicas(server) == 0
+    } else {
+        is_best_rack(fleet, repository, bytes, in_flight, server.id)
+    };
     fits.then_some(server.id)
 }
 
 /// Chooses fileservers for a new repository, best first and in distinct racks where possible.
 /// Returns fewer than requested if there are not enough.
 #[must_use]
-pub fn place_new_repository(fleet: &FleetView, replication_factor: u32, bytes: i64, seed: u64) -> Vec<FileserverId> {
+pub fn place_new_repository(
+    fleet: &FleetView,
+    replication_factor: u32,
+    bytes: i64,
+    seed: u64,
+) -> Vec<FileserverId> {
     complete_placement(fleet, Vec::new(), replication_factor, bytes, seed)
 }
 
@@ -250,7 +280,7 @@ pub fn complete_placement(
         if let Some(fileserver) = fleet.fileservers.get(&id) {
             *request.racks.entry(fileserver.rack_id).or_insert(0) += 1;
         }
-        request.holders.insert(id);
+        request.occupied.insert(id);
         chosen.push(id);
     }
     chosen
@@ -258,16 +288,25 @@ pub fn complete_placement(
 
 /// Returns why no further fileserver can take a replica of a new repository, or `None` if one can.
 #[must_use]
-pub fn explain_shortfall(fleet: &FleetView, chosen: &[FileserverId], bytes: i64) -> Option<Deferral> {
-    let holders = chosen.iter().copied().collect();
-    let request = PlacementRequest::for_new_repository(holders, bytes);
+pub fn explain_shortfall(
+    fleet: &FleetView,
+    chosen: &[FileserverId],
+    bytes: i64,
+) -> Option<Deferral> {
+    let occupied = chosen.iter().copied().collect();
+    let request = PlacementRequest::for_new_repository(occupied, bytes);
     choose(fleet, &request, &NoLoad, &mut WeightedSampler::new(0)).err()
 }
 
 impl PlacementRequest {
-    fn additional_replica(fleet: &FleetView, repository: &RepositoryView, bytes: i64, new_rack: bool) -> Self {
+    fn additional_replica(
+        fleet: &FleetView,
+        repository: &RepositoryView,
+        bytes: i64,
+        new_rack: bool,
+    ) -> Self {
         Self {
-            holders: repository.replicas.iter().map(|replica| replica.fileserver_id).collect(),
+            occupied: repository.replicas.iter().map(|replica| replica.fileserver_id).collect(),
             racks: fleet.replicas_per_rack(repository),
             bytes: bytes.max(1),
             new_rack,
@@ -280,51 +319,83 @@ impl PlacementRequest {
         repository: &RepositoryView,
         bytes: i64,
         moved_from: FileserverId,
-        fill_below: Option<u128>,
+        utilization_ceiling: Option<u128>,
     ) -> Self {
         let mut request = Self::additional_replica(fleet, repository, bytes, false);
-        let rack = fleet.fileservers.get(&moved_from).filter(|server| server.counts_for_replication).map(|server| server.rack_id);
+        let rack = fleet
+            .fileservers
+            .get(&moved_from)
+            .filter(|server| server.counts_for_replication)
+            .map(|server| server.rack_id);
         let mut rack_replicas = 0;
         if let Some(count) = rack.and_then(|rack| request.racks.get_mut(&rack)) {
             *count = count.saturating_sub(1);
             rack_replicas = *count;
         }
-        request.move_constraints = Some(MoveConstraints { rack_replicas, fill_below });
+        request.move_constraints = Some(MoveConstraints { rack_replicas, utilization_ceiling });
         request
     }
 
-    fn for_new_repository(holders: BTreeSet<FileserverId>, bytes: i64) -> Self {
-        Self { holders, racks: BTreeMap::new(), bytes: bytes.max(1), new_rack: false, move_constraints: None }
+    fn for_new_repository(occupied: BTreeSet<FileserverId>, bytes: i64) -> Self {
+        Self {
+            occupied,
+            racks: BTreeMap::new(),
+            bytes: bytes.max(1),
+            new_rack: false,
+            move_constraints: None,
+        }
     }
 
     /// Returns the first reason to exclude a fileserver, in order of relevance to an operator.
-    fn exclusion_cause(&self, fleet: &FleetView, in_flight: &dyn InFlightLoad, server: &Fileserver) -> Option<ExclusionCause> {
-        if self.holders.contains(&server.id) {
+    fn exclusion_cause(
+        &self,
+        fleet: &FleetView,
+        in_flight: &dyn InFlightLoad,
+        server: &Fileserver,
+    ) -> Option<ExclusionCause> {
+        if self.occupied.contains(&server.id) {
             return Some(ExclusionCause::HasReplica);
         }
         if let Some(cause) = ineligibility(server) {
             return Some(cause);
         }
         let rack_replicas = self.racks.get(&server.rack_id).copied().unwrap_or(0);
-        if (self.new_rack && rack_replicas > 0) || self.move_constraints.is_some_and(|constraints| rack_replicas > constraints.rack_replicas) {
+        if (self.new_rack && rack_replicas > 0)
+            || self
+                .move_constraints
+                .is_some_and(|constraints| rack_replicas > constraints.rack_replicas)
+        {
             return Some(ExclusionCause::RackOccupied);
         }
-        let free_bytes = fleet.available_bytes(server).saturating_sub(in_flight.incoming_bytes(server.id)).max(0);
+        let free_bytes = fleet
+            .available_bytes(server)
+            .saturating_sub(in_flight.incoming_bytes(server.id))
+            .max(0);
         if free_bytes < self.bytes {
             return Some(ExclusionCause::NoSpace(free_bytes));
         }
-        let ceiling = self.move_constraints.and_then(|constraints| constraints.fill_below)?;
-        (self.utilization(fleet, in_flight, server) >= ceiling).then_some(ExclusionCause::AboveTarget)
+        let ceiling =
+            self.move_constraints.and_then(|constraints| constraints.utilization_ceiling)?;
+        (self.utilization(fleet, in_flight, server) >= ceiling)
+            .then_some(ExclusionCause::AboveTarget)
     }
 
     /// Returns the utilization with this replica and all transfers in flight, in hundredths of a
     /// percent.
-    fn utilization(&self, fleet: &FleetView, in_flight: &dyn InFlightLoad, server: &Fileserver) -> u128 {
-        let load = fleet.projected_usage(server) + i128::from(in_flight.incoming_bytes(server.id)) + i128::from(self.bytes);
+    fn utilization(
+        &self,
+        fleet: &FleetView,
+        in_flight: &dyn InFlightLoad,
+        server: &Fileserver,
+    ) -> u128 {
+        let load = fleet.projected_usage(server)
+            + i128::from(in_flight.incoming_bytes(server.id))
+            + i128::from(self.bytes);
         load.max(0).unsigned_abs() * 10_000 / u128::from(server.capacity.unsigned_abs()).max(1)
     }
 }
 
+/// Chooses among the eligible fileservers in the racks with the fewest replicas.
 fn choose(
     fleet: &FleetView,
     request: &PlacementRequest,
@@ -338,12 +409,18 @@ fn choose(
             Some(cause) => causes.push(cause),
         }
     }
-    let rack_replicas = |server: &Fileserver| request.racks.get(&server.rack_id).copied().unwrap_or(0);
-    let fewest = eligible.iter().map(|server| rack_replicas(server)).min().ok_or_else(|| to_deferral(request, &causes))?;
+    let rack_replicas =
+        |server: &Fileserver| request.racks.get(&server.rack_id).copied().unwrap_or(0);
+    let fewest = eligible
+        .iter()
+        .map(|server| rack_replicas(server))
+        .min()
+        .ok_or_else(|| to_deferral(request, &causes))?;
     eligible.retain(|server| rack_replicas(server) == fewest);
     // Limits are temporary but a poor rack choice is permanent, so apply limits only within the
     // best racks.
-    let unthrottled: Vec<&Fileserver> = eligible.iter().filter(|server| !in_flight.is_at_limit(server)).copied().collect();
+    let unthrottled: Vec<&Fileserver> =
+        eligible.iter().filter(|server| !in_flight.is_at_limit(server)).copied().collect();
     least_utilized(fleet, request, in_flight, &unthrottled, sampler).ok_or_else(|| {
         let throttled = eligible.iter().find_map(|server| in_flight.limit_deferral(server.id));
         throttled.unwrap_or_else(|| to_deferral(request, &causes))
@@ -361,27 +438,36 @@ fn least_utilized(
 ) -> Option<FileserverId> {
     // Rebalancing favours fileservers furthest below the target. New replicas are spread by
     // capacity.
-    let ceiling = request.move_constraints.and_then(|constraints| constraints.fill_below);
+    let ceiling = request.move_constraints.and_then(|constraints| constraints.utilization_ceiling);
     let headroom = |server: &Fileserver| {
-        ceiling.map_or(1, |utilization| utilization.saturating_sub(request.utilization(fleet, in_flight, server)).max(1))
+        ceiling.map_or(1, |utilization| {
+            utilization.saturating_sub(request.utilization(fleet, in_flight, server)).max(1)
+        })
     };
     let weights: Vec<u128> = eligible
         .iter()
         .map(|server| {
-            u128::from(server.capacity.unsigned_abs()) * u128::from(server.weight.unsigned_abs()) * headroom(server)
+            u128::from(server.capacity.unsigned_abs())
+                * u128::from(server.weight.unsigned_abs())
+                * headroom(server)
         })
         .collect();
     // Compare whole percentages, so that near ties are broken at random.
     let utilization = |server: &Fileserver| request.utilization(fleet, in_flight, server) / 100;
-    let sampled = sampler.without_replacement(&weights, SAMPLE_SIZE);
-    sampled.into_iter().map(|index| eligible[index]).min_by_key(|server| utilization(server)).map(|server| server.id)
+    let drawn = sampler.without_replacement(&weights, SAMPLE_SIZE);
+    drawn
+        .into_iter()
+        .map(|index| eligible[index])
+        .min_by_key(|server| utilization(server))
+        .map(|server| server.id)
 }
 
 /// Builds the deferral: lack of space if that alone excluded some fileserver, otherwise a count per
 /// cause.
 fn to_deferral(request: &PlacementRequest, causes: &[ExclusionCause]) -> Deferral {
-    let free_sizes =
-        causes.iter().filter_map(|cause| if let ExclusionCause::NoSpace(free_bytes) = cause { Some(*free_bytes) } else { None });
+    let free_sizes = causes.iter().filter_map(|cause| {
+        if let ExclusionCause::NoSpace(free_bytes) = cause { Some(*free_bytes) } else { None }
+    });
     if let Some(placeable) = free_sizes.max() {
         return Deferral::NotEnoughSpace { needed: request.bytes, placeable };
     }
@@ -389,8 +475,56 @@ fn to_deferral(request: &PlacementRequest, causes: &[ExclusionCause]) -> Deferra
     for cause in causes {
         *counts.entry(*cause).or_insert(0) += 1;
     }
-    let causes = counts.into_iter().map(|(cause, count)| (cause.description().to_owned(), count)).collect();
+    let causes =
+        counts.into_iter().map(|(cause, count)| (cause.description().to_owned(), count)).collect();
     Deferral::NoDestination { causes }
+}
+
+/// A `SplitMix64` generator for weighted sampling.
+#[derive(Debug, Clone)]
+struct WeightedSampler(u64);
+
+impl WeightedSampler {
+    /// Creates a generator from a seed.
+    #[must_use]
+    pub const fn new(seed: u64) -> Self {
+        Self(seed)
+    }
+
+    /// Returns the next uniformly distributed number.
+    pub const fn next(&mut self) -> u64 {
+        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
+        let mut mixed = self.0;
+        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
+        mixed ^ (mixed >> 31)
+    }
+
+    /// Returns a number below `bound`, or 0 if `bound` is 0.
+    fn below(&mut self, bound: u128) -> u128 {
+        let wide = (u128::from(self.next()) << 64) | u128::from(self.next());
+        wide.checked_rem(bound).unwrap_or(0)
+    }
+
+    /// Samples up to `count` distinct indexes with probability proportional to their weights.
+    pub fn without_replacement(&mut self, weights: &[u128], count: usize) -> Vec<usize> {
+        let mut remaining: Vec<usize> =
+            (0..weights.len()).filter(|index| weights[*index] > 0).collect();
+        let mut drawn = Vec::new();
+        while drawn.len() < count && !remaining.is_empty() {
+            let total =
+                remaining.iter().fold(0_u128, |sum, index| sum.saturating_add(weights[*index]));
+            let mut point = self.below(total);
+            let position = remaining.iter().position(|index| {
+                let weight = weights[*index];
+                let hit = point < weight;
+                point = point.saturating_sub(weight);
+                hit
+            });
+            drawn.push(remaining.remove(position.unwrap_or(0)));
+        }
+        drawn
+    }
 }
 
 #[cfg(test)]

@@ -4,17 +4,16 @@
 //! does not check whether the finding still applies; the worker re-runs the goal before calling an
 //! agent.
 
-use super::file::Repair;
-use super::placement;
-use super::in_flight::{NoLoad, InFlightLoad};
-use super::view::{FleetView, RepositoryView, is_available};
 use trued_model::attempt::{Plan, Step};
 use trued_model::finding::{Deferral, Finding, PriorityClass};
 use trued_model::fleet::{Fileserver, Health, Intent, ReplicaState};
 use trued_model::id::FileserverId;
 
-mod removal;
-mod exec;
+use super::file::Repair;
+use super::placement;
+use super::view::{FleetView, RepositoryView, is_available};
+use crate::safety::check_removal;
+use crate::view::{InFlightLoad, NoLoad};
 
 /// The built-in goal that only a replica in a new rack can satisfy. Adding one in an occupied rack
 /// would repeat forever.
@@ -28,7 +27,12 @@ const MAX_SALVAGE_ATTEMPTS: i32 = 3;
 ///
 /// # Errors
 /// Returns a deferral if no plan is possible.
-pub fn plan(finding: &Finding, repair: &Repair, fleet: &FleetView, seed: u64) -> Result<Plan, Deferral> {
+pub fn plan(
+    finding: &Finding,
+    repair: &Repair,
+    fleet: &FleetView,
+    seed: u64,
+) -> Result<Plan, Deferral> {
     plan_with_load(finding, repair, fleet, &NoLoad, seed)
 }
 
@@ -44,16 +48,19 @@ pub fn plan_with_load(
     seed: u64,
 ) -> Result<Plan, Deferral> {
     if repair.step == Step::Purge {
-        return removal::purge(finding, repair, fleet, in_flight);
+        return plan_purge(finding, repair, fleet, in_flight);
     }
     if repair.step == Step::RecoverPush {
         return plan_push_recovery(finding, repair, fleet);
     }
     if repair.step == Step::Exec {
-        return exec::plan(finding, repair, fleet, in_flight);
+        return plan_exec(finding, repair, fleet, in_flight);
     }
-    let repository =
-        finding.subject.repository().and_then(|id| fleet.repositories.get(&id)).ok_or_else(subject_missing)?;
+    let repository = finding
+        .subject
+        .repository()
+        .and_then(|id| fleet.repositories.get(&id))
+        .ok_or_else(subject_missing)?;
     let planner = Planner { finding, repair, fleet, repository, in_flight };
     if repair.step == Step::Replicate
         && let Some(plan) = planner.retain_leaving_replica()
@@ -66,7 +73,9 @@ pub fn plan_with_load(
         Step::Resync | Step::Verify | Step::Scrub | Step::Repack => planner.subject_fileserver()?,
         Step::Resume => planner.unfinished_fileserver()?,
         // Only `Remove` reaches this arm. The other steps returned above.
-        Step::Remove | Step::Purge | Step::RecoverPush | Step::Exec => planner.removal_fileserver()?,
+        Step::Remove | Step::Purge | Step::RecoverPush | Step::Exec => {
+            planner.removal_fileserver()?
+        }
     };
     let source = match repair.step {
         Step::Verify
@@ -85,8 +94,16 @@ pub fn plan_with_load(
 }
 
 /// Plans push recovery. It involves all of the repository's fileservers, so the plan names none.
-fn plan_push_recovery(finding: &Finding, repair: &Repair, fleet: &FleetView) -> Result<Plan, Deferral> {
-    let view = finding.subject.repository().and_then(|id| fleet.repositories.get(&id)).ok_or_else(subject_missing)?;
+fn plan_push_recovery(
+    finding: &Finding,
+    repair: &Repair,
+    fleet: &FleetView,
+) -> Result<Plan, Deferral> {
+    let view = finding
+        .subject
+        .repository()
+        .and_then(|id| fleet.repositories.get(&id))
+        .ok_or_else(subject_missing)?;
     let bytes = view.repository.bytes.max(0);
     Ok(Plan {
         step: Step::RecoverPush,
@@ -101,8 +118,7 @@ fn plan_push_recovery(finding: &Finding, repair: &Repair, fleet: &FleetView) -> 
     })
 }
 
-mod relocation;
-
+/// The inputs for planning one finding about an existing repository.
 struct Planner<'a> {
     finding: &'a Finding,
     repair: &'a Repair,
@@ -123,7 +139,8 @@ impl Planner<'_> {
             deadline_ms: self.repair.deadline.for_bytes(bytes),
             bytes_per_second: self.repair.throttle.bytes_per_second,
             // Checks and maintenance never block pushes.
-            write_lock: !self.repair.is_preemptible() && self.finding.ineffective >= self.repair.retry.lock_after,
+            write_lock: !self.repair.is_preemptible()
+                && self.finding.ineffective >= self.repair.retry.lock_after,
             path: None,
         }
     }
@@ -161,8 +178,15 @@ impl Planner<'_> {
         let hints = &self.finding.hints;
         let bytes = hints.bytes.unwrap_or(0).max(self.repository.repository.bytes);
         let new_rack = self.finding.goal == RACK_DIVERSITY_GOAL;
-        let id = placement::find_retainable_replica(self.fleet, self.repository, bytes, new_rack, self.in_flight)?;
-        let permitted = hints.destination_id.is_none_or(|permitted| permitted == id) && self.finding.priority_class != PriorityClass::LastReplica;
+        let id = placement::find_retainable_replica(
+            self.fleet,
+            self.repository,
+            bytes,
+            new_rack,
+            self.in_flight,
+        )?;
+        let permitted = hints.destination_id.is_none_or(|permitted| permitted == id)
+            && self.finding.priority_class != PriorityClass::LastReplica;
         permitted.then(|| Plan { bytes: 0, ..self.build_plan(None, id) })
     }
 
@@ -172,22 +196,30 @@ impl Planner<'_> {
         let bytes = self.finding.hints.bytes.unwrap_or(0).max(self.repository.repository.bytes);
         let new_rack = self.finding.goal == RACK_DIVERSITY_GOAL;
         let (fleet, repository, in_flight) = (self.fleet, self.repository, self.in_flight);
-        let check = |id| placement::check_destination(fleet, repository, bytes, new_rack, in_flight, id);
+        let check =
+            |id| placement::check_destination(fleet, repository, bytes, new_rack, in_flight, id);
         if let Some(id) = self.finding.hints.destination_id {
-            if repository.replica_on(id).is_some_and(|replica| replica.state != ReplicaState::Creating) {
+            if repository
+                .replica_on(id)
+                .is_some_and(|replica| replica.state != ReplicaState::Creating)
+            {
                 return Err(Deferral::NoDestination {
-                    causes: vec![("already storing the repository".to_owned(), 1)],
+                    causes: vec![(Deferral::HAS_REPLICA.to_owned(), 1)],
                 });
             }
             return check(id).and_then(|()| in_flight.limit_deferral(id).map_or(Ok(id), Err));
         }
-        let unfinished = repository.replicas.iter().filter(|replica| replica.state == ReplicaState::Creating);
+        let unfinished =
+            repository.replicas.iter().filter(|replica| replica.state == ReplicaState::Creating);
         let mut unfinished = unfinished.map(|replica| replica.fileserver_id);
-        let resumable = unfinished
-            .find(|id| check(*id).is_ok() && placement::is_best_rack(fleet, repository, bytes, in_flight, *id));
+        let resumable = unfinished.find(|id| {
+            check(*id).is_ok() && placement::is_best_rack(fleet, repository, bytes, in_flight, *id)
+        });
         match resumable {
             Some(id) => in_flight.limit_deferral(id).map_or(Ok(id), Err),
-            None => placement::choose_destination_with_load(fleet, repository, bytes, new_rack, in_flight, seed),
+            None => placement::choose_destination_with_load(
+                fleet, repository, bytes, new_rack, in_flight, seed,
+            ),
         }
     }
 
@@ -199,32 +231,47 @@ impl Planner<'_> {
             .repository
             .replicas
             .iter()
-            .filter(|replica| self.repository.is_authoritative(replica) && replica.fileserver_id != destination)
+            .filter(|replica| {
+                self.repository.is_authoritative(replica) && replica.fileserver_id != destination
+            })
             .filter_map(|replica| self.fleet.fileservers.get(&replica.fileserver_id))
             .filter(|fileserver| is_available(fileserver))
             .collect();
         if candidates.is_empty() {
-            return Err(self.no_source());
+            return Err(self.no_source_deferral());
         }
         if candidates.iter().any(|server| self.is_verified(server.id)) {
             candidates.retain(|server| self.is_verified(server.id));
         }
         // Resume from the same source, because another source has different pack files.
-        let unfinished = self.repository.replica_on(destination).and_then(|replica| replica.copied_from);
+        let unfinished =
+            self.repository.replica_on(destination).and_then(|replica| replica.copied_from);
         let hint = self.finding.hints.source_id.or(unfinished);
-        let usage = |id| self.fleet.recent_sources.get(id).saturating_add(self.in_flight.source_attempts(id));
+        let usage = |id| {
+            self.fleet.recent_sources.get(id).saturating_add(self.in_flight.source_attempts(id))
+        };
         // An evacuating fileserver is a candidate for every transfer and never a destination, so it
         // has free slots when the others do not. Wait for them rather than give it more than its
         // share.
-        let fair_share = candidates.iter().filter(|server| server.intent == Intent::Serve).map(|server| usage(server.id)).max();
-        if let Some(share) = fair_share.filter(|_| self.finding.priority_class != PriorityClass::LastReplica) {
+        let fair_share = candidates
+            .iter()
+            .filter(|server| server.intent == Intent::Serve)
+            .map(|server| usage(server.id))
+            .max();
+        if let Some(share) =
+            fair_share.filter(|_| self.finding.priority_class != PriorityClass::LastReplica)
+        {
             candidates.retain(|server| {
-                server.intent != Intent::Evacuate || hint == Some(server.id) || usage(server.id) <= share
+                server.intent != Intent::Evacuate
+                    || hint == Some(server.id)
+                    || usage(server.id) <= share
             });
         }
-        let throttled = candidates.iter().find_map(|server| self.in_flight.limit_deferral(server.id));
+        let throttled =
+            candidates.iter().find_map(|server| self.in_flight.limit_deferral(server.id));
         candidates.retain(|server| self.in_flight.limit_deferral(server.id).is_none());
-        candidates.into_iter()
+        candidates
+            .into_iter()
             .min_by_key(|server| {
                 let not_hinted = hint != Some(server.id);
                 (
@@ -243,7 +290,9 @@ impl Planner<'_> {
 
 impl Planner<'_> {
     fn is_verified(&self, fileserver_id: FileserverId) -> bool {
-        self.repository.replica_on(fileserver_id).is_some_and(|replica| replica.verified_at.is_some())
+        self.repository
+            .replica_on(fileserver_id)
+            .is_some_and(|replica| replica.verified_at.is_some())
     }
 
     /// Whether no replica is healthy, even on an offline fileserver, and at least one is corrupt. A
@@ -262,16 +311,19 @@ impl Planner<'_> {
 
     /// Explains the lack of a source: either the healthy replicas are unreachable, or there are
     /// none and an operator must intervene.
-    fn no_source(&self) -> Deferral {
+    fn no_source_deferral(&self) -> Deferral {
         let is_healthy = |replica| self.repository.is_authoritative(replica);
-        if self.repository.repository.checksum.is_none() || self.repository.replicas.iter().any(is_healthy) {
+        if self.repository.repository.checksum.is_none()
+            || self.repository.replicas.iter().any(is_healthy)
+        {
             return Deferral::NoSource;
         }
         if self.repair.step != Step::Resync && self.needs_salvage() {
             // Only the resync can determine whether the repository is recoverable.
             return Deferral::NoSource;
         }
-        let reason = "unrecoverable: no replica has the authoritative checksum; nothing will be removed";
+        let reason =
+            "unrecoverable: no replica has the authoritative checksum; nothing will be removed";
         Deferral::Stuck { reason: reason.to_owned() }
     }
 }
@@ -293,6 +345,140 @@ fn check_reachable(fleet: &FleetView, id: FileserverId) -> Result<(), Deferral> 
 /// finding.
 fn subject_missing() -> Deferral {
     Deferral::NoDestination { causes: vec![("no longer storing this replica".to_owned(), 1)] }
+}
+
+/// Plans an operator-supplied program. The finding gives the subject, and the repair file on the
+/// worker's machine gives the program. The fileserver need not be reachable, since the program may
+/// be meant to handle that.
+fn plan_exec(
+    finding: &Finding,
+    repair: &Repair,
+    fleet: &FleetView,
+    in_flight: &dyn InFlightLoad,
+) -> Result<Plan, Deferral> {
+    let (repository_id, destination_id) =
+        (finding.subject.repository(), finding.subject.fileserver());
+    let repository = repository_id
+        .map(|id| fleet.repositories.get(&id).ok_or_else(subject_missing))
+        .transpose()?;
+    if let Some(id) = destination_id {
+        fleet.fileservers.get(&id).ok_or_else(subject_missing)?;
+        in_flight.limit_deferral(id).map_or(Ok(()), Err)?;
+    }
+    let size = repository.map_or(0, |view| view.repository.bytes.max(0));
+    Ok(Plan {
+        step: Step::Exec,
+        repository_id,
+        source_id: None,
+        destination_id,
+        bytes: 0,
+        deadline_ms: repair.deadline.for_bytes(size),
+        bytes_per_second: 0,
+        write_lock: repository_id.is_some() && finding.ineffective >= repair.retry.lock_after,
+        path: None,
+    })
+}
+
+/// Evidence column that limits the destination's utilization, in hundredths of a percent, including
+/// this replica and transfers in flight. It prevents rebalancing from oscillating.
+const FILL_BELOW: &str = "fill_below";
+
+impl Planner<'_> {
+    /// Chooses the destination of a move: the goal's hint, else an unfinished replica that is still
+    /// eligible, else a new placement.
+    fn move_destination(&self, seed: u64) -> Result<FileserverId, Deferral> {
+        let moved_from = self.finding.subject.fileserver().ok_or_else(subject_missing)?;
+        self.repository
+            .replica_on(moved_from)
+            .filter(|replica| replica.state == ReplicaState::Live)
+            .ok_or_else(subject_missing)?;
+        let (fleet, repository, in_flight) = (self.fleet, self.repository, self.in_flight);
+        let bytes = self.finding.hints.bytes.unwrap_or(0).max(repository.repository.bytes);
+        let constraints = (moved_from, utilization_ceiling(self.finding));
+        let check = |id| {
+            placement::check_move_destination(fleet, repository, bytes, constraints, in_flight, id)
+        };
+        if let Some(id) = self.finding.hints.destination_id {
+            if repository
+                .replica_on(id)
+                .is_some_and(|replica| replica.state != ReplicaState::Creating)
+            {
+                let causes = vec![(Deferral::HAS_REPLICA.to_owned(), 1)];
+                return Err(Deferral::NoDestination { causes });
+            }
+            return check(id).and_then(|()| in_flight.limit_deferral(id).map_or(Ok(id), Err));
+        }
+        let unfinished =
+            repository.replicas.iter().filter(|replica| replica.state == ReplicaState::Creating);
+        match unfinished.map(|replica| replica.fileserver_id).find(|id| check(*id).is_ok()) {
+            Some(id) => in_flight.limit_deferral(id).map_or(Ok(id), Err),
+            None => placement::choose_move_destination(
+                fleet,
+                repository,
+                bytes,
+                constraints,
+                in_flight,
+                seed,
+            ),
+        }
+    }
+}
+
+/// Returns the finding's [`FILL_BELOW`] value, if it has one.
+fn utilization_ceiling(finding: &Finding) -> Option<u128> {
+    let value = finding.evidence.get(FILL_BELOW)?;
+    value.as_i64().map(|ceiling| ceiling.max(0).unsigned_abs().into())
+}
+
+impl Planner<'_> {
+    /// Returns the fileserver of the finding's replica if the other replicas are sufficient. A
+    /// removal in progress continues, because it was checked when it started.
+    fn removal_fileserver(&self) -> Result<FileserverId, Deferral> {
+        let id = self.finding.subject.fileserver().ok_or_else(subject_missing)?;
+        match self.repository.replica_on(id).ok_or_else(subject_missing)?.state {
+            ReplicaState::Creating => return Err(subject_missing()),
+            ReplicaState::Removing => {}
+            ReplicaState::Live | ReplicaState::Leaving => {
+                check_removal(self.fleet, self.repository, id)?;
+            }
+        }
+        check_reachable(self.fleet, id)?;
+        self.in_flight.limit_deferral(id).map_or(Ok(id), Err)
+    }
+}
+
+/// Plans the purge of the quarantined replica named by the goal, or else of the replica at its
+/// normal path. The repository may exist only as a tombstone.
+///
+/// Planning rejects only removals that the database shows to be unsafe. The worker checks the other
+/// replicas' agents again before it removes anything.
+fn plan_purge(
+    finding: &Finding,
+    repair: &Repair,
+    fleet: &FleetView,
+    in_flight: &dyn InFlightLoad,
+) -> Result<Plan, Deferral> {
+    let (Some(repository_id), Some(destination_id)) =
+        (finding.subject.repository(), finding.subject.fileserver())
+    else {
+        return Err(subject_missing());
+    };
+    check_reachable(fleet, destination_id)?;
+    if let Some(deferral) = in_flight.limit_deferral(destination_id) {
+        return Err(deferral);
+    }
+    let bytes = finding.hints.bytes.unwrap_or(0).max(0);
+    Ok(Plan {
+        step: repair.step,
+        repository_id: Some(repository_id),
+        source_id: None,
+        destination_id: Some(destination_id),
+        bytes,
+        deadline_ms: repair.deadline.for_bytes(bytes),
+        bytes_per_second: 0,
+        write_lock: false,
+        path: finding.hints.path.clone(),
+    })
 }
 
 #[cfg(test)]

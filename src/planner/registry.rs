@@ -2,8 +2,9 @@
 //! process share one set.
 
 use super::RepairSet;
+use parking_lot::RwLock;
 use std::collections::BTreeSet;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 /// Shared handle to the active repair definitions.
 #[derive(Debug, Clone, Default)]
@@ -17,7 +18,7 @@ impl RepairRegistry {
     /// Returns a snapshot of the definitions. Use one snapshot for related decisions.
     #[must_use]
     pub fn snapshot(&self) -> Arc<RepairSet> {
-        Arc::clone(&self.repairs.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.repairs.read())
     }
 
     /// Returns the names of repairs that are new or changed in `found`.
@@ -31,35 +32,36 @@ impl RepairRegistry {
     /// Returns the names of repairs whose files were deleted.
     #[must_use]
     pub fn deleted(&self) -> BTreeSet<String> {
-        self.deleted.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.deleted.read().clone()
     }
 
     /// Returns whether `found` matches the active set, ignoring repairs already recorded as
     /// deleted.
     #[must_use]
     pub fn is_up_to_date(&self, found: &RepairSet) -> bool {
-        self.changed_names(found).is_empty() && self.deleted() == missing_names(&self.snapshot(), found)
+        self.changed_names(found).is_empty()
+            && self.deleted() == missing_names(&self.snapshot(), found)
     }
 
     /// Activates the definitions in `found`. A repair whose file was deleted remains until restart,
     /// because findings and goals refer to it.
     pub fn update(&self, found: &RepairSet) {
-        let mut all = self.repairs.write().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.repairs.write();
         let mut next = RepairSet::clone(&all);
         next.by_name.extend(found.by_name.clone());
-        *self.deleted.write().unwrap_or_else(PoisonError::into_inner) = missing_names(&next, found);
+        *self.deleted.write() = missing_names(&next, found);
         *all = Arc::new(next);
     }
 
     /// Returns the latest load error, or `None` if the files on disk are active.
     #[must_use]
     pub fn load_error(&self) -> Option<String> {
-        self.load_error.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.load_error.read().clone()
     }
 
     /// Records the latest load error for health reporting.
     pub fn set_load_error(&self, load_error: Option<String>) {
-        *self.load_error.write().unwrap_or_else(PoisonError::into_inner) = load_error;
+        *self.load_error.write() = load_error;
     }
 }
 

@@ -12,11 +12,18 @@ use trued_model::id::FileserverId;
 /// Returns whether a replica counts towards the safe removal of another: it must be live,
 /// countable, verified and healthy.
 #[must_use]
-pub fn is_verified_healthy(fleet: &FleetView, repository: &RepositoryView, replica: &Replica) -> bool {
+pub fn is_verified_healthy(
+    fleet: &FleetView,
+    repository: &RepositoryView,
+    replica: &Replica,
+) -> bool {
     replica.state == ReplicaState::Live
         && repository.is_authoritative(replica)
         && replica.verified_at.is_some()
-        && fleet.fileservers.get(&replica.fileserver_id).is_some_and(|fileserver| fileserver.counts_for_replication && is_available(fileserver))
+        && fleet
+            .fileservers
+            .get(&replica.fileserver_id)
+            .is_some_and(|fileserver| fileserver.counts_for_replication && is_available(fileserver))
 }
 
 /// Checks whether the replica on a fileserver can be removed safely.
@@ -30,7 +37,8 @@ pub fn check_removal(
 ) -> Result<(), Deferral> {
     let others = repository.replicas.iter().filter(|replica| replica.fileserver_id != from);
     let healthy = others.filter(|replica| is_verified_healthy(fleet, repository, replica)).count();
-    let (healthy, replication_factor) = (u32::try_from(healthy).unwrap_or(u32::MAX), repository.repository.replication_factor);
+    let (healthy, replication_factor) =
+        (u32::try_from(healthy).unwrap_or(u32::MAX), repository.repository.replication_factor);
     if healthy < quorum(repository.repository.voter_count) {
         return Err(Deferral::QuorumAtRisk);
     }
@@ -43,9 +51,9 @@ pub fn check_removal(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::{fleet, repository};
     use trued_model::checksum::Checksum;
     use trued_model::fleet::{Health, Intent};
-    use crate::testing::{fleet, repository};
 
     /// Builds five fileservers and four replicas with replication factor 3. The replica on
     /// fileserver 5 is to be removed.
@@ -60,7 +68,10 @@ mod tests {
         let (fleet, view) = fixture();
         assert_eq!(check_removal(&fleet, &view, TO_REMOVE), Ok(()));
         let two = repository(1, &[1, 2, 5]);
-        assert_eq!(check_removal(&fleet, &two, TO_REMOVE), Err(Deferral::ReplicaNeeded { others: 2, replication_factor: 3 }));
+        assert_eq!(
+            check_removal(&fleet, &two, TO_REMOVE),
+            Err(Deferral::ReplicaNeeded { others: 2, replication_factor: 3 })
+        );
         let one = repository(1, &[1, 5]);
         assert_eq!(check_removal(&fleet, &one, TO_REMOVE), Err(Deferral::QuorumAtRisk));
     }
@@ -77,8 +88,12 @@ mod tests {
                 view.replicas[0].checksum = Some(Checksum { key: 1, sum: [9; 32] });
             }),
             ("never verified", |_, view| view.replicas[0].verified_at = None),
-            ("on a fileserver that does not count", |fleet, _| fileserver_mut(fleet, 1).counts_for_replication = false),
-            ("on an unreachable fileserver", |fleet, _| fileserver_mut(fleet, 1).health = Health::Suspect),
+            ("on a fileserver that does not count", |fleet, _| {
+                fileserver_mut(fleet, 1).counts_for_replication = false;
+            }),
+            ("on an unreachable fileserver", |fleet, _| {
+                fileserver_mut(fleet, 1).health = Health::Suspect;
+            }),
             ("on an empty root", |fleet, _| fileserver_mut(fleet, 1).empty_since = Some(1)),
         ];
         for (name, inject) in faults {

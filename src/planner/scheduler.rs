@@ -9,4 +9,4 @@ mod limits;
 mod order;
 pub mod oscillation;
 
-pub use admit::{Admission, SchedulerInput, DEPRIORITIZE_AFTER, admit};
+pub use admit::{Admission, DEPRIORITIZE_AFTER, SchedulerInput, admit};

@@ -1,13 +1,22 @@
 //! Test fixtures for small fleets.
 
-#![allow(missing_docs, clippy::must_use_candidate, clippy::missing_panics_doc, clippy::unwrap_used, clippy::expect_used, reason = "test support")]
+#![allow(
+    missing_docs,
+    clippy::must_use_candidate,
+    clippy::missing_panics_doc,
+    clippy::unwrap_used,
+    clippy::expect_used,
+    reason = "test support"
+)]
 
 use super::file::{ProgressDeadline, Repair, RetryPolicy, Throttle, subject_of};
 use super::view::{FleetView, RepositoryView};
 use trued_model::attempt::{Attempt, AttemptState, Plan, Step};
 use trued_model::checksum::Checksum;
 use trued_model::finding::{Finding, FindingState, PlanHints, PriorityClass, Subject};
-use trued_model::fleet::{Fileserver, Health, Intent, ObjectFormat, Replica, ReplicaState, Repository};
+use trued_model::fleet::{
+    Fileserver, Health, Intent, ObjectFormat, Replica, ReplicaState, Repository,
+};
 use trued_model::goal::SubjectKind;
 use trued_model::id::{AttemptId, EvaluationId, FileserverId, FindingId, RackId, RepositoryId};
 
@@ -15,7 +24,11 @@ use trued_model::id::{AttemptId, EvaluationId, FileserverId, FindingId, RackId, 
 #[must_use]
 pub fn fleet(racks: i64, fileservers: i64) -> FleetView {
     let entry = |id: i64| (FileserverId(id), fileserver(id, 1 + (id - 1) % racks));
-    FleetView { fileservers: (1..=fileservers).map(entry).collect(), fill_limit: 90, ..FleetView::default() }
+    FleetView {
+        fileservers: (1..=fileservers).map(entry).collect(),
+        max_utilization: 90,
+        ..FleetView::default()
+    }
 }
 
 /// Builds a serving, online fileserver with 600 of 1,000 bytes free.
@@ -152,7 +165,9 @@ pub fn finding(id: i64, step: Step, subject: Subject) -> Finding {
     Finding {
         id: FindingId(id),
         goal: goal.to_owned(),
-        priority_class: subject.fileserver().map_or(PriorityClass::Common, PriorityClass::Fileserver),
+        priority_class: subject
+            .fileserver()
+            .map_or(PriorityClass::Common, PriorityClass::Fileserver),
         subject,
         repair: Some(repair(step).name),
         priority,

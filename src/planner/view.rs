@@ -3,10 +3,12 @@
 //! A snapshot is small. It has all fileservers, of which there are hundreds, but only the
 //! repositories involved in the round's findings and live attempts.
 
+use std::collections::BTreeMap;
+
+use trued_model::finding::Deferral;
 use trued_model::fleet::{Fileserver, Health, Replica, ReplicaState, Repository};
 use trued_model::id::{FileserverId, RackId, RepositoryId};
 use trued_model::per_id::PerId;
-use std::collections::BTreeMap;
 
 /// The fleet snapshot for one dispatch round.
 #[derive(Debug, Clone, Default)]
@@ -22,7 +24,7 @@ pub struct FleetView {
     /// Attempts that recently used each fileserver as their source; older attempts count less.
     pub recent_sources: PerId<FileserverId, u32>,
     /// Maximum disk utilization in percent.
-    pub fill_limit: i64,
+    pub max_utilization: i64,
 }
 
 /// One repository with its replicas.
@@ -36,14 +38,14 @@ pub struct RepositoryView {
 
 impl FleetView {
     /// Returns the bytes available for placement: the smaller of the reported free space and the
-    /// space below the fill limit, minus incoming transfers. Never negative.
+    /// space below the utilization limit, minus incoming transfers. Never negative.
     #[must_use]
     pub fn available_bytes(&self, fileserver: &Fileserver) -> i64 {
-        let ceiling = i128::from(fileserver.capacity) * i128::from(self.fill_limit) / 100;
+        let ceiling = i128::from(fileserver.capacity) * i128::from(self.max_utilization) / 100;
         let below_limit = ceiling - i128::from(fileserver.disk_used);
         let arriving = self.arriving.get(fileserver.id);
-        let available_bytes = below_limit.min(i128::from(fileserver.disk_free)) - i128::from(arriving);
-        i64::try_from(available_bytes.max(0)).unwrap_or(i64::MAX)
+        let available = below_limit.min(i128::from(fileserver.disk_free)) - i128::from(arriving);
+        i64::try_from(available.max(0)).unwrap_or(i64::MAX)
     }
 
     /// Returns the bytes used once all transfers in flight finish. Used for balancing but not for
@@ -59,8 +61,13 @@ impl FleetView {
     #[must_use]
     pub fn replicas_per_rack(&self, repository: &RepositoryView) -> BTreeMap<RackId, u32> {
         let mut racks = BTreeMap::new();
-        for replica in repository.replicas.iter().filter(|entry| entry.state == ReplicaState::Live) {
-            if let Some(fileserver) = self.fileservers.get(&replica.fileserver_id).filter(|entry| entry.counts_for_replication) {
+        for replica in repository.replicas.iter().filter(|entry| entry.state == ReplicaState::Live)
+        {
+            if let Some(fileserver) = self
+                .fileservers
+                .get(&replica.fileserver_id)
+                .filter(|entry| entry.counts_for_replication)
+            {
                 *racks.entry(fileserver.rack_id).or_insert(0) += 1;
             }
         }
@@ -93,4 +100,47 @@ impl RepositoryView {
 #[must_use]
 pub fn is_available(fileserver: &Fileserver) -> bool {
     fileserver.health == Health::Online && fileserver.empty_since.is_none()
+}
+
+/// Work in flight for one repair, at one point in a dispatch round. The fleet snapshot excludes
+/// attempts admitted earlier in the same round. The scheduler exposes them through this trait, so
+/// that plans avoid fileservers at their limits when others are available.
+pub trait InFlightLoad {
+    /// Returns the bytes that this round has assigned to a fileserver, in addition to the snapshot.
+    fn incoming_bytes(&self, id: FileserverId) -> i64;
+
+    /// Returns the number of attempts of any repair that involve a fileserver.
+    fn active_attempts(&self, id: FileserverId) -> u32;
+
+    /// Live attempts, including this round's, that use a fileserver as their source.
+    fn source_attempts(&self, _id: FileserverId) -> u32 {
+        0
+    }
+
+    /// Returns the limit that keeps a fileserver from another attempt of this repair, if any.
+    fn limit_deferral(&self, id: FileserverId) -> Option<Deferral>;
+
+    /// Returns whether a fileserver is at a limit. Called for every fileserver in every plan, so it
+    /// need not build a deferral.
+    fn is_at_limit(&self, fileserver: &Fileserver) -> bool {
+        self.limit_deferral(fileserver.id).is_some()
+    }
+}
+
+/// No work in flight.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct NoLoad;
+
+impl InFlightLoad for NoLoad {
+    fn incoming_bytes(&self, _: FileserverId) -> i64 {
+        0
+    }
+
+    fn active_attempts(&self, _: FileserverId) -> u32 {
+        0
+    }
+
+    fn limit_deferral(&self, _: FileserverId) -> Option<Deferral> {
+        None
+    }
 }

@@ -2,14 +2,9 @@
 //!
 //! It runs in its own task and never cancels a claim in flight, so every claimed attempt is either
 //! forwarded or requeued. A permit is acquired *before* the claim and stays with the attempt, so
-//! claimed attempts can always start immediately. Deferrable steps never get all slots: scrubbing a
-//! large replica takes hours and must not delay the repair of a last replica.
+//! claimed attempts can always start immediately. Deferrable steps (scrub and repack) never get all
+//! slots: scrubbing a large replica takes hours and must not delay the repair of a last replica.
 
-use trued_db::{Database, DatabaseError, attempts};
-use trued_model::Millis;
-use trued_model::attempt::Attempt;
-use trued_model::rng::Rng;
-use trued_model::id::AttemptId;
 use crate::NotificationListener;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -19,6 +14,13 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use tracing::Span;
+use trued_db::{Database, DatabaseError, attempts};
+use trued_model::DurationMs;
+use trued_model::attempt::Attempt;
+use trued_model::id::AttemptId;
+use trued_model::rng::Rng;
+use trued_runtime::telemetry::traces::{self, TraceParent};
 
 /// Maximum number of attempts per claim. A claim costs six round trips and a commit regardless of
 /// its size.
@@ -41,7 +43,11 @@ pub(super) enum ClaimFilter {
 /// implementation.
 pub(super) trait AttemptStore: Send + Sync + 'static {
     /// Claims up to `limit` attempts in priority order.
-    fn claim(&self, limit: usize, filter: ClaimFilter) -> BoxFuture<'_, trued_db::Result<Vec<Attempt>>>;
+    fn claim(
+        &self,
+        limit: usize,
+        filter: ClaimFilter,
+    ) -> BoxFuture<'_, trued_db::Result<Vec<Attempt>>>;
     /// Returns an attempt to the queue.
     fn requeue(&self, id: AttemptId, epoch: i64) -> BoxFuture<'_, trued_db::Result<bool>>;
 }
@@ -53,7 +59,7 @@ pub(super) struct SqlAttemptStore {
     /// Worker name written into claims.
     pub(super) worker: String,
     /// Initial lease duration in milliseconds.
-    pub(super) lease: Millis,
+    pub(super) lease: DurationMs,
     /// Steps that the worker supports.
     pub(super) steps: Vec<&'static str>,
     /// The supported steps that are not deferrable.
@@ -61,7 +67,11 @@ pub(super) struct SqlAttemptStore {
 }
 
 impl AttemptStore for SqlAttemptStore {
-    fn claim(&self, limit: usize, filter: ClaimFilter) -> BoxFuture<'_, trued_db::Result<Vec<Attempt>>> {
+    fn claim(
+        &self,
+        limit: usize,
+        filter: ClaimFilter,
+    ) -> BoxFuture<'_, trued_db::Result<Vec<Attempt>>> {
         let limit = i64::try_from(limit).unwrap_or(i64::MAX);
         let steps = match filter {
             ClaimFilter::Any => &self.steps,
@@ -90,7 +100,21 @@ pub(super) struct ClaimedAttempt {
 impl ClaimedAttempt {
     /// Returns the task name for apalis's logs: attempt ID and epoch.
     pub(super) fn name(&self) -> String {
-        self.attempt.as_ref().map_or_else(String::new, |attempt| format!("{}-{}", attempt.id, attempt.epoch))
+        self.attempt
+            .as_ref()
+            .map_or_else(String::new, |attempt| format!("{}-{}", attempt.id, attempt.epoch))
+    }
+
+    /// Creates the attempt's span. It continues the trace that began when the attempt was
+    /// dispatched.
+    pub(super) fn span(&self, fleet: &str) -> Span {
+        let Some(attempt) = &self.attempt else { return Span::none() };
+        let span = tracing::info_span!(
+            parent: None, "attempt.run", attempt.id = %attempt.id, finding.id = %attempt.finding_id,
+            subject = %attempt.subject, step = %attempt.plan.step, trace_id = tracing::field::Empty,
+        );
+        traces::set_parent(&span, TraceParent::for_attempt(fleet, attempt.id));
+        span
     }
 
     /// Transfers the attempt to the caller, which must hold the slot until the work ends.
@@ -101,7 +125,8 @@ impl ClaimedAttempt {
 
 impl Drop for ClaimedAttempt {
     fn drop(&mut self) {
-        let (Some(attempt), Ok(runtime)) = (self.attempt.take(), tokio::runtime::Handle::try_current())
+        let (Some(attempt), Ok(runtime)) =
+            (self.attempt.take(), tokio::runtime::Handle::try_current())
         else {
             return;
         };
@@ -150,7 +175,7 @@ impl Feeder {
                 permits = self.take_permits() => permits,
             };
             listener.mark_seen();
-            let (limit, filter) = self.filter(permits.len());
+            let (limit, filter) = self.claim_limit_and_filter(permits.len());
             let wait = match self.claim(limit, filter).await {
                 Ok(attempts) if attempts.is_empty() => {
                     failures = 0;
@@ -166,7 +191,10 @@ impl Feeder {
                 }
                 Err(error) => {
                     failures += 1;
-                    tracing::warn!(error = &error as &dyn std::error::Error, "cannot claim attempts");
+                    tracing::warn!(
+                        error = &error as &dyn std::error::Error,
+                        "cannot claim attempts"
+                    );
                     drop(permits);
                     self.rng.jitter(MAX_BACKOFF.min(Duration::from_millis(100 << failures.min(8))))
                 }
@@ -184,7 +212,8 @@ impl Feeder {
     /// Claims attempts and converts a panic into an error. A worker with a dead feeder would look
     /// healthy but claim nothing.
     async fn claim(&self, limit: usize, filter: ClaimFilter) -> trued_db::Result<Vec<Attempt>> {
-        let claiming = AssertUnwindSafe(async { self.store.claim(limit, filter).await }).catch_unwind();
+        let claiming =
+            AssertUnwindSafe(async { self.store.claim(limit, filter).await }).catch_unwind();
         claiming.await.unwrap_or_else(|_| {
             Err(DatabaseError::InvalidData("panic while claiming attempts".to_owned()))
         })
@@ -192,16 +221,22 @@ impl Feeder {
 
     /// Returns the claim limit and filter for the given permits. The limit assumes that every
     /// returned attempt may be deferrable.
-    fn filter(&self, permits: usize) -> (usize, ClaimFilter) {
+    fn claim_limit_and_filter(&self, permits: usize) -> (usize, ClaimFilter) {
         match self.deferrable_permits.available_permits() {
             0 => (permits, ClaimFilter::UrgentOnly),
             deferrable_permits => (permits.min(deferrable_permits), ClaimFilter::Any),
         }
     }
 
-    fn slot(&self, attempt: &Attempt, permit: OwnedSemaphorePermit) -> Slot {
+    /// Pairs `permit` with a deferrable permit if the attempt needs one.
+    fn acquire_slot(&self, attempt: &Attempt, permit: OwnedSemaphorePermit) -> Slot {
         let is_deferrable = attempt.plan.step.is_background();
-        (permit, is_deferrable.then(|| Arc::clone(&self.deferrable_permits).try_acquire_owned().ok()).flatten())
+        (
+            permit,
+            is_deferrable
+                .then(|| Arc::clone(&self.deferrable_permits).try_acquire_owned().ok())
+                .flatten(),
+        )
     }
 
     /// Waits for one permit, then takes the other free ones up to the batch size.
@@ -231,7 +266,7 @@ impl Feeder {
         let claims: Vec<_> = attempts
             .into_iter()
             .map(|attempt| ClaimedAttempt {
-                slot: permits.next().map(|permit| self.slot(&attempt, permit)),
+                slot: permits.next().map(|permit| self.acquire_slot(&attempt, permit)),
                 attempt: Some(attempt),
                 store: Arc::clone(&self.store),
                 tasks: self.tasks.clone(),

@@ -1,11 +1,11 @@
 //! Notifications that wake workers when an attempt may be claimable.
 
 use super::Outbox;
-use trued_model::id::AttemptId;
 use futures::FutureExt as _;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
+use trued_model::id::AttemptId;
 
 /// Interval at which a waiting listener signals that it is idle.
 const IDLE_SIGNAL_INTERVAL: Duration = Duration::from_millis(500);
@@ -137,7 +137,10 @@ mod tests {
         }
         assert!(listener.notified().now_or_never().is_none());
         notifier.wake_from_remote();
-        assert!(notifier.wait_for_idle_listener().now_or_never().is_none(), "the listener should be busy");
+        assert!(
+            notifier.wait_for_idle_listener().now_or_never().is_none(),
+            "the listener should be busy"
+        );
         assert!(listener.notified().now_or_never().is_some());
     }
 

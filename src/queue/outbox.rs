@@ -5,13 +5,14 @@
 //! dropped, which is harmless because every process also polls the database.
 
 use super::EvaluationRequest;
-use trued_runtime::clock;
-use trued_model::Millis;
-use trued_model::id::AttemptId;
+use parking_lot::Mutex;
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::{Notify, watch};
+use trued_model::Timestamp;
+use trued_model::id::AttemptId;
+use trued_runtime::clock;
 
 /// Status of the transport.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,7 +24,7 @@ pub enum TransportStatus {
     /// The last send failed.
     Down {
         /// Start of the outage, by the local clock.
-        since: Millis,
+        since: Timestamp,
         /// The latest error message.
         reason: String,
     },
@@ -44,6 +45,7 @@ pub struct Outbox {
     inner: Arc<Inner>,
 }
 
+/// State shared by the clones of an [`Outbox`].
 #[derive(Debug)]
 struct Inner {
     window: usize,
@@ -112,7 +114,7 @@ impl Outbox {
             pending.ids.drain(..excess);
             excess
         });
-        self.count(0, dropped);
+        self.record_delivery(0, dropped);
     }
 
     /// Queues a dispatch request.
@@ -138,7 +140,7 @@ impl Outbox {
     }
 
     /// Adds to the counts of sent and dropped notifications.
-    pub(super) fn count(&self, sent: usize, lost: usize) {
+    pub(super) fn record_delivery(&self, sent: usize, lost: usize) {
         self.inner.sent.fetch_add(sent as u64, Ordering::Relaxed);
         self.inner.lost.fetch_add(lost as u64, Ordering::Relaxed);
     }
@@ -163,8 +165,9 @@ impl Outbox {
         })
     }
 
+    /// Applies `change` to the pending batch and wakes the sender if the batch is not empty.
     fn update<T>(&self, change: impl FnOnce(&mut OutboxBatch) -> T) -> T {
-        let mut pending = self.inner.pending.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pending = self.inner.pending.lock();
         let result = change(&mut pending);
         if !pending.is_empty() {
             self.inner.filled.notify_one();
@@ -208,7 +211,10 @@ mod tests {
         assert!(outbox.mark_down("refused"));
         let TransportStatus::Down { since, .. } = outbox.transport_status() else { panic!() };
         assert!(!outbox.mark_down("timed out"));
-        assert_eq!(outbox.transport_status(), TransportStatus::Down { since, reason: "timed out".into() });
+        assert_eq!(
+            outbox.transport_status(),
+            TransportStatus::Down { since, reason: "timed out".into() }
+        );
         assert!(outbox.mark_up() && !outbox.mark_up());
     }
 }

@@ -8,9 +8,8 @@
 //! The blocking pop uses a dedicated connection without a response timeout. A timeout would fire
 //! during the wait and leave the connection unusable.
 
-use super::outbox::{OutboxBatch, Outbox};
-use super::{ReconcileTrigger, AttemptNotifier, EvaluationRequest};
-use trued_model::rng::Rng;
+use super::outbox::{Outbox, OutboxBatch};
+use super::{AttemptNotifier, EvaluationRequest, ReconcileTrigger};
 use futures::StreamExt as _;
 use redis::aio::MultiplexedConnection;
 use redis::{
@@ -21,6 +20,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
+use trued_model::rng::Rng;
 
 /// Timeout for connecting and for non-blocking commands.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -35,10 +35,10 @@ const BATCH_INTERVAL: Duration = Duration::from_millis(10);
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Expiry of the list in seconds, so that the list of a decommissioned fleet is deleted.
 const LIST_TTL_SECONDS: i64 = 3_600;
-/// Keyword that precedes the goal names in a channel message. The wildcard is not a valid goal
-/// name.
-const EVALUATE: &str = "evaluate";
-const ALL: &str = "*";
+/// Keyword that precedes the goal names in a channel message.
+const EVALUATE_KEYWORD: &str = "evaluate";
+/// Wildcard in a channel message. It is not a valid goal name.
+const ALL_GOALS: &str = "*";
 /// Initial backoff after a failure.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
 const MAX_BACKOFF: Duration = Duration::from_secs(4);
@@ -97,7 +97,11 @@ impl RedisTransport {
     ///
     /// # Errors
     /// Fails if the URL is invalid or the password file cannot be read.
-    pub fn new(settings: &RedisSettings, fleet: &str, rng: Arc<Rng>) -> Result<Self, RedisTransportError> {
+    pub fn new(
+        settings: &RedisSettings,
+        fleet: &str,
+        rng: Arc<Rng>,
+    ) -> Result<Self, RedisTransportError> {
         let invalid = |error: RedisError| RedisTransportError::Url(error.to_string());
         let redis = Self {
             info: settings.url.as_str().into_connection_info().map_err(invalid)?,
@@ -108,7 +112,7 @@ impl RedisTransport {
             outbox: Outbox::new(settings.window),
             rng,
         };
-        redis.client()?;
+        redis.build_client()?;
         Ok(redis)
     }
 
@@ -131,12 +135,12 @@ impl RedisTransport {
     pub async fn send(self, stop: CancellationToken) {
         let mut failures = 0;
         while !stop.is_cancelled() {
-            let ended = tokio::select! {
+            let error = tokio::select! {
                 () = stop.cancelled() => return,
-                ended = self.send_until_error(&mut failures) => ended,
+                error = self.send_until_error(&mut failures) => error,
             };
-            if self.outbox.mark_down(&ended.to_string()) {
-                tracing::warn!(error = %ended, "Redis is unavailable; workers fall back to polling the database");
+            if self.outbox.mark_down(&error.to_string()) {
+                tracing::warn!(error = %error, "Redis is unavailable; workers fall back to polling the database");
             }
             self.backoff(&mut failures, &stop).await;
         }
@@ -148,13 +152,15 @@ impl RedisTransport {
             Err(failure) => return failure,
         };
         loop {
-            let batch = tokio::time::timeout(HEALTH_CHECK_INTERVAL, self.outbox.take()).await.unwrap_or_default();
+            let batch = tokio::time::timeout(HEALTH_CHECK_INTERVAL, self.outbox.take())
+                .await
+                .unwrap_or_default();
             let count = batch.ids.len();
             if let Err(error) = self.deliver(&mut connection, batch).await {
-                self.outbox.count(0, count);
+                self.outbox.record_delivery(0, count);
                 return error.into();
             }
-            self.outbox.count(count, 0);
+            self.outbox.record_delivery(count, 0);
             *failures = 0;
             if self.outbox.mark_up() {
                 tracing::info!("connected to Redis");
@@ -164,9 +170,13 @@ impl RedisTransport {
     }
 
     /// Sends a batch. An empty batch only checks that Redis accepts writes.
-    async fn deliver(&self, connection: &mut MultiplexedConnection, batch: OutboxBatch) -> RedisResult<()> {
+    async fn deliver(
+        &self,
+        connection: &mut MultiplexedConnection,
+        batch: OutboxBatch,
+    ) -> RedisResult<()> {
         let mut pipe = redis::pipe();
-        let trigger_messages = trigger_messages(&self.sender, &batch);
+        let trigger_messages = encode_triggers(&self.sender, &batch);
         if !batch.ids.is_empty() {
             let window = isize::try_from(self.outbox.window()).unwrap_or(isize::MAX);
             pipe.cmd("RPUSH").arg(&self.list).arg(Vec::from(batch.ids)).ignore();
@@ -182,19 +192,27 @@ impl RedisTransport {
     }
 
     /// Pops IDs while a local worker is idle and wakes the workers, until `stop` is cancelled.
-    pub async fn receive_notifications(self, notifications: AttemptNotifier, stop: CancellationToken) {
+    pub async fn receive_notifications(
+        self,
+        notifications: AttemptNotifier,
+        stop: CancellationToken,
+    ) {
         let mut failures = 0;
         while !stop.is_cancelled() {
-            let ended = tokio::select! {
+            let error = tokio::select! {
                 () = stop.cancelled() => return,
-                ended = self.pop_until_error(&notifications, &mut failures) => ended,
+                error = self.pop_until_error(&notifications, &mut failures) => error,
             };
-            tracing::debug!(error = %ended, "cannot receive notifications from other processes");
+            tracing::debug!(error = %error, "cannot receive notifications from other processes");
             self.backoff(&mut failures, &stop).await;
         }
     }
 
-    async fn pop_until_error(&self, notifications: &AttemptNotifier, failures: &mut u32) -> RedisTransportError {
+    async fn pop_until_error(
+        &self,
+        notifications: &AttemptNotifier,
+        failures: &mut u32,
+    ) -> RedisTransportError {
         let mut connection = match self.connect(None).await {
             Ok(connection) => connection,
             Err(failure) => return failure,
@@ -202,18 +220,24 @@ impl RedisTransport {
         loop {
             // A busy worker leaves the notification to an idle one.
             notifications.wait_for_idle_listener().await;
-            let popped =
-                tokio::time::timeout(2 * Duration::from_secs(POP_SECONDS), self.pop(&mut connection)).await;
+            let popped = tokio::time::timeout(
+                2 * Duration::from_secs(POP_SECONDS),
+                self.pop(&mut connection),
+            )
+            .await;
             match popped {
                 Ok(Ok(true)) => notifications.wake_from_remote(),
                 Ok(Ok(false)) => {}
                 Ok(Err(error)) => return error.into(),
-                Err(_) => return RedisTransportError::Unavailable("blocking pop timed out".to_owned()),
+                Err(_) => {
+                    return RedisTransportError::Unavailable("blocking pop timed out".to_owned());
+                }
             }
             *failures = 0;
         }
     }
 
+    /// Waits for an attempt ID and discards a batch of further ones. Returns `false` on timeout.
     async fn pop(&self, connection: &mut MultiplexedConnection) -> RedisResult<bool> {
         let first: Option<(String, i64)> =
             redis::cmd("BLPOP").arg(&self.list).arg(POP_SECONDS).query_async(connection).await?;
@@ -230,19 +254,24 @@ impl RedisTransport {
     pub async fn receive_triggers(self, trigger: ReconcileTrigger, stop: CancellationToken) {
         let mut failures = 0;
         while !stop.is_cancelled() {
-            let ended = tokio::select! {
+            let error = tokio::select! {
                 () = stop.cancelled() => return,
-                ended = self.listen_until_error(&trigger, &mut failures) => ended,
+                error = self.listen_until_error(&trigger, &mut failures) => error,
             };
-            tracing::debug!(error = %ended, "cannot receive triggers from other processes");
+            tracing::debug!(error = %error, "cannot receive triggers from other processes");
             self.backoff(&mut failures, &stop).await;
         }
     }
 
-    async fn listen_until_error(&self, trigger: &ReconcileTrigger, failures: &mut u32) -> RedisTransportError {
-        let timed_out = || RedisTransportError::Unavailable("trigger subscription timed out".to_owned());
+    async fn listen_until_error(
+        &self,
+        trigger: &ReconcileTrigger,
+        failures: &mut u32,
+    ) -> RedisTransportError {
+        let timed_out =
+            || RedisTransportError::Unavailable("trigger subscription timed out".to_owned());
         let connecting = async {
-            let mut connection = self.client()?.get_async_pubsub().await?;
+            let mut connection = self.build_client()?.get_async_pubsub().await?;
             connection.subscribe(&self.channel).await?;
             Ok::<_, RedisTransportError>(connection)
         };
@@ -259,7 +288,11 @@ impl RedisTransport {
                         handle_message(trigger, &text, &self.sender);
                     }
                 }
-                Ok(None) => return RedisTransportError::Unavailable("Redis closed the connection".to_owned()),
+                Ok(None) => {
+                    return RedisTransportError::Unavailable(
+                        "Redis closed the connection".to_owned(),
+                    );
+                }
                 Err(_) => match tokio::time::timeout(TIMEOUT, sink.ping::<redis::Value>()).await {
                     Ok(Ok(_)) => {}
                     Ok(Err(error)) => return error.into(),
@@ -270,18 +303,23 @@ impl RedisTransport {
         }
     }
 
-    async fn connect(&self, response_timeout: Option<Duration>) -> Result<MultiplexedConnection, RedisTransportError> {
+    async fn connect(
+        &self,
+        response_timeout: Option<Duration>,
+    ) -> Result<MultiplexedConnection, RedisTransportError> {
         let config = AsyncConnectionConfig::new()
             .set_connection_timeout(Some(TIMEOUT))
             .set_response_timeout(response_timeout);
-        Ok(self.client()?.get_multiplexed_async_connection_with_config(&config).await?)
+        Ok(self.build_client()?.get_multiplexed_async_connection_with_config(&config).await?)
     }
 
-    fn client(&self) -> Result<Client, RedisTransportError> {
+    /// Builds a client with the current contents of the password file. Does not connect.
+    fn build_client(&self) -> Result<Client, RedisTransportError> {
         let mut info = self.info.clone();
         if let Some(path) = &self.password_file {
-            let text = std::fs::read_to_string(path)
-                .map_err(|error| RedisTransportError::Password { path: path.clone(), reason: error.to_string() })?;
+            let text = std::fs::read_to_string(path).map_err(|error| {
+                RedisTransportError::Password { path: path.clone(), reason: error.to_string() }
+            })?;
             // A service manager passes an empty file if no password is set.
             let password = text.trim_end_matches(['\r', '\n']);
             if !password.is_empty() {
@@ -305,13 +343,13 @@ impl RedisTransport {
 /// Encodes triggers as channel messages. Each is the sender ID, followed by the goals to evaluate
 /// or by nothing for a dispatch round. An older version reads an evaluation message as a dispatch
 /// trigger, which is harmless.
-fn trigger_messages(sender: &str, batch: &OutboxBatch) -> Vec<String> {
+fn encode_triggers(sender: &str, batch: &OutboxBatch) -> Vec<String> {
     let mut lines: Vec<String> = batch.dispatch.then(|| sender.to_owned()).into_iter().collect();
     if batch.evaluate.all {
-        lines.push(format!("{sender} {EVALUATE} {ALL}"));
+        lines.push(format!("{sender} {EVALUATE_KEYWORD} {ALL_GOALS}"));
     } else if !batch.evaluate.goals.is_empty() {
         let goals: Vec<&str> = batch.evaluate.goals.iter().map(String::as_str).collect();
-        lines.push(format!("{sender} {EVALUATE} {}", goals.join(" ")));
+        lines.push(format!("{sender} {EVALUATE_KEYWORD} {}", goals.join(" ")));
     }
     lines
 }
@@ -321,9 +359,9 @@ fn handle_message(trigger: &ReconcileTrigger, line: &str, own_id: &str) {
     let mut fields = line.split(' ');
     match (fields.next(), fields.next()) {
         (Some(sender), _) if sender == own_id => {}
-        (_, Some(EVALUATE)) => {
+        (_, Some(EVALUATE_KEYWORD)) => {
             let goals: BTreeSet<String> = fields.map(str::to_owned).collect();
-            trigger.evaluate_locally(&EvaluationRequest { all: goals.contains(ALL), goals });
+            trigger.evaluate_locally(&EvaluationRequest { all: goals.contains(ALL_GOALS), goals });
         }
         _ => trigger.dispatch_locally(),
     }
@@ -346,7 +384,10 @@ mod tests {
         assert!(redis(&settings("redis://127.0.0.1:1/0")).is_ok());
         assert!(redis(&settings("rediss://127.0.0.1:1")).is_ok(), "TLS is built in");
         for invalid in ["http://127.0.0.1", "redis://", "redis"] {
-            assert!(matches!(redis(&settings(invalid)), Err(RedisTransportError::Url(_))), "{invalid}");
+            assert!(
+                matches!(redis(&settings(invalid)), Err(RedisTransportError::Url(_))),
+                "{invalid}"
+            );
         }
     }
 
@@ -354,14 +395,15 @@ mod tests {
     fn reads_password_file_without_trailing_newline() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("password");
-        let with = RedisSettings { password_file: Some(path.clone()), ..settings("redis://127.0.0.1:1") };
+        let with =
+            RedisSettings { password_file: Some(path.clone()), ..settings("redis://127.0.0.1:1") };
         assert!(matches!(redis(&with), Err(RedisTransportError::Password { .. })));
         std::fs::write(&path, "se cret\n").unwrap();
-        let client = redis(&with).unwrap().client().unwrap();
+        let client = redis(&with).unwrap().build_client().unwrap();
         let settings = client.get_connection_info().redis_settings();
         assert_eq!(settings.password(), Some("se cret"));
         std::fs::write(&path, "\n").unwrap();
-        let client = redis(&with).unwrap().client().unwrap();
+        let client = redis(&with).unwrap().build_client().unwrap();
         assert_eq!(client.get_connection_info().redis_settings().password(), None);
     }
 
@@ -374,7 +416,7 @@ mod tests {
             evaluate: EvaluationRequest { all: false, goals: names(&["a", "b"]) },
             ..OutboxBatch::default()
         };
-        let lines = trigger_messages("me", &some);
+        let lines = encode_triggers("me", &some);
         let trigger = ReconcileTrigger::new();
         let deliver_all = |trigger: &ReconcileTrigger, lines: &[String], own_id: &str| {
             for line in lines {
@@ -382,13 +424,19 @@ mod tests {
             }
         };
         deliver_all(&trigger, &lines, "me");
-        assert!(trigger.next_evaluation_request().now_or_never().is_none() && trigger.dispatch_requested().now_or_never().is_none());
+        assert!(
+            trigger.next_evaluation_request().now_or_never().is_none()
+                && trigger.dispatch_requested().now_or_never().is_none()
+        );
         deliver_all(&trigger, &lines, "you");
         assert!(trigger.dispatch_requested().now_or_never().is_some());
         let requested = trigger.next_evaluation_request().now_or_never().unwrap();
         assert!(requested.includes("a") && requested.includes("b") && !requested.includes("c"));
-        let all = OutboxBatch { evaluate: EvaluationRequest { all: true, ..EvaluationRequest::default() }, ..OutboxBatch::default() };
-        deliver_all(&trigger, &trigger_messages("me", &all), "you");
+        let all = OutboxBatch {
+            evaluate: EvaluationRequest { all: true, ..EvaluationRequest::default() },
+            ..OutboxBatch::default()
+        };
+        deliver_all(&trigger, &encode_triggers("me", &all), "you");
         assert!(trigger.next_evaluation_request().now_or_never().unwrap().all);
         assert!(trigger.dispatch_requested().now_or_never().is_none());
     }
@@ -407,8 +455,12 @@ mod tests {
             }
             stop.cancel();
         };
-        tokio::time::timeout(Duration::from_secs(10), async { tokio::join!(sending, reported) }).await.unwrap();
-        let super::super::TransportStatus::Down { reason, .. } = outbox.transport_status() else { panic!() };
+        tokio::time::timeout(Duration::from_secs(10), async { tokio::join!(sending, reported) })
+            .await
+            .unwrap();
+        let super::super::TransportStatus::Down { reason, .. } = outbox.transport_status() else {
+            panic!()
+        };
         assert!(reason.contains("refused"), "{reason}");
     }
 }

@@ -1,25 +1,39 @@
 //! Runs the apalis monitor over the attempt backend until shutdown.
 
-use super::backend::AttemptBackend;
-use super::feeder::{ClaimedAttempt, Feeder, AttemptStore, SqlAttemptStore};
-use super::{NotificationListener, AttemptNotifier};
-use trued_db::Database;
-use trued_model::Millis;
-use trued_model::attempt::{Attempt, Step};
-use trued_model::rng::Rng;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use apalis::layers::catch_panic::CatchPanicLayer;
+use apalis::layers::tracing::TraceLayer;
+use apalis_core::backend::finalize::Ephemeral;
+use apalis_core::backend::{Backend, BackendConfig};
+use apalis_core::error::{AbortError, BoxDynError};
 use apalis_core::monitor::Monitor;
+use apalis_core::task::Task;
+use apalis_core::task::builder::TaskBuilder;
+use apalis_core::task::task_id::{RandomId, TaskId};
 use apalis_core::worker::builder::WorkerBuilder;
+use apalis_core::worker::context::WorkerContext;
 use apalis_core::worker::ext::parallelize::ParallelizeExt as _;
 use futures::future::BoxFuture;
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use tower::layer::util::Identity;
+use tracing::Span;
+use trued_db::Database;
+use trued_model::DurationMs;
+use trued_model::attempt::{Attempt, Step};
+use trued_model::rng::Rng;
 
-/// Processes one claimed attempt. The handler must catch its own panics, enforce its deadlines,
-/// renew its lease and record its outcome. It must return soon after the token passed to `run` is
-/// cancelled.
+use super::feeder::{AttemptStore, ClaimedAttempt, Feeder, SqlAttemptStore};
+use super::{AttemptNotifier, NotificationListener};
+
+/// Processes one claimed attempt inside its `attempt.run` span. The handler must enforce its
+/// deadlines, renew its lease and record its outcome. It must return soon after the token passed to
+/// `run` is cancelled. A panic is logged, and the attempt is retried after its lease expires.
 pub type AttemptHandler = Arc<dyn Fn(Attempt) -> BoxFuture<'static, ()> + Send + Sync>;
 
 /// One in this many slots is reserved for urgent steps.
@@ -30,10 +44,12 @@ const RESERVED_SLOT_DIVISOR: usize = 4;
 pub struct WorkerPoolConfig {
     /// Name written into claims. It changes on every start, so never use it as a metric label.
     pub name: String,
+    /// Fleet name, from which trace IDs are derived.
+    pub fleet: String,
     /// Maximum number of concurrent attempts.
     pub concurrency: usize,
     /// Initial lease duration in milliseconds.
-    pub lease_ms: Millis,
+    pub lease_ms: DurationMs,
     /// Steps that this worker supports. Other attempts stay in the queue.
     pub steps: Vec<Step>,
     /// Interval at which the database is polled when no notification arrives, with 25% jitter.
@@ -74,6 +90,7 @@ pub(super) async fn run_with_store(
     let concurrency = config.concurrency.max(1);
     let factory = Arc::new(WorkerFactory {
         name: config.name.clone(),
+        fleet: config.fleet.clone(),
         concurrency,
         poll_interval: config.poll_interval,
         store,
@@ -94,10 +111,17 @@ pub(super) async fn run_with_store(
         let stopped = stop.clone().cancelled_owned();
         let monitor = Monitor::new().should_restart(|_, _| true).register(move |_| {
             let (handler, tasks) = (Arc::clone(&factory.handler), factory.tasks.clone());
-            // Must be the outermost layer, so that handlers and claims run in separate tasks.
+            let fleet = factory.fleet.clone();
+            let trace = TraceLayer::new()
+                .make_span_with(move |task: &Task<ClaimedAttempt>| task.args.span(&fleet))
+                .on_failure(log_failure);
+            // `parallelize` must be the outermost layer, so that handlers and claims run in
+            // separate tasks.
             WorkerBuilder::new(factory.name.clone())
                 .backend(factory.backend())
                 .parallelize(move |handling| tasks.spawn(handling))
+                .layer(trace)
+                .layer(CatchPanicLayer::<_, AbortError>::new())
                 .build(move |claim: ClaimedAttempt| handle(Arc::clone(&handler), claim))
         });
         let result = monitor
@@ -126,9 +150,14 @@ async fn handle(handler: AttemptHandler, claim: ClaimedAttempt) {
     }
 }
 
+fn log_failure(error: &BoxDynError, _latency: Duration, _span: &Span) {
+    tracing::error!(%error, "attempt handler panicked; the attempt is retried after its lease expires");
+}
+
 /// Shared state from which the apalis worker is built on each restart.
 struct WorkerFactory {
     name: String,
+    fleet: String,
     concurrency: usize,
     poll_interval: Duration,
     store: Arc<dyn AttemptStore>,
@@ -156,5 +185,70 @@ impl WorkerFactory {
         };
         self.tasks.spawn(feeder.feed(out, self.listener.clone(), self.stop.clone()));
         AttemptBackend::new(claims)
+    }
+}
+
+/// Stream of the attempts claimed for one worker.
+///
+/// It never yields an error, because that would stop the worker and cancel its tasks. On close it
+/// drops unstarted claims, whose guards requeue them.
+pub(super) struct AttemptBackend {
+    claims: mpsc::Receiver<ClaimedAttempt>,
+}
+
+impl AttemptBackend {
+    pub(super) fn new(claims: mpsc::Receiver<ClaimedAttempt>) -> Self {
+        Self { claims }
+    }
+}
+
+impl Backend for AttemptBackend {
+    type Task = Task<ClaimedAttempt>;
+    type Error = Infallible;
+
+    fn poll_ready(
+        &mut self,
+        _: &mut Context<'_>,
+        _: &WorkerContext,
+    ) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_next(
+        &mut self,
+        cx: &mut Context<'_>,
+        _: &WorkerContext,
+    ) -> Poll<Option<Result<Self::Task, Infallible>>> {
+        self.claims.poll_recv(cx).map(|claim| {
+            let claim = claim?;
+            let id = TaskId::from_string(claim.name());
+            Some(Ok(TaskBuilder::new(claim).task_id(id).build()))
+        })
+    }
+
+    fn poll_close(
+        &mut self,
+        _: &mut Context<'_>,
+        _: &WorkerContext,
+    ) -> Poll<Result<(), Infallible>> {
+        self.claims.close();
+        while self.claims.try_recv().is_ok() {}
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl BackendConfig for AttemptBackend {
+    type Args = ClaimedAttempt;
+    type Id = RandomId;
+    type Kind = Ephemeral;
+    type Config = ();
+    type Layer = Identity;
+
+    fn config(&self) -> &() {
+        &()
+    }
+
+    fn middleware(&mut self, _: &mut WorkerContext) -> Identity {
+        Identity::new()
     }
 }

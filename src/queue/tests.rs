@@ -3,11 +3,6 @@
 use super::feeder::{AttemptStore, ClaimFilter};
 use super::run::run_with_store;
 use super::{AttemptHandler, AttemptNotifier, WorkerPoolConfig};
-use trued_db::{DatabaseError};
-use trued_model::attempt::{Attempt, AttemptState, Plan, Step};
-use trued_model::rng::Rng;
-use trued_model::finding::{PriorityClass, Subject};
-use trued_model::id::{AttemptId, FileserverId, FindingId, RepositoryId};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use std::collections::BTreeMap;
@@ -16,6 +11,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
+use trued_db::DatabaseError;
+use trued_model::attempt::{Attempt, AttemptState, Plan, Step};
+use trued_model::finding::{PriorityClass, Subject};
+use trued_model::id::{AttemptId, FileserverId, FindingId, RepositoryId};
+use trued_model::rng::Rng;
 
 fn attempt(id: i64) -> Attempt {
     Attempt {
@@ -70,7 +70,11 @@ impl MemoryStore {
 }
 
 impl AttemptStore for MemoryStore {
-    fn claim(&self, limit: usize, filter: ClaimFilter) -> BoxFuture<'_, trued_db::Result<Vec<Attempt>>> {
+    fn claim(
+        &self,
+        limit: usize,
+        filter: ClaimFilter,
+    ) -> BoxFuture<'_, trued_db::Result<Vec<Attempt>>> {
         self.claims.fetch_add(1, Ordering::SeqCst);
         if self.panics.load(Ordering::SeqCst) > 0 {
             self.panics.fetch_sub(1, Ordering::SeqCst);
@@ -82,8 +86,11 @@ impl AttemptStore for MemoryStore {
             return async { Err(DatabaseError::Rejected("away".into())) }.boxed();
         }
         let mut queued = self.queued.lock().unwrap();
-        let fits = |candidate: &&Attempt| filter == ClaimFilter::Any || !candidate.plan.step.is_background();
-        let ids: Vec<i64> = queued.values().filter(fits).take(limit).map(|candidate| candidate.id.0).collect();
+        let fits = |candidate: &&Attempt| {
+            filter == ClaimFilter::Any || !candidate.plan.step.is_background()
+        };
+        let ids: Vec<i64> =
+            queued.values().filter(fits).take(limit).map(|candidate| candidate.id.0).collect();
         let claimed = ids.iter().filter_map(|id| queued.remove(id)).collect();
         async move { Ok(claimed) }.boxed()
     }
@@ -96,7 +103,14 @@ impl AttemptStore for MemoryStore {
 }
 
 fn workers(concurrency: usize, poll_interval: Duration) -> WorkerPoolConfig {
-    WorkerPoolConfig { name: "w-1".into(), concurrency, lease_ms: 60_000, steps: Step::ALL.to_vec(), poll_interval }
+    WorkerPoolConfig {
+        name: "w-1".into(),
+        fleet: "fleet".into(),
+        concurrency,
+        lease_ms: 60_000,
+        steps: Step::ALL.to_vec(),
+        poll_interval,
+    }
 }
 
 /// A queue running in a task. Tests cancel the token and wait for the task.
@@ -106,12 +120,24 @@ struct RunningQueue {
     notifier: AttemptNotifier,
 }
 
-fn start(store: &Arc<MemoryStore>, workers: WorkerPoolConfig, handler: AttemptHandler) -> RunningQueue {
+fn start(
+    store: &Arc<MemoryStore>,
+    workers: WorkerPoolConfig,
+    handler: AttemptHandler,
+) -> RunningQueue {
     let (stop, notifier) = (CancellationToken::new(), AttemptNotifier::in_process());
     let mut tasks = tokio::task::JoinSet::new();
     let (token, queue_notifier, queue_store) = (stop.clone(), notifier.clone(), Arc::clone(store));
     tasks.spawn(async move {
-        run_with_store(&workers, queue_store, &queue_notifier, handler, Arc::new(Rng::new(1)), token).await;
+        run_with_store(
+            &workers,
+            queue_store,
+            &queue_notifier,
+            handler,
+            Arc::new(Rng::new(1)),
+            token,
+        )
+        .await;
     });
     RunningQueue { stop, tasks, notifier }
 }
@@ -139,8 +165,14 @@ fn gated(gate: &Arc<Semaphore>) -> (AttemptHandler, watch::Receiver<(usize, usiz
     (handler, counts)
 }
 
-async fn until(counts: &mut watch::Receiver<(usize, usize)>, predicate: impl Fn(&(usize, usize)) -> bool) {
-    tokio::time::timeout(Duration::from_secs(10), counts.wait_for(predicate)).await.unwrap().unwrap();
+async fn until(
+    counts: &mut watch::Receiver<(usize, usize)>,
+    predicate: impl Fn(&(usize, usize)) -> bool,
+) {
+    tokio::time::timeout(Duration::from_secs(10), counts.wait_for(predicate))
+        .await
+        .unwrap()
+        .unwrap();
 }
 
 #[tokio::test]
@@ -159,14 +191,22 @@ async fn claims_at_most_concurrency_limit() {
 #[tokio::test]
 async fn deferrable_steps_leave_slot_for_urgent_ones() {
     let (store, gate) = (MemoryStore::with(9), Arc::new(Semaphore::new(0)));
-    store.queued.lock().unwrap().values_mut().for_each(|candidate| candidate.plan.step = Step::Scrub);
+    store
+        .queued
+        .lock()
+        .unwrap()
+        .values_mut()
+        .for_each(|candidate| candidate.plan.step = Step::Scrub);
     let (handler, mut counts) = gated(&gate);
     let running = start(&store, workers(4, Duration::from_hours(1)), handler);
     until(&mut counts, |count| count.0 >= 3).await;
     store.queued.lock().unwrap().insert(10, attempt(10));
     running.notifier.notify(&[]);
     until(&mut counts, |count| count.0 == 4).await;
-    assert!(!store.queued.lock().unwrap().contains_key(&10), "the urgent attempt should not wait for a scrub");
+    assert!(
+        !store.queued.lock().unwrap().contains_key(&10),
+        "the urgent attempt should not wait for a scrub"
+    );
     gate.add_permits(10);
     until(&mut counts, |count| count.1 == 10).await;
     running.shutdown().await;
@@ -179,7 +219,9 @@ async fn shutdown_waits_for_handlers_and_stops_claiming() {
     let mut running = start(&store, workers(2, Duration::from_mins(1)), handler);
     until(&mut counts, |count| count.0 == 2).await;
     running.stop.cancel();
-    assert!(tokio::time::timeout(Duration::from_millis(50), running.tasks.join_next()).await.is_err());
+    assert!(
+        tokio::time::timeout(Duration::from_millis(50), running.tasks.join_next()).await.is_err()
+    );
     gate.add_permits(10);
     running.shutdown().await;
     assert_eq!((counts.borrow().1, store.waiting()), (2, 8));

@@ -6,8 +6,9 @@
 //! process without a controller, such as a router, forwards them too.
 
 use super::Outbox;
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use tokio::sync::Notify;
 
 /// Maximum number of goal names to track. Beyond it, a trigger applies to all goals.
@@ -58,6 +59,7 @@ pub struct ReconcileTrigger {
     inner: Arc<Inner>,
 }
 
+/// State shared by the clones of a [`ReconcileTrigger`].
 #[derive(Debug, Default)]
 struct Inner {
     requested: Mutex<EvaluationRequest>,
@@ -91,14 +93,16 @@ impl ReconcileTrigger {
     /// Requests the immediate evaluation of one goal, or of all goals for `None`.
     pub fn evaluate(&self, goal: Option<&str>) {
         match &self.inner.outbox {
-            Some(outbox) if self.inner.remote_only => outbox.evaluate(&EvaluationRequest::for_goal(goal)),
+            Some(outbox) if self.inner.remote_only => {
+                outbox.evaluate(&EvaluationRequest::for_goal(goal));
+            }
             _ => self.evaluate_locally(&EvaluationRequest::for_goal(goal)),
         }
     }
 
     /// Requests evaluations from this process's controller.
     pub(super) fn evaluate_locally(&self, requested: &EvaluationRequest) {
-        self.inner.requested.lock().unwrap_or_else(PoisonError::into_inner).merge(requested);
+        self.inner.requested.lock().merge(requested);
         self.inner.evaluate.notify_one();
     }
 
@@ -118,7 +122,7 @@ impl ReconcileTrigger {
     /// Waits for an evaluation request and takes all pending goals.
     pub async fn next_evaluation_request(&self) -> EvaluationRequest {
         self.inner.evaluate.notified().await;
-        std::mem::take(&mut *self.inner.requested.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.inner.requested.lock())
     }
 
     /// Waits for a dispatch request.
@@ -150,11 +154,17 @@ mod tests {
         let trigger = ReconcileTrigger::remote_only(Some(outbox.clone()));
         trigger.evaluate(Some("a"));
         trigger.evaluate(Some("b"));
-        assert!(trigger.next_evaluation_request().now_or_never().is_none(), "the request should not be handled locally");
+        assert!(
+            trigger.next_evaluation_request().now_or_never().is_none(),
+            "the request should not be handled locally"
+        );
         let requested = outbox.take().await.evaluate;
         assert!(requested.includes("a") && requested.includes("b") && !requested.all);
         ReconcileTrigger::with_outbox(Some(outbox.clone())).evaluate(None);
-        assert!(outbox.take().now_or_never().is_none(), "a process with a controller should not forward evaluations");
+        assert!(
+            outbox.take().now_or_never().is_none(),
+            "a process with a controller should not forward evaluations"
+        );
     }
 
     #[tokio::test]

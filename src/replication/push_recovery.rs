@@ -3,32 +3,34 @@
 //!
 //! Recovery first takes over the push row, so that the old router can no longer close or
 //! acknowledge it. It then fences every reachable replica, which makes their state final.
-//! [`push::settle`](trued_model::push::settle) decides the outcome, and this module applies it.
-//! Once a quorum matches, the rest get only limited time, so a hung replica does not block pushes.
-//! Recovery is idempotent: if it is interrupted, the next caller takes over the row.
+//! [`decide_recovery`](trued_model::push::decide_recovery) decides the outcome, and this module
+//! applies it. Once a quorum matches, the rest get only limited time, so a hung replica does not
+//! block pushes. Recovery is idempotent: if it is interrupted, the next caller takes over the row.
 
-use trued_db::pushes::{PushReplica, ClaimedPush};
-use trued_db::{Database, DatabaseError, pushes};
-use trued_rpc::{AgentClient, CallError, CallControl};
-use trued_model::Millis;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::future::join_all;
+use futures::stream::FuturesUnordered;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+use tokio_util::sync::CancellationToken;
+use trued_db::pushes::{self, ClaimedPush, PushReplica};
+use trued_db::{Database, DatabaseError};
+use trued_model::DurationMs;
 use trued_model::fleet::{ReplicaState, quorum};
 use trued_model::grant::Endpoint;
 use trued_model::id::{FileserverId, RepositoryId};
-use trued_model::push::{FencedVoter, InDoubtPush, RecoveryDecision, UnrecoverableReason, decide_recovery as decide};
+use trued_model::push::{
+    FencedVoter, InDoubtPush, RecoveryDecision, UnrecoverableReason, decide_recovery as decide,
+};
 use trued_model::wire::push::FenceRequest;
-use trued_model::wire::{ReplicaIdentity, OperationProgress, RpcErrorCode, ResyncRequest};
-use futures::future::join_all;
-use futures::stream::FuturesUnordered;
-use std::time::Duration;
-use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
-
-mod adopt;
-mod progress;
-mod straggler;
+use trued_model::wire::{OperationProgress, ReplicaIdentity, ResyncRequest, RpcErrorCode};
+use trued_rpc::{AgentClient, CallControl, CallError, stalled};
 
 pub use adopt::{AdoptionOutcome, adopt};
-use straggler::StragglerWait;
+
+mod adopt;
 
 /// Maximum takeovers in one recovery when agents have seen higher epochs.
 const MAX_ROUNDS: usize = 3;
@@ -98,10 +100,16 @@ impl PushRecovery<'_> {
     ///
     /// # Errors
     /// Fails on database errors. Agent failures are reported in the outcome.
-    pub async fn recover(&self, id: RepositoryId, own: Option<(i64, i64)>) -> trued_db::Result<RecoveryOutcome> {
+    pub async fn recover(
+        &self,
+        id: RepositoryId,
+        own: Option<(i64, i64)>,
+    ) -> trued_db::Result<RecoveryOutcome> {
         let mut own = own;
         for _ in 0..MAX_ROUNDS {
-            let Some(takeover) = pushes::take_over(self.database, id, self.owner, own, self.lease()).await? else {
+            let Some(takeover) =
+                pushes::take_over(self.database, id, self.owner, own, self.lease_ms()).await?
+            else {
                 return Ok(RecoveryOutcome::NothingToDo);
             };
             let span = tracing::info_span!("push.settle", repository.id = %id, push.id = takeover.handle.id);
@@ -116,11 +124,13 @@ impl PushRecovery<'_> {
                 None => own = Some((takeover.handle.id, takeover.handle.epoch)),
             }
         }
-        Ok(RecoveryOutcome::Pending("agents keep reporting higher epochs than the database has issued".to_owned()))
+        Ok(RecoveryOutcome::Pending(
+            "agents keep reporting higher epochs than the database has issued".to_owned(),
+        ))
     }
 
-    fn lease(&self) -> Millis {
-        Millis::try_from(self.timeouts.lease.as_millis()).unwrap_or(Millis::MAX)
+    fn lease_ms(&self) -> DurationMs {
+        DurationMs::try_from(self.timeouts.lease.as_millis()).unwrap_or(DurationMs::MAX)
     }
 
     /// Renews the lease. Returns when another process has taken over the push.
@@ -128,7 +138,7 @@ impl PushRecovery<'_> {
         loop {
             tokio::time::sleep(self.timeouts.lease / 3).await;
             let (id, epoch) = (takeover.handle.id, takeover.handle.epoch);
-            if matches!(pushes::renew(self.database, id, epoch, self.lease()).await, Ok(false)) {
+            if matches!(pushes::renew(self.database, id, epoch, self.lease_ms()).await, Ok(false)) {
                 return;
             }
         }
@@ -136,11 +146,18 @@ impl PushRecovery<'_> {
 
     /// Fences the replicas and applies the decision. Returns `None` if agents had higher epochs, in
     /// which case the database's epoch has been raised.
-    async fn decide_and_apply(&self, takeover: &ClaimedPush) -> trued_db::Result<Option<RecoveryOutcome>> {
+    async fn decide_and_apply(
+        &self,
+        takeover: &ClaimedPush,
+    ) -> trued_db::Result<Option<RecoveryOutcome>> {
         let Some(base) = takeover.repository.checksum else {
-            return self.escalate(takeover, "the database has no authoritative checksum").await.map(Some);
+            return self
+                .escalate(takeover, "the database has no authoritative checksum")
+                .await
+                .map(Some);
         };
-        let (voter_count, base_version) = (takeover.repository.voter_count, takeover.handle.base_version);
+        let (voter_count, base_version) =
+            (takeover.repository.voter_count, takeover.handle.base_version);
         let open = InDoubtPush { base_version, base, new: takeover.new, voter_count };
         let (fenced, ahead) = self.fence(takeover, &open).await;
         if self.sync_push_epoch(takeover.repository.id, ahead).await? {
@@ -148,22 +165,36 @@ impl PushRecovery<'_> {
         }
         let responses = FenceResponses { takeover, open: &open, fenced: &fenced };
         let outcome = match decide(&takeover.voters, &fenced, &open) {
-            RecoveryDecision::Wait => RecoveryOutcome::Pending(responses.reachable_voters()),
-            RecoveryDecision::NeedsOperator(reason) => self.escalate(takeover, &describe_unrecoverable(&reason, &takeover.replicas)).await?,
+            RecoveryDecision::Wait => RecoveryOutcome::Pending(responses.no_quorum_message()),
+            RecoveryDecision::NeedsOperator(reason) => {
+                self.escalate(takeover, &describe_unrecoverable(&reason, &takeover.replicas))
+                    .await?
+            }
             RecoveryDecision::Aborted { in_sync, .. } => {
                 let in_sync = responses.with_followers(in_sync, &open.base);
                 self.close(takeover, false, &in_sync).await?
             }
-            RecoveryDecision::Committed { lagging, in_sync, .. } => self.commit(&responses, &lagging, in_sync).await?,
+            RecoveryDecision::Committed { lagging, in_sync, .. } => {
+                self.commit(&responses, &lagging, in_sync).await?
+            }
         };
         Ok(Some(outcome))
     }
 
     /// Raises the database's push epoch to the highest one that these agents have seen. Returns
     /// whether it was behind, which means that it was rolled back.
-    async fn sync_push_epoch(&self, id: RepositoryId, ahead: Vec<&Endpoint>) -> trued_db::Result<bool> {
+    async fn sync_push_epoch(
+        &self,
+        id: RepositoryId,
+        ahead: Vec<&Endpoint>,
+    ) -> trued_db::Result<bool> {
         let requests = ahead.into_iter().map(|endpoint| self.agents.epochs(endpoint, id));
-        let highest = join_all(requests).await.into_iter().filter_map(Result::ok).map(|highest| highest.push).max();
+        let highest = join_all(requests)
+            .await
+            .into_iter()
+            .filter_map(Result::ok)
+            .map(|highest| highest.push)
+            .max();
         let raised = match highest {
             Some(highest) => pushes::advance_epoch(self.database, id, highest).await?,
             None => false,
@@ -179,32 +210,56 @@ impl PushRecovery<'_> {
 
     /// Fences every readable replica, including followers, which may also have the push. Agents
     /// that have seen a higher epoch are returned separately.
-    async fn fence<'t>(&self, takeover: &'t ClaimedPush, open: &InDoubtPush) -> (Vec<FencedVoter>, Vec<&'t Endpoint>) {
-        let is_readable = |replica: &&PushReplica| matches!(replica.state, ReplicaState::Live | ReplicaState::Leaving);
+    async fn fence<'t>(
+        &self,
+        takeover: &'t ClaimedPush,
+        open: &InDoubtPush,
+    ) -> (Vec<FencedVoter>, Vec<&'t Endpoint>) {
+        let is_readable = |replica: &&PushReplica| {
+            matches!(replica.state, ReplicaState::Live | ReplicaState::Leaving)
+        };
         // Include offline fileservers, because their recorded health may be out of date.
-        let requests = takeover.replicas.iter().filter(is_readable).filter(|replica| !replica.root_replaced).map(|replica| async move {
-            let request = FenceRequest { epoch: takeover.fence_epoch() };
-            let (to, id) = (&replica.endpoint, takeover.repository.id);
-            let call = self.agents.fence(to, id, takeover.handle.epoch, &request, self.timeouts.fence).await;
-            let (voter, unusable) = (replica.id, FencedVoter { voter: replica.id, checksum: None, journal_version: 0 });
-            match call {
-                Ok(response) => {
-                    let (checksum, journal_version) = (Some(response.checksum), response.journal_version);
-                    (Some(FencedVoter { voter, checksum, journal_version }), None)
+        let requests = takeover
+            .replicas
+            .iter()
+            .filter(is_readable)
+            .filter(|replica| !replica.root_replaced)
+            .map(|replica| async move {
+                let request = FenceRequest { epoch: takeover.fence_epoch() };
+                let (to, id) = (&replica.endpoint, takeover.repository.id);
+                let call = self
+                    .agents
+                    .fence(to, id, takeover.handle.epoch, &request, self.timeouts.fence)
+                    .await;
+                let (voter, unusable) = (
+                    replica.id,
+                    FencedVoter { voter: replica.id, checksum: None, journal_version: 0 },
+                );
+                match call {
+                    Ok(response) => {
+                        let (checksum, journal_version) =
+                            (Some(response.checksum), response.journal_version);
+                        (Some(FencedVoter { voter, checksum, journal_version }), None)
+                    }
+                    Err(error) if is_corrupt_or_missing(&error) => (Some(unusable), None),
+                    Err(error) => {
+                        let ahead = is_stale_epoch(&error).then_some(&replica.endpoint);
+                        let error = &error as &dyn std::error::Error;
+                        tracing::info!(
+                            error,
+                            fileserver.name = replica.endpoint.name,
+                            "cannot fence replica"
+                        );
+                        (None, ahead)
+                    }
                 }
-                Err(error) if is_corrupt_or_missing(&error) => (Some(unusable), None),
-                Err(error) => {
-                    let ahead = is_stale_epoch(&error).then_some(&replica.endpoint);
-                    let error = &error as &dyn std::error::Error;
-                    tracing::info!(error, fileserver.name = replica.endpoint.name, "cannot fence replica");
-                    (None, ahead)
-                }
-            }
-        });
+            });
         let mut requests: FuturesUnordered<_> = requests.collect();
         let mut straggler_wait = StragglerWait::new(self.timeouts.straggler);
         let (mut fenced, mut ahead): (Vec<FencedVoter>, Vec<&Endpoint>) = (Vec::new(), Vec::new());
-        while let Some((response, higher_epoch)) = straggler_wait.next(&mut requests, is_decided(takeover, &fenced, open)).await {
+        while let Some((response, higher_epoch)) =
+            straggler_wait.next(&mut requests, is_decided(takeover, &fenced, open)).await
+        {
             fenced.extend(response);
             ahead.extend(higher_epoch);
         }
@@ -225,30 +280,39 @@ impl PushRecovery<'_> {
             let mut catch_ups: FuturesUnordered<_> =
                 lagging.iter().map(|id| self.catch_up_replica(takeover, &source, *id)).collect();
             let mut straggler_wait = StragglerWait::new(self.timeouts.idle);
-            while let Some(caught_up) = straggler_wait.next(&mut catch_ups, in_sync.len() >= needed).await {
+            while let Some(caught_up) =
+                straggler_wait.next(&mut catch_ups, in_sync.len() >= needed).await
+            {
                 in_sync.extend(caught_up);
             }
         }
         if in_sync.len() < needed {
             let have = in_sync.len();
             return Ok(RecoveryOutcome::Pending(format!(
-                "the push is on {have} of the {needed} replicas required, and no other replica can catch up now"
+                "the push is on {have} of the {needed} replicas required, and no other replica \
+                 can catch up now"
             )));
         }
         let in_sync = responses.with_followers(in_sync, &responses.open.new);
         self.close(takeover, true, &in_sync).await
     }
 
-    async fn catch_up_replica(&self, takeover: &ClaimedPush, source: &Endpoint, id: FileserverId) -> Option<FileserverId> {
+    /// Resyncs a lagging voter from `source`. Returns its ID if it then has the push.
+    async fn catch_up_replica(
+        &self,
+        takeover: &ClaimedPush,
+        source: &Endpoint,
+        id: FileserverId,
+    ) -> Option<FileserverId> {
         let to = endpoint_of(&takeover.replicas, id)?;
-        let (repository, closing) = (&takeover.repository, takeover.handle);
+        let (repository, handle) = (&takeover.repository, takeover.handle);
         let request = ResyncRequest {
             identity: ReplicaIdentity {
                 repository: repository.id,
                 name: repository.name.clone(),
                 object_format: repository.object_format,
                 replication_factor: repository.replication_factor,
-                version: closing.base_version + 1,
+                version: handle.base_version + 1,
             },
             fence: Some(takeover.fence_epoch()),
             bytes_per_second: 0,
@@ -256,12 +320,17 @@ impl PushRecovery<'_> {
             incremental: false,
         };
         let (progress, progress_rx) = watch::channel(None);
-        let watch = CallControl { cancel: CancellationToken::new(), idle_timeout: self.timeouts.idle, progress };
-        // Move the watch into the call, so that progress forwarding ends with it.
-        let call =
-            async move { self.agents.catch_up(to, source, repository.id, closing.epoch, &request, &watch).await };
-        let stalled = progress::wait_for_stall(progress_rx.clone(), self.timeouts.stall);
-        let work = async { tokio::join!(call, progress::forward_progress(progress_rx, self.progress)) };
+        let control = CallControl {
+            cancel: CancellationToken::new(),
+            idle_timeout: self.timeouts.idle,
+            progress,
+        };
+        // Move `control` into the call, so that progress forwarding ends with it.
+        let call = async move {
+            self.agents.catch_up(to, source, repository.id, handle.epoch, &request, &control).await
+        };
+        let stalled = wait_for_stall(progress_rx.clone(), self.timeouts.stall);
+        let work = async { tokio::join!(call, forward_progress(progress_rx, self.progress)) };
         let caught_up = tokio::select! {
             biased;
             (caught_up, ()) = work => caught_up,
@@ -287,6 +356,7 @@ impl PushRecovery<'_> {
         }
     }
 
+    /// Records the outcome and the replicas that match it, unless another process has taken over.
     async fn close(
         &self,
         takeover: &ClaimedPush,
@@ -294,18 +364,30 @@ impl PushRecovery<'_> {
         in_sync: &[FileserverId],
     ) -> trued_db::Result<RecoveryOutcome> {
         let checksum = if committed { Some(takeover.new) } else { takeover.repository.checksum };
-        let checksum =
-            checksum.ok_or_else(|| DatabaseError::InvalidData("no authoritative checksum".to_owned()))?;
-        let closed =
-            pushes::close_recovered(self.database, takeover.handle, committed, &checksum, in_sync, self.owner).await?;
+        let checksum = checksum
+            .ok_or_else(|| DatabaseError::InvalidData("no authoritative checksum".to_owned()))?;
+        let closed = pushes::close_recovered(
+            self.database,
+            takeover.handle,
+            committed,
+            &checksum,
+            in_sync,
+            self.owner,
+        )
+        .await?;
         if !closed {
             return Ok(RecoveryOutcome::NothingToDo);
         }
-        tracing::info!(committed, copies = in_sync.len(), "in-doubt push recovered");
+        tracing::info!(committed, replicas = in_sync.len(), "in-doubt push recovered");
         Ok(if committed { RecoveryOutcome::Committed } else { RecoveryOutcome::Aborted })
     }
 
-    async fn escalate(&self, takeover: &ClaimedPush, reason: &str) -> trued_db::Result<RecoveryOutcome> {
+    /// Marks the push as needing an operator.
+    async fn escalate(
+        &self,
+        takeover: &ClaimedPush,
+        reason: &str,
+    ) -> trued_db::Result<RecoveryOutcome> {
         pushes::mark_undecided(self.database, takeover.handle, reason).await?;
         Ok(RecoveryOutcome::NeedsOperator(reason.to_owned()))
     }
@@ -327,15 +409,29 @@ impl FenceResponses<'_> {
         checksum: &trued_model::checksum::Checksum,
     ) -> Vec<FileserverId> {
         let follows = |response: &&FencedVoter| !self.takeover.voters.contains(&response.voter);
-        let matches_checksum = |response: &&FencedVoter| response.checksum.as_ref() == Some(checksum);
-        in_sync.extend(self.fenced.iter().filter(follows).filter(matches_checksum).map(|response| response.voter));
+        let matches_checksum =
+            |response: &&FencedVoter| response.checksum.as_ref() == Some(checksum);
+        in_sync.extend(
+            self.fenced
+                .iter()
+                .filter(follows)
+                .filter(matches_checksum)
+                .map(|response| response.voter),
+        );
         in_sync
     }
 
-    fn reachable_voters(&self) -> String {
-        let reachable_voters = self.fenced.iter().filter(|response| self.takeover.voters.contains(&response.voter)).count();
+    fn no_quorum_message(&self) -> String {
+        let reachable_voters = self
+            .fenced
+            .iter()
+            .filter(|response| self.takeover.voters.contains(&response.voter))
+            .count();
         let (voters, needed) = (self.takeover.voters.len(), quorum(self.open.voter_count));
-        format!("{reachable_voters} of {voters} voters are reachable, {needed} are required to recover the push")
+        format!(
+            "{reachable_voters} of {voters} voters are reachable, {needed} are required to \
+             recover the push"
+        )
     }
 }
 
@@ -352,12 +448,17 @@ fn is_decided(takeover: &ClaimedPush, fenced: &[FencedVoter], open: &InDoubtPush
 fn describe_unrecoverable(reason: &UnrecoverableReason, replicas: &[PushReplica]) -> String {
     match reason {
         UnrecoverableReason::DatabaseBehind(ahead) => {
-            let names: Vec<&str> =
-                ahead.iter().filter_map(|id| endpoint_of(replicas, *id)).map(|endpoint| endpoint.name.as_str()).collect();
-            format!("HISTORY_LOST: the database is behind the replicas on {}", names.join(", "))
+            let names: Vec<&str> = ahead
+                .iter()
+                .filter_map(|id| endpoint_of(replicas, *id))
+                .map(|endpoint| endpoint.name.as_str())
+                .collect();
+            format!("DATABASE_BEHIND: the database is behind the replicas on {}", names.join(", "))
         }
         UnrecoverableReason::TooFewMatching { matching, needed } => {
-            format!("{matching} voters have the refs from before or after the push, {needed} required")
+            format!(
+                "{matching} voters have the refs from before or after the push, {needed} required"
+            )
         }
     }
 }
@@ -375,4 +476,100 @@ fn is_corrupt_or_missing(error: &CallError) -> bool {
 /// Returns whether the error means that the agent has seen a higher epoch.
 fn is_stale_epoch(error: &CallError) -> bool {
     matches!(error, CallError::Rejected(rpc_error) if rpc_error.code == RpcErrorCode::StaleEpoch)
+}
+
+/// Forwards one replica's progress changes until its call ends. Agents report every second even
+/// when hung, so each replica is compared with its own last report. Otherwise alternating reports
+/// from two hung replicas would look like progress.
+async fn forward_progress(
+    mut updates: watch::Receiver<Option<OperationProgress>>,
+    to: Option<&watch::Sender<Option<OperationProgress>>>,
+) {
+    let mut last = None;
+    while updates.changed().await.is_ok() {
+        let current = updates.borrow_and_update().clone();
+        if current != last {
+            if let Some(to) = to {
+                to.send_replace(current.clone());
+            }
+            last = current;
+        }
+    }
+}
+
+/// Completes when there has been no progress for the timeout. Never completes without one.
+async fn wait_for_stall(
+    updates: watch::Receiver<Option<OperationProgress>>,
+    timeout: Option<Duration>,
+) {
+    match timeout {
+        Some(timeout) => stalled(updates, timeout).await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Tracks the deadline for stragglers.
+struct StragglerWait {
+    started: Instant,
+    min_wait: Duration,
+    until: Option<Instant>,
+}
+
+impl StragglerWait {
+    /// Starts the timer. Once there are enough responses, stragglers get the elapsed time or
+    /// `min_wait`, whichever is longer.
+    fn new(min_wait: Duration) -> Self {
+        Self { started: Instant::now(), min_wait, until: None }
+    }
+
+    /// Returns the next response, or `None` if all have arrived or the deadline has passed.
+    /// `enough` is whether the earlier responses suffice.
+    async fn next<F: Future>(
+        &mut self,
+        pending: &mut FuturesUnordered<F>,
+        enough: bool,
+    ) -> Option<F::Output> {
+        if enough && self.until.is_none() {
+            self.until = Some(Instant::now() + self.started.elapsed().max(self.min_wait));
+        }
+        match self.until {
+            Some(until) => timeout_at(until, pending.next()).await.unwrap_or(None),
+            None => pending.next().await,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn forwards_progress_but_not_repeats_from_hung_replicas() {
+        let (to, mut received) = watch::channel(None);
+        let ((first_sender, first_progress), (second_sender, second_progress)) =
+            (watch::channel(None), watch::channel(None));
+        let copying =
+            |bytes| Some(OperationProgress { phase: "copying packs".into(), bytes, total: 9 });
+        let reporting = async {
+            let mut changes = Vec::new();
+            for (first, second) in [(1, 5), (1, 5), (1, 5), (2, 5), (2, 5)] {
+                first_sender.send_replace(copying(first));
+                second_sender.send_replace(copying(second));
+                // Let both forwarders run before checking.
+                for _ in 0..10 {
+                    tokio::task::yield_now().await;
+                }
+                changes.push(received.has_changed().unwrap());
+                received.mark_unchanged();
+            }
+            drop((first_sender, second_sender));
+            changes
+        };
+        let (changes, (), ()) = tokio::join!(
+            reporting,
+            forward_progress(first_progress, Some(&to)),
+            forward_progress(second_progress, Some(&to))
+        );
+        assert_eq!(changes, [true, false, false, true, false]);
+    }
 }

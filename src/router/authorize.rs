@@ -6,7 +6,6 @@
 pub mod forge;
 pub mod tokens;
 
-use trued_runtime::shutdown::wait_for_reload;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use forge::ForgeAuthorizer;
@@ -14,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokens::{ClientToken, TokenFile};
 use tokio_util::sync::CancellationToken;
+use trued_runtime::shutdown::wait_for_reload;
 
 /// Interval between checks of the token file.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
@@ -96,7 +96,7 @@ pub enum AuthDecision {
 }
 
 /// User name of anonymous clients.
-const ANONYMOUS_USER: &str = "anybody";
+const ANONYMOUS_USER: &str = "anonymous";
 
 /// Authorizes Git client requests.
 #[derive(Debug)]
@@ -109,7 +109,11 @@ pub struct Authorizer {
 impl Authorizer {
     /// Creates an authorizer from any combination of sources. With none, all access is denied.
     #[must_use]
-    pub const fn new(anonymous: Option<Access>, tokens: Option<TokenFile>, forge: Option<ForgeAuthorizer>) -> Self {
+    pub const fn new(
+        anonymous: Option<Access>,
+        tokens: Option<TokenFile>,
+        forge: Option<ForgeAuthorizer>,
+    ) -> Self {
         Self { anonymous, tokens, forge }
     }
 
@@ -120,12 +124,18 @@ impl Authorizer {
     }
 
     /// Authorizes a request.
-    pub async fn authorize(&self, access: Access, target: AuthTarget<'_>, credentials: Option<&ClientCredentials>) -> AuthDecision {
+    pub async fn authorize(
+        &self,
+        access: Access,
+        target: AuthTarget<'_>,
+        credentials: Option<&ClientCredentials>,
+    ) -> AuthDecision {
         let anonymous_allowed = self.allows_anonymous(access);
         if let Some(credentials) = credentials
-            && let Some(token) = self.tokens.as_ref().and_then(|tokens| tokens.find(&credentials.secret))
+            && let Some(token) =
+                self.tokens.as_ref().and_then(|tokens| tokens.find(&credentials.secret))
         {
-            return self.by_token(access, target.name, &token);
+            return self.authorize_by_token(access, target.name, &token);
         }
         // With anonymous access, unknown credentials are ignored.
         if anonymous_allowed {
@@ -135,7 +145,7 @@ impl Authorizer {
             // No credentials could grant access, so do not send a challenge.
             None if self.tokens.is_none() && self.anonymous.is_some() => AuthDecision::ReadOnly,
             None => AuthDecision::Unauthenticated,
-            Some(forge) => self.by_forge(forge, access, target, credentials).await,
+            Some(forge) => self.authorize_by_forge(forge, access, target, credentials).await,
         }
     }
 
@@ -144,7 +154,7 @@ impl Authorizer {
         self.anonymous.is_some_and(|granted| granted >= access)
     }
 
-    fn by_token(&self, access: Access, name: &str, token: &ClientToken) -> AuthDecision {
+    fn authorize_by_token(&self, access: Access, name: &str, token: &ClientToken) -> AuthDecision {
         let covers = token.covers(name);
         if covers && token.access >= access {
             return AuthDecision::Allowed(token.name.clone());
@@ -158,7 +168,7 @@ impl Authorizer {
         }
     }
 
-    async fn by_forge(
+    async fn authorize_by_forge(
         &self,
         forge: &ForgeAuthorizer,
         access: Access,
@@ -181,7 +191,9 @@ impl Authorizer {
             AuthDecision::Allowed(_) => AuthDecision::ReadOnly,
             // Never report not found unless the forge denied the read.
             AuthDecision::Unavailable => AuthDecision::Unavailable,
-            AuthDecision::Hidden | AuthDecision::ReadOnly | AuthDecision::Unauthenticated => AuthDecision::Hidden,
+            AuthDecision::Hidden | AuthDecision::ReadOnly | AuthDecision::Unauthenticated => {
+                AuthDecision::Hidden
+            }
         }
     }
 }
@@ -203,7 +215,10 @@ mod tests {
 
     const SECRET: &str = "a-long-secret";
 
-    fn authorizer(anonymous: Option<Access>, rights: &str) -> (tempfile::NamedTempFile, Authorizer) {
+    fn authorizer(
+        anonymous: Option<Access>,
+        rights: &str,
+    ) -> (tempfile::NamedTempFile, Authorizer) {
         let file = tempfile::NamedTempFile::new().unwrap();
         let text = format!("# of tests\nci sha256:{} {rights}\n", tokens::digest(SECRET));
         std::fs::write(file.path(), text).unwrap();
@@ -212,10 +227,16 @@ mod tests {
     }
 
     fn basic(secret: &str) -> ClientCredentials {
-        ClientCredentials::parse(&format!("Basic {}", STANDARD.encode(format!("whoever:{secret}")))).unwrap()
+        ClientCredentials::parse(&format!("Basic {}", STANDARD.encode(format!("whoever:{secret}"))))
+            .unwrap()
     }
 
-    async fn check(authorizer: &Authorizer, access: Access, name: &str, secret: Option<&str>) -> AuthDecision {
+    async fn check(
+        authorizer: &Authorizer,
+        access: Access,
+        name: &str,
+        secret: Option<&str>,
+    ) -> AuthDecision {
         let credentials = secret.map(basic);
         authorizer.authorize(access, AuthTarget { name, id: None }, credentials.as_ref()).await
     }
@@ -227,12 +248,23 @@ mod tests {
         assert_eq!(check(&writes, Access::Read, "team/a", Some(SECRET)).await, ci);
         assert_eq!(check(&writes, Access::Write, "team/a", Some(SECRET)).await, ci);
         for name in ["other/a", "team/a/b", "team"] {
-            assert_eq!(check(&writes, Access::Read, name, Some(SECRET)).await, AuthDecision::Hidden, "{name}");
-            assert_eq!(check(&writes, Access::Write, name, Some(SECRET)).await, AuthDecision::Hidden, "{name}");
+            assert_eq!(
+                check(&writes, Access::Read, name, Some(SECRET)).await,
+                AuthDecision::Hidden,
+                "{name}"
+            );
+            assert_eq!(
+                check(&writes, Access::Write, name, Some(SECRET)).await,
+                AuthDecision::Hidden,
+                "{name}"
+            );
         }
         let (_file, reads) = authorizer(None, "read **");
         assert_eq!(check(&reads, Access::Read, "any/thing", Some(SECRET)).await, ci);
-        assert_eq!(check(&reads, Access::Write, "any/thing", Some(SECRET)).await, AuthDecision::ReadOnly);
+        assert_eq!(
+            check(&reads, Access::Write, "any/thing", Some(SECRET)).await,
+            AuthDecision::ReadOnly
+        );
     }
 
     #[tokio::test]
@@ -241,7 +273,10 @@ mod tests {
         for name in ["there", "not-there"] {
             for access in [Access::Read, Access::Write] {
                 assert_eq!(check(&closed, access, name, None).await, AuthDecision::Unauthenticated);
-                assert_eq!(check(&closed, access, name, Some("guess")).await, AuthDecision::Unauthenticated);
+                assert_eq!(
+                    check(&closed, access, name, Some("guess")).await,
+                    AuthDecision::Unauthenticated
+                );
             }
         }
     }
@@ -251,13 +286,25 @@ mod tests {
         let alone = Authorizer::new(Some(Access::Read), None, None);
         assert_eq!(check(&alone, Access::Write, "x", None).await, AuthDecision::ReadOnly);
         let (_file, open) = authorizer(Some(Access::Read), "write team/*");
-        assert_eq!(check(&open, Access::Read, "x", None).await, AuthDecision::Allowed("anybody".into()));
+        assert_eq!(
+            check(&open, Access::Read, "x", None).await,
+            AuthDecision::Allowed("anonymous".into())
+        );
         assert_eq!(check(&open, Access::Write, "x", None).await, AuthDecision::Unauthenticated);
         assert_eq!(check(&open, Access::Write, "x", Some(SECRET)).await, AuthDecision::ReadOnly);
-        assert_eq!(check(&open, Access::Read, "x", Some(SECRET)).await, AuthDecision::Allowed("ci".into()));
-        let (_file, home) = authorizer(Some(Access::Write), "read team/*");
-        assert_eq!(check(&home, Access::Write, "x", None).await, AuthDecision::Allowed("anybody".into()));
-        assert_eq!(check(&home, Access::Write, "x", Some(SECRET)).await, AuthDecision::Allowed("ci".into()));
+        assert_eq!(
+            check(&open, Access::Read, "x", Some(SECRET)).await,
+            AuthDecision::Allowed("ci".into())
+        );
+        let (_file, anonymous_write) = authorizer(Some(Access::Write), "read team/*");
+        assert_eq!(
+            check(&anonymous_write, Access::Write, "x", None).await,
+            AuthDecision::Allowed("anonymous".into())
+        );
+        assert_eq!(
+            check(&anonymous_write, Access::Write, "x", Some(SECRET)).await,
+            AuthDecision::Allowed("ci".into())
+        );
     }
 
     #[test]

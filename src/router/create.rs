@@ -3,18 +3,18 @@
 //!
 //! Concurrent first pushes create a single repository, because a name has only one import plan.
 
+use futures::future::join_all;
+use std::sync::Arc;
 use trued_db::repositories::{self, Import};
 use trued_db::{Database, DatabaseError, audit, fileservers};
-use trued_rpc::AgentClient;
-use trued_model::rng::Rng;
 use trued_model::checksum::Checksum;
 use trued_model::fleet::{Fileserver, ObjectFormat, is_repository_name, quorum};
 use trued_model::grant::Endpoint;
 use trued_model::id::FileserverId;
+use trued_model::rng::Rng;
 use trued_planner::placement;
 use trued_planner::view::FleetView;
-use futures::future::join_all;
-use std::sync::Arc;
+use trued_rpc::AgentClient;
 
 /// Creates repositories on first push.
 #[derive(Debug)]
@@ -26,7 +26,7 @@ pub struct RepositoryCreator {
     /// Replication factor of new repositories. 0 disables auto-creation.
     pub replication_factor: u32,
     /// Maximum disk utilization for new replicas, in percent.
-    pub fill_limit: i64,
+    pub max_utilization: i64,
     /// Source of placement seeds.
     pub rng: Arc<Rng>,
 }
@@ -42,7 +42,9 @@ pub enum CreateError {
     #[error("cannot create repository {0:?}: it would shadow the name without .git")]
     GitSuffix(String),
     /// Too few fileservers accepted a replica.
-    #[error("{available} of {replication_factor} replicas can be created, {needed} required: try again")]
+    #[error(
+        "{available} of {replication_factor} replicas can be created, {needed} required: try again"
+    )]
     TooFewReplicas {
         /// Number of replicas available.
         available: usize,
@@ -74,20 +76,32 @@ impl RepositoryCreator {
         if name.strip_suffix(".git").is_some() {
             return Err(CreateError::GitSuffix(name.to_owned()));
         }
-        if is_repository_name(name) { Ok(()) } else { Err(CreateError::InvalidName(name.to_owned())) }
+        if is_repository_name(name) {
+            Ok(())
+        } else {
+            Err(CreateError::InvalidName(name.to_owned()))
+        }
     }
 
     /// Creates an empty repository. Also succeeds if it was created concurrently.
     ///
     /// # Errors
     /// See [`CreateError`].
-    pub async fn create(&self, name: &str, who: &str) -> Result<(), CreateError> {
+    pub async fn create(&self, name: &str, user: &str) -> Result<(), CreateError> {
         Self::validate_name(name)?;
         let fleet = fileservers::all(&self.database).await?;
         let chosen = self.place_replicas(&fleet, Vec::new(), self.replication_factor);
         require_quorum(chosen.len(), self.replication_factor)?;
         let format = ObjectFormat::Sha1;
-        let plan = repositories::plan_import(&self.database, name, format, self.replication_factor, 0, &chosen).await;
+        let plan = repositories::plan_import(
+            &self.database,
+            name,
+            format,
+            self.replication_factor,
+            0,
+            &chosen,
+        )
+        .await;
         let Some(mut import) = unless_exists(plan)? else { return Ok(()) };
         // An operator's import of an empty repository is equivalent and can be shared.
         if import.bytes > 0 || import.object_format != format {
@@ -96,7 +110,9 @@ impl RepositoryCreator {
         if unless_exists(self.replan_if_stale(&mut import, &fleet).await)?.is_none() {
             return Ok(());
         }
-        let Some(created) = unless_exists(self.create_with_fallback(&import, &fleet).await)? else { return Ok(()) };
+        let Some(created) = unless_exists(self.create_with_fallback(&import, &fleet).await)? else {
+            return Ok(());
+        };
         if let Err(error) = require_quorum(created.len(), import.replication_factor) {
             // A concurrent first push may have won and already written to the replicas.
             let exists = repositories::by_name(&self.database, name).await?.is_some();
@@ -104,16 +120,20 @@ impl RepositoryCreator {
         }
         // All empty replicas have the same checksum.
         let Some(checksum) = created.first().map(|(_, checksum)| *checksum) else { return Ok(()) };
-        let holders: Vec<_> =
-            created.iter().filter(|(_, other)| *other == checksum).map(|(id, _)| (*id, 0)).collect();
-        require_quorum(holders.len(), import.replication_factor)?;
-        let finished = repositories::finish_import(&self.database, import.id, &checksum, &holders).await;
+        let matching: Vec<_> = created
+            .iter()
+            .filter(|(_, other)| *other == checksum)
+            .map(|(id, _)| (*id, 0))
+            .collect();
+        require_quorum(matching.len(), import.replication_factor)?;
+        let finished =
+            repositories::finish_import(&self.database, import.id, &checksum, &matching).await;
         if unless_exists(finished)?.is_some() {
-            let detail = serde_json::json!({ "copies": holders.len(), "wanted": import.replication_factor });
-            let (what, reason) = ("repo.create", Some("created by first push"));
-            let change = audit::AuditEvent { actor: who, action: what, subject: name, reason, detail };
-            audit::append(&self.database, &change).await?;
-            tracing::info!(repository.id = %import.id, name, who, "repository created by first push");
+            let detail = serde_json::json!({ "replicas": matching.len(), "replication_factor": import.replication_factor });
+            let (action, reason) = ("repo.create", Some("created by first push"));
+            let event = audit::AuditEvent { actor: user, action, subject: name, reason, detail };
+            audit::append(&self.database, &event).await?;
+            tracing::info!(repository.id = %import.id, name, actor = user, "repository created by first push");
         }
         Ok(())
     }
@@ -123,19 +143,30 @@ impl RepositoryCreator {
         &self,
         eligible: impl IntoIterator<Item = &'a Fileserver>,
         retained: Vec<FileserverId>,
-        wanted: u32,
+        replication_factor: u32,
     ) -> Vec<FileserverId> {
         let view = FleetView {
-            fileservers: eligible.into_iter().map(|fileserver| (fileserver.id, fileserver.clone())).collect(),
-            fill_limit: self.fill_limit,
+            fileservers: eligible
+                .into_iter()
+                .map(|fileserver| (fileserver.id, fileserver.clone()))
+                .collect(),
+            max_utilization: self.max_utilization,
             ..FleetView::default()
         };
-        placement::complete_placement(&view, retained, wanted, 0, self.rng.next())
+        placement::complete_placement(&view, retained, replication_factor, 0, self.rng.next())
     }
 
     /// Replans an earlier unfinished creation if any of its fileservers no longer accepts replicas.
-    async fn replan_if_stale(&self, import: &mut Import, fleet: &[Fileserver]) -> trued_db::Result<()> {
-        let accepts = |id: &FileserverId| fleet.iter().any(|fileserver| fileserver.id == *id && placement::accepts_replicas(fileserver));
+    async fn replan_if_stale(
+        &self,
+        import: &mut Import,
+        fleet: &[Fileserver],
+    ) -> trued_db::Result<()> {
+        let accepts = |id: &FileserverId| {
+            fleet
+                .iter()
+                .any(|fileserver| fileserver.id == *id && placement::accepts_replicas(fileserver))
+        };
         if import.fileservers.iter().all(accepts) {
             return Ok(());
         }
@@ -156,7 +187,9 @@ impl RepositoryCreator {
             return Ok(created);
         }
         let retained: Vec<_> = created.iter().map(|(id, _)| *id).collect();
-        let eligible = fleet.iter().filter(|fileserver| !import.fileservers.contains(&fileserver.id) || retained.contains(&fileserver.id));
+        let eligible = fleet.iter().filter(|fileserver| {
+            !import.fileservers.contains(&fileserver.id) || retained.contains(&fileserver.id)
+        });
         let placement = self.place_replicas(eligible, retained.clone(), import.replication_factor);
         if require_quorum(placement.len(), import.replication_factor).is_err() {
             return Ok(created);
@@ -174,33 +207,51 @@ impl RepositoryCreator {
         targets: &[FileserverId],
         fleet: &[Fileserver],
     ) -> Vec<(FileserverId, Checksum)> {
-        let requests = fleet.iter().filter(|one| targets.contains(&one.id)).map(async |one| {
-            let to = Endpoint { name: one.name.clone(), url: one.url.clone() };
-            match self.agents.create(&to, import.id, &import.name, import.object_format, import.replication_factor).await
-            {
-                Ok(response) => Some((one.id, response.checksum)),
-                Err(error) => {
-                    let error = &error as &dyn std::error::Error;
-                    tracing::warn!(error, fileserver.name = to.name, "cannot create an empty replica");
-                    None
+        let requests =
+            fleet.iter().filter(|server| targets.contains(&server.id)).map(async |server| {
+                let to = Endpoint { name: server.name.clone(), url: server.url.clone() };
+                match self
+                    .agents
+                    .create(
+                        &to,
+                        import.id,
+                        &import.name,
+                        import.object_format,
+                        import.replication_factor,
+                    )
+                    .await
+                {
+                    Ok(response) => Some((server.id, response.checksum)),
+                    Err(error) => {
+                        let error = &error as &dyn std::error::Error;
+                        tracing::warn!(
+                            error,
+                            fileserver.name = to.name,
+                            "cannot create an empty replica"
+                        );
+                        None
+                    }
                 }
-            }
-        });
+            });
         join_all(requests).await.into_iter().flatten().collect()
     }
 }
 
 fn require_quorum(available: usize, replication_factor: u32) -> Result<(), CreateError> {
     let needed = quorum(replication_factor);
-    if available < needed as usize { Err(CreateError::TooFewReplicas { available, replication_factor, needed }) } else { Ok(()) }
+    if available < needed as usize {
+        Err(CreateError::TooFewReplicas { available, replication_factor, needed })
+    } else {
+        Ok(())
+    }
 }
 
 /// Returns `None` if the repository already exists or its import was finished concurrently.
 fn unless_exists<T>(created: trued_db::Result<T>) -> trued_db::Result<Option<T>> {
     match created {
         Ok(created) => Ok(Some(created)),
-        Err(DatabaseError::Rejected(why)) => {
-            tracing::debug!(why, "repository was created concurrently");
+        Err(DatabaseError::Rejected(cause)) => {
+            tracing::debug!(reason = cause, "repository was created concurrently");
             Ok(None)
         }
         Err(error) => Err(error),

@@ -4,38 +4,46 @@
 //! The steps are the same for every name, so responses reveal nothing about repositories that the
 //! client may not read. Requests beyond the concurrency limit are rejected immediately with
 //! `Retry-After`.
+//!
+//! Git LFS requests get HTTP 501.
+//!
+//! If a read fails after its response has started, the connection is aborted instead of ending the
+//! body, so git reports that the remote end hung up.
 
-pub mod responses;
-pub mod body;
-mod lfs;
 mod push;
+pub mod responses;
 
-use super::RouterSettings;
-use super::authorize::{Access, Authorizer, ClientCredentials, AuthTarget, AuthDecision};
-use super::create::RepositoryCreator;
-use super::route_cache::{GitRequestTarget, RouteCache, GitService, DatabaseDown, GitEndpoint};
-use super::push::{PushContext, PushCoordinator};
-use super::reads::{ReadError, ReadRouter, Remainder};
-use super::replay::{MAX_REPLAY_BYTES, ReplayableBody, ReplayBudget};
-use trued_runtime::body::BodyDeadline;
-use trued_runtime::listener::{self, ListenerLimits};
-use trued_db::routing::Route;
-use trued_rpc::GitReadOptions;
-use trued_model::wire::read::ReadService;
-use trued_runtime::shutdown::Shutdown;
-use trued_runtime::telemetry::metrics::router::RouterMetrics;
-use trued_runtime::tls::ServerCertificate;
-use responses::GitResponseKind;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Request, State};
-use axum::http::{HeaderMap, HeaderName, Method, header};
-use axum::response::Response;
-use body::ReadGuard;
-use std::sync::Arc;
+use axum::http::{HeaderMap, HeaderName, Method, StatusCode, header};
+use axum::response::{IntoResponse as _, Response};
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::net::TcpListener;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
+use trued_db::routing::Route;
+use trued_model::wire::read::{FailureKind, ReadService};
+use trued_replication::push::{PushContext, PushCoordinator, advertise, advertise_empty};
+use trued_replication::reads::{ReadError, ReadRouter, Remainder, ResponseStream, StartedRead};
+use trued_replication::replay::{MAX_REPLAY_BYTES, ReplayBudget, ReplayableBody};
+use trued_rpc::GitReadOptions;
+use trued_runtime::body::BodyDeadline;
+use trued_runtime::listener::{self, ListenerLimits};
+use trued_runtime::shutdown::Shutdown;
+use trued_runtime::telemetry::metrics::router::RouterMetrics;
+use trued_runtime::tls::ServerCertificate;
+
+use super::RouterSettings;
+use super::authorize::{Access, AuthDecision, AuthTarget, Authorizer, ClientCredentials};
+use super::create::RepositoryCreator;
+use super::route_cache::{DatabaseDown, GitEndpoint, GitRequestTarget, GitService, RouteCache};
+use responses::GitResponseKind;
 
 /// Connections allowed per concurrent request. Most connections are idle or about to be rejected.
 const CONNECTIONS_PER_REQUEST: usize = 4;
@@ -62,9 +70,9 @@ pub async fn serve(
     tasks: Shutdown,
 ) {
     let connections = frontend.settings.max_concurrent_requests * CONNECTIONS_PER_REQUEST;
-    let bounds = ListenerLimits { connections, send_timeout: frontend.settings.send_timeout };
+    let limits = ListenerLimits { connections, send_timeout: frontend.settings.send_timeout };
     let routes = Router::new().fallback(handle).with_state(frontend);
-    listener::serve(listener, certificate, bounds, routes, tasks).await;
+    listener::serve(listener, certificate, limits, routes, tasks).await;
 }
 
 /// An authorized request.
@@ -121,55 +129,78 @@ impl HttpFrontend {
     }
 
     /// Resolves the repository and authorizes the request.
-    async fn admit(&self, target: GitRequestTarget, access: Access, headers: &HeaderMap) -> Result<AdmittedRequest, AdmissionError> {
+    async fn admit(
+        &self,
+        target: GitRequestTarget,
+        access: Access,
+        headers: &HeaderMap,
+    ) -> Result<AdmittedRequest, AdmissionError> {
         let Ok(permit) = Arc::clone(&self.request_slots).try_acquire_owned() else {
             self.count_rejection(access, "overloaded");
             return Err(responses::unavailable("too many concurrent requests", 5).into());
         };
         let found = self.route_cache.resolve(&target).await;
         let route = found.as_ref().ok().and_then(Option::as_ref);
-        let subject = AuthTarget {
+        let auth_target = AuthTarget {
             name: route.map_or(target.bare_name(), |route| route.name.as_str()),
             id: route.map(|route| route.id.0),
         };
-        let client_credentials = match credentials(headers) {
+        let client_credentials = match parse_credentials(headers) {
             Ok(client_credentials) => client_credentials,
-            Err(AuthHeaderError::Malformed) => return Err(self.reject(access, responses::unauthorized()).into()),
+            Err(AuthHeaderError::Malformed) => {
+                return Err(self.reject(access, responses::unauthorized()).into());
+            }
             Err(AuthHeaderError::Duplicate) => {
-                return Err(responses::bad_request("the request has more than one Authorization header").into());
+                return Err(responses::bad_request(
+                    "the request has more than one Authorization header",
+                )
+                .into());
             }
         };
-        let user = match self.authorizer.authorize(access, subject, client_credentials.as_ref()).await {
+        let user = match self
+            .authorizer
+            .authorize(access, auth_target, client_credentials.as_ref())
+            .await
+        {
             AuthDecision::Allowed(user) => user,
             AuthDecision::Hidden => return Err(self.reject(access, responses::not_found()).into()),
             // Git always tries without credentials first, so do not count this as a rejection.
-            AuthDecision::Unauthenticated if client_credentials.is_none() => return Err(responses::unauthorized().into()),
-            AuthDecision::Unauthenticated => return Err(self.reject(access, responses::unauthorized()).into()),
+            AuthDecision::Unauthenticated if client_credentials.is_none() => {
+                return Err(responses::unauthorized().into());
+            }
+            AuthDecision::Unauthenticated => {
+                return Err(self.reject(access, responses::unauthorized()).into());
+            }
             AuthDecision::ReadOnly => {
-                let response = responses::forbidden("you have read access to this repository, but not push access");
+                let response = responses::forbidden(
+                    "you have read access to this repository, but not push access",
+                );
                 return Err(self.reject(access, response).into());
             }
             // Do not drain the body of an unauthenticated request.
             AuthDecision::Unavailable => {
                 self.count_rejection(access, "unavailable");
-                return Err(responses::unavailable("the authorization service is unavailable", 5).into());
+                return Err(
+                    responses::unavailable("the authorization service is unavailable", 5).into()
+                );
             }
         };
         match found {
             Ok(Some(route)) => Ok(AdmittedRequest { target, route, user, permit }),
             Ok(None) if access == Access::Write && self.creator.is_enabled() => {
-                self.first_push(target, user, permit, headers).await
+                self.admit_first_push(target, user, permit, headers).await
             }
             Ok(None) => Err(self.reject(access, responses::not_found()).into()),
-            Err(DatabaseDown) => {
-                Err(AdmissionError::Unavailable("cannot look up the repository: the database is down".to_owned(), permit))
-            }
+            Err(DatabaseDown) => Err(AdmissionError::Unavailable(
+                "cannot look up the repository: the database is down".to_owned(),
+                permit,
+            )),
         }
     }
 
     /// Handles a push to a missing repository. Advertises an empty one, and creates it when the
     /// push arrives.
-    async fn first_push(
+    async fn admit_first_push(
         &self,
         target: GitRequestTarget,
         user: String,
@@ -180,15 +211,19 @@ impl HttpFrontend {
             if let Err(error) = RepositoryCreator::validate_name(target.bare_name()) {
                 return Err(responses::bad_request(&error.to_string()).into());
             }
-            let empty_advertisement = crate::push::advertise_empty(version(headers));
-            return Err(push::response(empty_advertisement, permit).into());
+            let response =
+                responses::push_advertisement(Ok(advertise_empty(push_protocol_version(headers))));
+            return Err(push::hold_permit(response, permit).into());
         }
         if let Err(error) = self.creator.create(target.bare_name(), &user).await {
             return Err(AdmissionError::Unavailable(error.to_string(), permit));
         }
         match self.route_cache.resolve(&target).await {
             Ok(Some(route)) => Ok(AdmittedRequest { target, route, user, permit }),
-            _ => Err(AdmissionError::Unavailable("cannot look up the repository: try again".to_owned(), permit)),
+            _ => Err(AdmissionError::Unavailable(
+                "cannot look up the repository: try again".to_owned(),
+                permit,
+            )),
         }
     }
 
@@ -196,7 +231,7 @@ impl HttpFrontend {
     /// a push outage.
     fn count_rejection(&self, access: Access, outcome: &'static str) {
         match access {
-            Access::Read => self.metrics.read(outcome),
+            Access::Read => self.metrics.count_read(outcome),
             Access::Write => self.push_coordinator.metrics.rejected_early(outcome),
         }
     }
@@ -206,17 +241,35 @@ impl HttpFrontend {
         response
     }
 
-    fn git_read(&self, service: ReadService, headers: &HeaderMap, gzip: bool) -> GitReadOptions {
-        let (filters, hidden_refs) = (self.settings.filters.clone(), self.settings.hidden_refs.clone());
-        GitReadOptions { service, hidden_refs, protocol: protocol(headers), filters, gzip }
+    fn read_options(
+        &self,
+        service: ReadService,
+        headers: &HeaderMap,
+        gzip: bool,
+    ) -> GitReadOptions {
+        let (filters, hidden_refs) =
+            (self.settings.filters.clone(), self.settings.hidden_refs.clone());
+        GitReadOptions {
+            service,
+            hidden_refs,
+            protocol: requested_protocol(headers),
+            filters,
+            gzip,
+        }
     }
 
     async fn advertise(&self, admitted: AdmittedRequest, headers: &HeaderMap) -> Response {
-        let read_request = self.git_read(ReadService::UploadPack, headers, false);
-        self.serve(admitted, &read_request, None, GitResponseKind::Advertisement).await
+        let read_request = self.read_options(ReadService::UploadPack, headers, false);
+        self.serve_read(admitted, &read_request, None, GitResponseKind::Advertisement).await
     }
 
-    async fn fetch(&self, admitted: AdmittedRequest, service: ReadService, request: Request) -> Response {
+    /// Validates and buffers the body of an upload-pack or upload-archive request, then serves it.
+    async fn fetch(
+        &self,
+        admitted: AdmittedRequest,
+        service: ReadService,
+        request: Request,
+    ) -> Response {
         let (parts, body) = request.into_parts();
         let header_is = |name: HeaderName, known: &[&str]| {
             parts
@@ -232,10 +285,18 @@ impl HttpFrontend {
         if !gzip && parts.headers.contains_key(header::CONTENT_ENCODING) {
             return responses::unsupported("unsupported Content-Encoding; only gzip is supported");
         }
-        let replay = match ReplayableBody::buffer(body, &self.replay_budget, MAX_REPLAY_BYTES, BodyDeadline::default()).await {
+        let body = body.into_data_stream().map_err(std::io::Error::other).boxed();
+        let replay = match ReplayableBody::buffer(
+            body,
+            &self.replay_budget,
+            MAX_REPLAY_BYTES,
+            BodyDeadline::default(),
+        )
+        .await
+        {
             Ok(replay) => replay,
             Err(reason) => {
-                self.metrics.read("abandoned");
+                self.metrics.count_read("abandoned");
                 return responses::bad_request(&reason.to_string());
             }
         };
@@ -243,21 +304,33 @@ impl HttpFrontend {
             ReadGuard::new(Arc::clone(&self.metrics), admitted.permit).end("served");
             return responses::git(GitResponseKind::Result(service), Body::empty());
         }
-        let read_request = self.git_read(service, &parts.headers, gzip);
-        self.serve(admitted, &read_request, Some(replay), GitResponseKind::Result(service)).await
+        let read_request = self.read_options(service, &parts.headers, gzip);
+        self.serve_read(admitted, &read_request, Some(replay), GitResponseKind::Result(service))
+            .await
     }
 
-    async fn serve(&self, admitted: AdmittedRequest, read_request: &GitReadOptions, replay: Option<ReplayableBody>, kind: GitResponseKind) -> Response {
+    /// Routes a read to a replica and converts the result to a response.
+    async fn serve_read(
+        &self,
+        admitted: AdmittedRequest,
+        read_request: &GitReadOptions,
+        replay: Option<ReplayableBody>,
+        kind: GitResponseKind,
+    ) -> Response {
         let since = Instant::now();
         let AdmittedRequest { target, route, permit, .. } = admitted;
         let read_guard = ReadGuard::new(Arc::clone(&self.metrics), permit);
-        match self.reads.begin(&target, route, read_request, replay).await {
+        match self
+            .reads
+            .begin(route, || self.route_cache.resolve(&target), read_request, replay)
+            .await
+        {
             Ok(started) => {
-                self.metrics.first_byte(since.elapsed());
+                self.metrics.observe_first_byte(since.elapsed());
                 if started.tries > 1 && !matches!(started.rest, Remainder::Failed(_)) {
-                    self.metrics.failovers();
+                    self.metrics.count_failover();
                 }
-                responses::git(kind, body::response_body(started, read_guard))
+                responses::git(kind, response_body(started, read_guard))
             }
             Err(ReadError::InvalidRequest(reason)) => {
                 read_guard.end("refused");
@@ -279,38 +352,51 @@ impl HttpFrontend {
                 self.count_rejection(Access::Write, "unavailable");
                 return responses::unavailable(READ_ONLY_MESSAGE, 5);
             }
-            let version = version(request.headers());
-            let advertisement = crate::push::advertise(&self.push_coordinator, route.id, version).await;
-            return push::response(advertisement, permit);
+            let version = push_protocol_version(request.headers());
+            let advertisement = advertise(&self.push_coordinator, route.id, version).await;
+            return push::hold_permit(responses::push_advertisement(advertisement), permit);
         }
         let push_context = PushContext { repository: route.id, pusher: user };
-        let push_context = if database_down { Err(READ_ONLY_MESSAGE.to_owned()) } else { Ok(push_context) };
-        push::receive(&self.push_coordinator, push_context, request, permit, self.settings.upload_idle_timeout).await
+        let push_context =
+            if database_down { Err(READ_ONLY_MESSAGE.to_owned()) } else { Ok(push_context) };
+        push::receive(
+            &self.push_coordinator,
+            push_context,
+            request,
+            permit,
+            self.settings.upload_idle_timeout,
+        )
+        .await
     }
 }
 
 /// Handles one HTTP request.
 pub async fn handle(State(frontend): State<Arc<HttpFrontend>>, request: Request) -> Response {
-    if lfs::is_lfs_path(request.uri().path()) {
-        return lfs::unsupported(request.into_body()).await;
+    if is_lfs_path(request.uri().path()) {
+        return reject_lfs(request.into_body()).await;
     }
     let uri = request.uri();
     let Some(target) = GitRequestTarget::parse(uri.path(), uri.query()) else {
         return frontend.reject(Access::Read, responses::not_found());
     };
     let headers = request.headers();
-    if headers.contains_key(header::TRANSFER_ENCODING) && headers.contains_key(header::CONTENT_LENGTH) {
+    if headers.contains_key(header::TRANSFER_ENCODING)
+        && headers.contains_key(header::CONTENT_LENGTH)
+    {
         return responses::bad_request("the request has both Content-Length and Transfer-Encoding");
     }
     let (service, method) = match target.endpoint {
         GitEndpoint::Advertisement(service) => (service, Method::GET),
         GitEndpoint::Request(service) => (service, Method::POST),
         GitEndpoint::Dumb => {
-            return responses::forbidden("only Git smart HTTP is supported; use git 1.6.6 or newer");
+            return responses::forbidden(
+                "only Git smart HTTP is supported; use git 1.6.6 or newer",
+            );
         }
     };
     // axum removes the body from the response to a HEAD request.
-    let requested = if request.method() == Method::HEAD { Method::GET } else { request.method().clone() };
+    let requested =
+        if request.method() == Method::HEAD { Method::GET } else { request.method().clone() };
     if requested != method {
         return responses::method_not_allowed(&method);
     }
@@ -319,8 +405,17 @@ pub async fn handle(State(frontend): State<Arc<HttpFrontend>>, request: Request)
     let admitted = match frontend.admit(target, access, headers).await {
         Ok(admitted) => admitted,
         Err(AdmissionError::Rejected(response)) => return response,
-        Err(AdmissionError::Unavailable(reason, permit)) if endpoint == GitEndpoint::Request(GitService::ReceivePack) => {
-            return push::receive(&frontend.push_coordinator, Err(reason), request, permit, frontend.settings.upload_idle_timeout).await;
+        Err(AdmissionError::Unavailable(reason, permit))
+            if endpoint == GitEndpoint::Request(GitService::ReceivePack) =>
+        {
+            return push::receive(
+                &frontend.push_coordinator,
+                Err(reason),
+                request,
+                permit,
+                frontend.settings.upload_idle_timeout,
+            )
+            .await;
         }
         Err(AdmissionError::Unavailable(reason, _)) => {
             frontend.count_rejection(access, "unavailable");
@@ -329,7 +424,9 @@ pub async fn handle(State(frontend): State<Arc<HttpFrontend>>, request: Request)
     };
     // Access was checked against the current name, so the client may learn it. Git follows
     // redirects only on its first request; later requests to a former name are served in place.
-    if matches!(endpoint, GitEndpoint::Advertisement(_)) && admitted.target.uses_former_name(&admitted.route) {
+    if matches!(endpoint, GitEndpoint::Advertisement(_))
+        && admitted.target.uses_former_name(&admitted.route)
+    {
         return responses::renamed(request.uri(), &admitted.route.name);
     }
     match endpoint {
@@ -338,7 +435,9 @@ pub async fn handle(State(frontend): State<Arc<HttpFrontend>>, request: Request)
             frontend.fetch(admitted, ReadService::UploadArchive, request).await
         }
         GitEndpoint::Request(_) => frontend.fetch(admitted, ReadService::UploadPack, request).await,
-        GitEndpoint::Advertisement(_) | GitEndpoint::Dumb => frontend.advertise(admitted, request.headers()).await,
+        GitEndpoint::Advertisement(_) | GitEndpoint::Dumb => {
+            frontend.advertise(admitted, request.headers()).await
+        }
     }
 }
 
@@ -350,7 +449,7 @@ enum AuthHeaderError {
 }
 
 /// Extracts the client's credentials.
-fn credentials(headers: &HeaderMap) -> Result<Option<ClientCredentials>, AuthHeaderError> {
+fn parse_credentials(headers: &HeaderMap) -> Result<Option<ClientCredentials>, AuthHeaderError> {
     let mut values = headers.get_all(header::AUTHORIZATION).iter();
     match (values.next(), values.next()) {
         (None, _) => Ok(None),
@@ -363,13 +462,139 @@ fn credentials(headers: &HeaderMap) -> Result<Option<ClientCredentials>, AuthHea
 }
 
 /// Returns the protocol version for a push. Version 2 has no push, so it falls back to 0.
-fn version(headers: &HeaderMap) -> u8 {
-    u8::from(protocol(headers) == Some("version=1"))
+fn push_protocol_version(headers: &HeaderMap) -> u8 {
+    u8::from(requested_protocol(headers) == Some("version=1"))
 }
 
 /// Returns the version requested in `Git-Protocol`. No other part of that header is forwarded.
-fn protocol(headers: &HeaderMap) -> Option<&'static str> {
+fn requested_protocol(headers: &HeaderMap) -> Option<&'static str> {
     let value = headers.get("git-protocol")?.to_str().ok()?;
     let known = ["version=2", "version=1", "version=0"];
     known.into_iter().find(|version| value.split(':').any(|parameter| parameter == *version))
+}
+
+const LFS_UNSUPPORTED_MESSAGE: &str =
+    "Git LFS is not supported by this server; set lfs.url to a separate LFS server";
+/// Time limit for reading the body of a rejected LFS request.
+const LFS_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Whether a path belongs to the LFS batch or locking API. Git's own endpoints never match, even
+/// for a repository with `info/lfs` in its name.
+fn is_lfs_path(path: &str) -> bool {
+    path.rsplit_once("/info/lfs/").is_some_and(|(_, endpoint)| {
+        matches!(endpoint, "objects/batch" | "locks" | "locks/verify")
+            || endpoint.ends_with("/unlock")
+    })
+}
+
+/// Returns 501 for every repository name, so the response reveals nothing and needs no
+/// authentication.
+async fn reject_lfs(body: Body) -> Response {
+    // Closing the connection with unread data could reset it before the client has read the
+    // response.
+    let mut chunks = body.into_data_stream();
+    let _ = tokio::time::timeout(LFS_DRAIN_TIMEOUT, async {
+        while let Some(Ok(_)) = chunks.next().await {}
+    })
+    .await;
+    let headers = [(header::CONTENT_TYPE, "application/vnd.git-lfs+json")];
+    (
+        StatusCode::NOT_IMPLEMENTED,
+        headers,
+        serde_json::json!({ "message": LFS_UNSUPPORTED_MESSAGE }).to_string(),
+    )
+        .into_response()
+}
+
+/// Time for git's error message to reach the client before the connection is aborted, which
+/// discards unsent data.
+const ABORT_DELAY: Duration = Duration::from_millis(200);
+
+/// Holds a read's concurrency permit and records its outcome exactly once.
+#[derive(Debug)]
+pub struct ReadGuard {
+    metrics: Arc<RouterMetrics>,
+    ended: bool,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl ReadGuard {
+    /// Counts the read as running.
+    #[must_use]
+    pub fn new(metrics: Arc<RouterMetrics>, permit: OwnedSemaphorePermit) -> Self {
+        metrics.adjust_running_reads(1);
+        Self { metrics, ended: false, _permit: permit }
+    }
+
+    /// Records the outcome and ends the read.
+    pub fn end(mut self, outcome: &'static str) {
+        self.record(outcome);
+    }
+
+    fn record(&mut self, outcome: &'static str) {
+        if !self.ended {
+            self.ended = true;
+            self.metrics.count_read(outcome);
+        }
+    }
+}
+
+impl Drop for ReadGuard {
+    fn drop(&mut self) {
+        // If no outcome was recorded, the client disconnected.
+        self.record("abandoned");
+        self.metrics.adjust_running_reads(-1);
+    }
+}
+
+/// Builds the response body of a started read.
+pub fn response_body(started: StartedRead, mut guard: ReadGuard) -> Body {
+    let StartedRead { head, rest, .. } = started;
+    let outcome = match rest {
+        Remainder::Complete => "served",
+        Remainder::Failed(FailureKind::Transfer | FailureKind::Interrupted) => "broken",
+        Remainder::Failed(_) => "refused",
+        Remainder::Streaming(rest) => {
+            let streaming = StreamingBody { head: head.into_iter(), rest: Some(rest), guard };
+            return Body::from_stream(futures::stream::unfold(streaming, StreamingBody::next));
+        }
+    };
+    let buffered: Vec<u8> = head.concat();
+    guard.metrics.count_bytes_sent(buffered.len());
+    guard.record(outcome);
+    Body::from(buffered)
+}
+
+/// The response body of a read that is still running: the buffered start, then the remainder.
+struct StreamingBody {
+    head: std::vec::IntoIter<Bytes>,
+    rest: Option<Box<ResponseStream>>,
+    guard: ReadGuard,
+}
+
+impl StreamingBody {
+    async fn next(mut self) -> Option<(io::Result<Bytes>, Self)> {
+        if let Some(block) = self.head.next() {
+            self.guard.metrics.count_bytes_sent(block.len());
+            return Some((Ok(block), self));
+        }
+        let mut rest = self.rest.take()?;
+        match rest.next_block().await {
+            Ok(Some(block)) => {
+                self.guard.metrics.count_bytes_sent(block.len());
+                self.rest = Some(rest);
+                Some((Ok(block), self))
+            }
+            Ok(None) => {
+                self.guard.record("served");
+                None
+            }
+            Err(error) => {
+                tracing::warn!(%error, "read failed after the response started");
+                self.guard.record("broken");
+                tokio::time::sleep(ABORT_DELAY).await;
+                Some((Err(error), self))
+            }
+        }
+    }
 }

@@ -1,39 +1,33 @@
-//! The router, which serves Git clients and selects fileservers. A read goes to one healthy replica
-//! and fails over to the next.
+//! The Git front end: serves smart HTTP, authorizes clients and resolves repository names. Reads
+//! and pushes then go through [`trued_replication`].
 //!
 //! Routers are stateless, so any number may run. Routes come from the database on each request, and
 //! fileserver health from the router's own traffic. A router performs no repairs. It reports
 //! observations, and controllers decide fleet health.
 
 pub mod authorize;
-pub mod balancer;
 pub mod create;
-pub mod detector;
-pub mod diagnosis;
-pub mod response_buffer;
 pub mod http;
 pub mod route_cache;
-pub mod push;
-pub mod reads;
-pub mod replay;
-pub mod health_tracker;
 
-use trued_db::Database;
-use trued_rpc::AgentClient;
-use trued_model::rng::Rng;
-use trued_model::hidden_refs::HiddenRefs;
-use trued_model::wire::read::CloneFilter;
-use trued_runtime::shutdown::Shutdown;
-use trued_runtime::telemetry::metrics::router::RouterMetrics;
-use trued_runtime::tls::ServerCertificate;
 use authorize::Authorizer;
 use create::RepositoryCreator;
 use route_cache::RouteCache;
-use reads::ReadRouter;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
-use health_tracker::HealthTracker;
+use trued_db::Database;
+use trued_model::hidden_refs::HiddenRefs;
+use trued_model::rng::Rng;
+use trued_model::wire::read::CloneFilter;
+use trued_replication::diagnosis::SuspectReplicas;
+use trued_replication::health_tracker::{self, HealthTracker};
+use trued_replication::push::PushCoordinator;
+use trued_replication::reads::{ReadRouter, ReadSettings};
+use trued_rpc::AgentClient;
+use trued_runtime::shutdown::Shutdown;
+use trued_runtime::telemetry::metrics::router::RouterMetrics;
+use trued_runtime::tls::ServerCertificate;
 
 /// Router configuration.
 #[derive(Debug, Clone)]
@@ -65,7 +59,7 @@ pub struct RouterSettings {
     /// Replication factor of a repository created by its first push. 0 disables auto-creation.
     pub auto_create_replicas: u32,
     /// Maximum disk utilization for new replicas, in percent.
-    pub fill_limit: i64,
+    pub max_utilization: i64,
 }
 
 /// The router's configuration and dependencies.
@@ -79,7 +73,7 @@ pub struct Router {
     /// Authorizes client requests.
     pub authorizer: Authorizer,
     /// Coordinates pushes.
-    pub push_coordinator: Arc<push::PushCoordinator>,
+    pub push_coordinator: Arc<PushCoordinator>,
     /// Router metrics.
     pub metrics: Arc<RouterMetrics>,
     /// Source of jitter and tie-breaking.
@@ -93,40 +87,70 @@ impl Router {
     /// Returns the route cache, which reports whether reads are possible while the database is
     /// down.
     pub fn start(self, shutdown: &Shutdown, listener: TcpListener) -> Arc<RouteCache> {
-        let Self { settings, database, agents, authorizer, push_coordinator, metrics, rng, certificate } = self;
+        let Self {
+            settings,
+            database,
+            agents,
+            authorizer,
+            push_coordinator,
+            metrics,
+            rng,
+            certificate,
+        } = self;
         let settings = Arc::new(settings);
         let health_tracker = Arc::new(HealthTracker::new(agents.clone(), Arc::clone(&metrics)));
-        let route_cache = Arc::new(RouteCache::new(database.clone(), &settings, Arc::clone(&metrics)));
+        let route_cache =
+            Arc::new(RouteCache::new(database.clone(), &settings, Arc::clone(&metrics)));
         // A push coordinator belongs to one router, so these cells are still empty.
-        let _ = push_coordinator.route_cache.set(Arc::clone(&route_cache));
+        let _ = push_coordinator.route_cache.set(Arc::<RouteCache>::clone(&route_cache));
         let _ = push_coordinator.health_tracker.set(Arc::clone(&health_tracker));
         let authorizer = Arc::new(authorizer);
         let creator = RepositoryCreator {
             database: database.clone(),
             agents: agents.clone(),
             replication_factor: settings.auto_create_replicas,
-            fill_limit: settings.fill_limit,
+            max_utilization: settings.max_utilization,
             rng: Arc::clone(&rng),
         };
         let reads = Arc::new(ReadRouter {
-            suspects: Arc::new(diagnosis::SuspectReplicas::new(agents.clone(), shutdown.clone())),
-            settings: Arc::clone(&settings),
+            suspects: Arc::new(SuspectReplicas::new(agents.clone(), shutdown.clone())),
+            settings: ReadSettings {
+                rack: settings.rack.clone(),
+                deadline: settings.deadline,
+                per_try_timeout: settings.per_try_timeout,
+                max_load_average: settings.max_load_average,
+            },
             agents,
             health_tracker: Arc::clone(&health_tracker),
-            route_cache: Arc::clone(&route_cache),
             metrics: Arc::clone(&metrics),
             rng: Arc::clone(&rng),
         });
         let heartbeat_tracker = Arc::clone(&health_tracker);
-        shutdown.spawn("heartbeat", move |stop| health_tracker::run_heartbeats(Arc::clone(&heartbeat_tracker), Arc::clone(&rng), stop));
+        shutdown.spawn("heartbeat", move |stop| {
+            health_tracker::run_heartbeats(Arc::clone(&heartbeat_tracker), Arc::clone(&rng), stop)
+        });
         let (name, rack) = (settings.name.clone(), settings.rack.clone());
         shutdown.spawn("report", move |stop| {
-            health_tracker::run_reporter(Arc::clone(&health_tracker), database.clone(), name.clone(), rack.clone(), stop)
+            health_tracker::run_reporter(
+                Arc::clone(&health_tracker),
+                database.clone(),
+                name.clone(),
+                rack.clone(),
+                stop,
+            )
         });
         let watched_authorizer = Arc::clone(&authorizer);
-        shutdown.spawn("tokens", move |stop| authorize::watch(Arc::clone(&watched_authorizer), stop));
-        let frontend =
-            http::HttpFrontend::new(&settings, Arc::clone(&route_cache), authorizer, creator, reads, push_coordinator, metrics);
+        shutdown
+            .spawn("tokens", move |stop| authorize::watch(Arc::clone(&watched_authorizer), stop));
+        let frontend = http::HttpFrontend::new(
+            &settings,
+            Arc::clone(&route_cache),
+            authorizer,
+            creator,
+            reads,
+            push_coordinator,
+            metrics,
+        );
         shutdown.spawn_once(http::serve(listener, certificate, frontend, shutdown.clone()));
         route_cache
     }

@@ -5,14 +5,16 @@
 //! reflect later renames, removals or replicas going out of sync.
 
 use super::RouterSettings;
-use trued_db::routing::{self, Route};
-use trued_db::{Database};
-use trued_runtime::telemetry::metrics::router::RouterMetrics;
+use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
+use trued_db::Database;
+use trued_db::routing::{self, Route};
+use trued_replication::push::RouteInvalidator;
+use trued_runtime::telemetry::metrics::router::RouterMetrics;
 
 /// Maximum length of a repository name.
 const MAX_NAME_LEN: usize = 512;
@@ -59,11 +61,17 @@ impl GitRequestTarget {
     #[must_use]
     pub fn parse(path: &str, query: Option<&str>) -> Option<Self> {
         let path = path.strip_prefix('/')?;
-        let has_parameter = |service: &str| query.is_some_and(|all| all.split('&').any(|parameter| parameter == service));
+        let has_parameter = |service: &str| {
+            query.is_some_and(|all| all.split('&').any(|parameter| parameter == service))
+        };
         let (name, endpoint) = if let Some(name) = path.strip_suffix("/info/refs") {
             let service = match () {
-                () if has_parameter("service=git-upload-pack") => GitEndpoint::Advertisement(GitService::UploadPack),
-                () if has_parameter("service=git-receive-pack") => GitEndpoint::Advertisement(GitService::ReceivePack),
+                () if has_parameter("service=git-upload-pack") => {
+                    GitEndpoint::Advertisement(GitService::UploadPack)
+                }
+                () if has_parameter("service=git-receive-pack") => {
+                    GitEndpoint::Advertisement(GitService::ReceivePack)
+                }
                 () => GitEndpoint::Dumb,
             };
             (name, service)
@@ -79,7 +87,7 @@ impl GitRequestTarget {
             (path.split_once("/objects/")?.0, GitEndpoint::Dumb)
         };
         let name = percent_decode_str(name).decode_utf8().ok()?;
-        is_plausible(&name).then(|| Self { name: name.into_owned(), endpoint })
+        is_plausible_name(&name).then(|| Self { name: name.into_owned(), endpoint })
     }
 
     /// Whether the request addresses `route` by a name that the repository no longer has.
@@ -91,12 +99,15 @@ impl GitRequestTarget {
     /// Returns the name without `.git`, which is the fallback for lookups.
     #[must_use]
     pub fn bare_name(&self) -> &str {
-        self.name.strip_suffix(".git").filter(|bare_name| is_plausible(bare_name)).unwrap_or(&self.name)
+        self.name
+            .strip_suffix(".git")
+            .filter(|bare_name| is_plausible_name(bare_name))
+            .unwrap_or(&self.name)
     }
 }
 
 /// Returns whether `name` could be a repository name. Other names are not looked up.
-fn is_plausible(name: &str) -> bool {
+fn is_plausible_name(name: &str) -> bool {
     !name.is_empty()
         && name.len() <= MAX_NAME_LEN
         && name.split('/').all(|part| !part.is_empty() && part != "." && part != "..")
@@ -117,6 +128,7 @@ pub struct RouteCache {
     state: Mutex<CacheState>,
 }
 
+/// The cached routes and the current database outage, under one lock.
 #[derive(Debug)]
 struct CacheState {
     routes: CacheGenerations,
@@ -149,14 +161,22 @@ impl RouteCache {
     pub fn new(db: Database, settings: &RouterSettings, metrics: Arc<RouterMetrics>) -> Self {
         let generation_size = settings.route_cache_capacity.div_ceil(2);
         let routes = CacheGenerations::new(generation_size);
-        Self { db, max_stale: settings.route_cache_max_stale, metrics, state: Mutex::new(CacheState { routes, down: None }) }
+        Self {
+            db,
+            max_stale: settings.route_cache_max_stale,
+            metrics,
+            state: Mutex::new(CacheState { routes, down: None }),
+        }
     }
 
     /// Resolves a repository in the database, or from the cache while the database is down.
     ///
     /// # Errors
     /// Fails if the database is down and the route is not cached or too old.
-    pub async fn resolve(&self, target: &GitRequestTarget) -> Result<Option<Arc<Route>>, DatabaseDown> {
+    pub async fn resolve(
+        &self,
+        target: &GitRequestTarget,
+    ) -> Result<Option<Arc<Route>>, DatabaseDown> {
         let now = Instant::now();
         if !self.should_query(now) {
             return self.cached(target, now).map(Some);
@@ -178,26 +198,23 @@ impl RouteCache {
     /// outage.
     async fn query(&self, target: &GitRequestTarget) -> trued_db::Result<Option<Route>> {
         match routing::resolve(&self.db, &target.name, target.bare_name()).await {
-            Err(error) if error.is_connection_lost() => routing::resolve(&self.db, &target.name, target.bare_name()).await,
+            Err(error) if error.is_connection_lost() => {
+                routing::resolve(&self.db, &target.name, target.bare_name()).await
+            }
             result => result,
         }
-    }
-
-    /// Invalidates a repository's cached route after its set of readable replicas changed.
-    pub fn invalidate(&self, name: &str) {
-        self.lock().routes.invalidate(name, Instant::now());
     }
 
     /// Returns whether reads are being served from the cache.
     #[must_use]
     pub fn is_database_down(&self) -> bool {
-        self.lock().down.is_some()
+        self.state.lock().down.is_some()
     }
 
     /// Returns an error message if the database has been down for too long to serve reads.
     #[must_use]
     pub fn unavailable_reason(&self) -> Option<String> {
-        let (since, _) = self.lock().down?;
+        let (since, _) = self.state.lock().down?;
         (since.elapsed() >= self.max_stale)
             .then(|| format!("the database has been down for more than {:?}", self.max_stale))
     }
@@ -205,7 +222,7 @@ impl RouteCache {
     /// Returns whether to query the database. During an outage only one request per interval does,
     /// and the others do not wait.
     fn should_query(&self, now: Instant) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         match &mut state.down {
             None => true,
             Some((_, last_tried)) if now >= *last_tried + RETRY_INTERVAL => {
@@ -216,12 +233,18 @@ impl RouteCache {
         }
     }
 
-    fn record_lookup(&self, target: &GitRequestTarget, found: Option<Arc<Route>>, at: Instant) -> Option<Arc<Route>> {
-        let mut state = self.lock();
+    /// Ends any outage and updates the cache with the result of a lookup that started at `at`.
+    fn record_lookup(
+        &self,
+        target: &GitRequestTarget,
+        found: Option<Arc<Route>>,
+        at: Instant,
+    ) -> Option<Arc<Route>> {
+        let mut state = self.state.lock();
         if state.down.take().is_some() {
             tracing::info!("database recovered; no longer using cached routes");
         }
-        self.metrics.database_down(false);
+        self.metrics.set_database_down(false);
         // The cache is invalidated by current name, so an entry under a former name would go stale.
         match found.as_ref().filter(|route| !target.uses_former_name(route)) {
             Some(route) => state.routes.put(&target.name, route, at),
@@ -231,28 +254,39 @@ impl RouteCache {
     }
 
     fn mark_database_down(&self, reason: &str, now: Instant) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.down.is_none() {
             tracing::warn!(reason, "database is down; serving reads from cached routes");
             state.down = Some((now, now));
         }
-        self.metrics.database_down(true);
+        self.metrics.set_database_down(true);
     }
 
     /// Returns the cached route if it is still usable.
-    pub(super) fn cached(&self, target: &GitRequestTarget, now: Instant) -> Result<Arc<Route>, DatabaseDown> {
-        self.lock().cached(target, now, self.max_stale).ok_or(DatabaseDown)
+    pub(super) fn cached(
+        &self,
+        target: &GitRequestTarget,
+        now: Instant,
+    ) -> Result<Arc<Route>, DatabaseDown> {
+        self.state.lock().cached(target, now, self.max_stale).ok_or(DatabaseDown)
     }
+}
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, CacheState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+impl RouteInvalidator for RouteCache {
+    fn invalidate(&self, name: &str) {
+        self.state.lock().routes.invalidate(name, Instant::now());
     }
 }
 
 impl CacheState {
     /// Returns a cached route if both the outage and the route's age at its start are within the
     /// limit. An older route may list a replica that has since missed pushes.
-    fn cached(&self, target: &GitRequestTarget, now: Instant, max_stale: Duration) -> Option<Arc<Route>> {
+    fn cached(
+        &self,
+        target: &GitRequestTarget,
+        now: Instant,
+        max_stale: Duration,
+    ) -> Option<Arc<Route>> {
         let since = self.down.map_or(now, |(since, _)| since);
         let entry = self.routes.get(&target.name)?;
         (now < since + max_stale && since < entry.at + max_stale).then(|| Arc::clone(&entry.route))
@@ -261,7 +295,12 @@ impl CacheState {
 
 impl CacheGenerations {
     fn new(generation_size: usize) -> Self {
-        Self { generation_size, current: HashMap::new(), previous: HashMap::new(), invalidated: VecDeque::new() }
+        Self {
+            generation_size,
+            current: HashMap::new(),
+            previous: HashMap::new(),
+            invalidated: VecDeque::new(),
+        }
     }
 
     /// Caches a route. `at` is when its lookup started.
@@ -301,7 +340,7 @@ impl CacheGenerations {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use trued_db::testing::{terminate_sessions, postgres};
+    use trued_db::testing::{postgres, terminate_sessions};
     use trued_model::id::RepositoryId;
     use trued_runtime::telemetry::metrics::Metrics;
 
@@ -318,14 +357,23 @@ mod tests {
             ("/a.git/info/refs?service=git-upload-pack", "a.git", "a", upload),
             ("/g/s/a/info/refs?service=git-upload-pack", "g/s/a", "g/s/a", upload),
             ("/a/git-upload-pack", "a", "a", GitEndpoint::Request(GitService::UploadPack)),
-            ("/a.git/git-receive-pack", "a.git", "a", GitEndpoint::Request(GitService::ReceivePack)),
+            (
+                "/a.git/git-receive-pack",
+                "a.git",
+                "a",
+                GitEndpoint::Request(GitService::ReceivePack),
+            ),
             ("/%C3%9Cber.git/HEAD", "Über.git", "Über", GitEndpoint::Dumb),
             ("/a/info/refs", "a", "a", GitEndpoint::Dumb),
             ("/a/objects/info/packs", "a", "a", GitEndpoint::Dumb),
             ("/a%2Fb/git-upload-pack", "a/b", "a/b", GitEndpoint::Request(GitService::UploadPack)),
         ] {
             let found = parse_url(address).unwrap_or_else(|| panic!("{address}"));
-            assert_eq!((found.name.as_str(), found.bare_name(), found.endpoint), (name, bare_name, endpoint), "{address}");
+            assert_eq!(
+                (found.name.as_str(), found.bare_name(), found.endpoint),
+                (name, bare_name, endpoint),
+                "{address}"
+            );
         }
     }
 
@@ -336,7 +384,9 @@ mod tests {
         let settings = crate::tests::settings();
         let route_cache = RouteCache::new(scratch.database().clone(), &settings, Arc::new(metrics));
         terminate_sessions(&scratch).await;
-        assert!(route_cache.resolve(&parse_url("/a/git-upload-pack").unwrap()).await.unwrap().is_none());
+        assert!(
+            route_cache.resolve(&parse_url("/a/git-upload-pack").unwrap()).await.unwrap().is_none()
+        );
         assert!(!route_cache.is_database_down());
         scratch.close().await;
     }
@@ -381,9 +431,16 @@ mod tests {
         {
             state.down = Some((after(down), after(down)));
             let found = state.cached(&target, after(now), Duration::from_mins(5));
-            assert_eq!(found.is_some(), expected, "down after {down} minutes, requested after {now}");
+            assert_eq!(
+                found.is_some(),
+                expected,
+                "down after {down} minutes, requested after {now}"
+            );
         }
-        assert!(state.cached(&target, cached_at, Duration::ZERO).is_none(), "a zero limit disables the cache");
+        assert!(
+            state.cached(&target, cached_at, Duration::ZERO).is_none(),
+            "a zero limit disables the cache"
+        );
     }
 
     #[test]
@@ -395,7 +452,11 @@ mod tests {
             state.cached(&target, now, Duration::from_mins(5)).map(|route| route.id.0)
         };
         state.routes.put("x", &route(1, "x"), now);
-        assert_eq!((found(&state, "x"), found(&state, "x.git")), (Some(1), None), "x.git may be another repository");
+        assert_eq!(
+            (found(&state, "x"), found(&state, "x.git")),
+            (Some(1), None),
+            "x.git may be another repository"
+        );
         state.routes.put("x.git", &route(2, "x.git"), now);
         assert_eq!((found(&state, "x"), found(&state, "x.git")), (Some(1), Some(2)));
         state.routes.put("y.git", &route(3, "y"), now);
@@ -411,7 +472,10 @@ mod tests {
         for name in ["x", "x.git", "y"] {
             cache.put(name, &route(1, name), lookup_started);
         }
-        assert!(cache.get("x").is_none() && cache.get("x.git").is_none(), "its replicas may lack the push");
+        assert!(
+            cache.get("x").is_none() && cache.get("x.git").is_none(),
+            "its replicas may lack the push"
+        );
         assert!(cache.get("y").is_some(), "y was not invalidated");
         cache.put("x", &route(1, "x"), after(2));
         assert!(cache.get("x").is_some(), "the lookup started after the invalidation");

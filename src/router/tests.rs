@@ -2,21 +2,7 @@
 
 use super::authorize::tokens::{TokenFile, digest};
 use super::authorize::{Access, Authorizer};
-use super::{Router, RouterSettings, push};
-use trued_db::scratch::ScratchDatabase;
-use trued_db::{fileservers, repositories};
-use trued_rpc::AgentClient;
-use trued_model::rng::Rng;
-use trued_model::checksum::{Checksum, ChecksumKey};
-use trued_model::fleet::ObjectFormat;
-use trued_model::grant::{Credentials, GRANT_HEADER, Component, Role};
-use trued_model::hidden_refs::HiddenRefs;
-use trued_model::id::{FileserverId, RepositoryId};
-use trued_model::wire::read::{FailureKind, FailureReport, CloneFilter, Frame, GitFailure};
-use trued_model::wire::{RpcError, RpcErrorCode};
-use trued_queue::ReconcileTrigger;
-use trued_runtime::shutdown::Shutdown;
-use trued_runtime::telemetry::metrics::Metrics;
+use super::{Router, RouterSettings};
 use axum::body::{Body, Bytes};
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
@@ -28,10 +14,27 @@ use futures::StreamExt as _;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tokio::net::TcpListener;
+use trued_db::scratch::ScratchDatabase;
+use trued_db::{fileservers, repositories};
+use trued_model::checksum::{Checksum, ChecksumKey};
+use trued_model::fleet::ObjectFormat;
+use trued_model::grant::{Component, Credentials, GRANT_HEADER, Role};
+use trued_model::hidden_refs::HiddenRefs;
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::rng::Rng;
+use trued_model::wire::read::{CloneFilter, FailureKind, FailureReport, Frame, GitFailure};
+use trued_model::wire::{RpcError, RpcErrorCode};
+use trued_queue::ReconcileTrigger;
+use trued_replication::push;
+use trued_rpc::AgentClient;
+use trued_runtime::shutdown::Shutdown;
+use trued_runtime::telemetry::metrics::Metrics;
 
 mod budget;
-mod push_metrics;
+mod cache_invalidation;
 mod failures;
+mod git_client;
+mod push_metrics;
 
 /// How a fake agent handles a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,7 +64,8 @@ struct FakeAgent {
     reports: Arc<Mutex<Vec<FailureReport>>>,
 }
 
-const MISSING_OBJECT_ERROR: &str = "0056ERR upload-pack: not our ref 0123456789012345678901234567890123456789";
+const MISSING_OBJECT_ERROR: &str =
+    "0056ERR upload-pack: not our ref 0123456789012345678901234567890123456789";
 
 fn data_frame(data: impl Into<Bytes>) -> Bytes {
     Frame::Data(data.into()).encode().concat().into()
@@ -74,14 +78,18 @@ fn git_response(output: impl Into<Bytes>, result: Result<(), FailureKind>) -> Re
 
 async fn handle_request(State(agent): State<FakeAgent>, request: Request) -> Response {
     let (parts, body) = request.into_parts();
-    let header = |name: &str| parts.headers.get(name).map_or("-", |value| value.to_str().unwrap()).to_owned();
+    let header = |name: &str| {
+        parts.headers.get(name).map_or("-", |value| value.to_str().unwrap()).to_owned()
+    };
     assert_ne!(header(GRANT_HEADER), "-", "every request must carry a grant");
     if parts.uri.path().ends_with("/read-failures") {
-        let report = serde_json::from_slice(&axum::body::to_bytes(body, 1024).await.unwrap()).unwrap();
+        let report =
+            serde_json::from_slice(&axum::body::to_bytes(body, 1024).await.unwrap()).unwrap();
         agent.reports.lock().unwrap().push(report);
         return StatusCode::NO_CONTENT.into_response();
     }
-    let summary = format!("{} {} {}", parts.method, header("git-protocol"), header("trued-filters"));
+    let summary =
+        format!("{} {} {}", parts.method, header("git-protocol"), header("trued-filters"));
     let remaining_ms: u64 = header("trued-deadline-ms").parse().expect("deadline header");
     assert!(remaining_ms <= 5_000);
     let behaviour = *agent.behaviour.lock().unwrap();
@@ -97,8 +105,12 @@ async fn handle_request(State(agent): State<FakeAgent>, request: Request) -> Res
         AgentBehaviour::OmitExit => data_frame(vec![7; 300 << 10]).into_response(),
         AgentBehaviour::Status(status) => StatusCode::from_u16(status).unwrap().into_response(),
         AgentBehaviour::Hang => std::future::pending().await,
-        AgentBehaviour::MissingObject => git_response(MISSING_OBJECT_ERROR, Err(FailureKind::Rejected)),
-        AgentBehaviour::Reject(code) => (StatusCode::CONFLICT, axum::Json(RpcError::new(code, "no"))).into_response(),
+        AgentBehaviour::MissingObject => {
+            git_response(MISSING_OBJECT_ERROR, Err(FailureKind::Rejected))
+        }
+        AgentBehaviour::Reject(code) => {
+            (StatusCode::CONFLICT, axum::Json(RpcError::new(code, "no"))).into_response()
+        }
         AgentBehaviour::BreakEarly => {
             let blocks = [Ok(data_frame("beginning")), broken()];
             Body::from_stream(futures::stream::iter(blocks)).into_response()
@@ -115,7 +127,8 @@ async fn handle_request(State(agent): State<FakeAgent>, request: Request) -> Res
                 tokio::time::sleep(Duration::from_millis(200)).await;
                 broken()
             });
-            Body::from_stream(futures::stream::once(async { Ok(large) }).chain(later)).into_response()
+            Body::from_stream(futures::stream::once(async { Ok(large) }).chain(later))
+                .into_response()
         }
     }
 }
@@ -131,7 +144,10 @@ struct Fixture {
 fn component(name: &str, number: u8, role: Role) -> (Component, String) {
     let key = SigningKey::from_bytes(&[number; 32]);
     let public_key = STANDARD.encode(key.verifying_key().as_bytes());
-    (Component { id: name.into(), name: name.into(), role, public_key }, STANDARD.encode([number; 32]))
+    (
+        Component { id: name.into(), name: name.into(), role, public_key },
+        STANDARD.encode([number; 32]),
+    )
 }
 
 async fn agent(shutdown: &Shutdown, name: &str, behaviour: AgentBehaviour) -> (FakeAgent, String) {
@@ -169,14 +185,18 @@ pub(super) fn settings() -> RouterSettings {
         send_timeout: Duration::from_secs(1),
         filters: vec![CloneFilter::BlobNone],
         auto_create_replicas: 0,
-        fill_limit: 90,
+        max_utilization: 90,
     }
 }
 
 impl Fixture {
     /// Starts agents in racks 0, 1 and so on. The router is in rack 0, so it tries the first agent
     /// first.
-    async fn start(behaviour: &[AgentBehaviour], authorizer: Authorizer, settings: RouterSettings) -> Self {
+    async fn start(
+        behaviour: &[AgentBehaviour],
+        authorizer: Authorizer,
+        settings: RouterSettings,
+    ) -> Self {
         let (shutdown, scratch) = (Shutdown::new(), ScratchDatabase::sqlite().await.unwrap());
         let db = scratch.database().clone();
         let (mut agents, mut ids): (Vec<_>, Vec<(FileserverId, i64)>) = (Vec::new(), Vec::new());
@@ -184,20 +204,34 @@ impl Fixture {
             let name = format!("fs-{n}");
             let (agent, url) = agent(&shutdown, &name, *behaviour).await;
             let (component, _) = component(&name, n + 1, Role::Agent);
-            let id = fileservers::add(&db, &name, &format!("rack-{n}"), &url, &component).await.unwrap();
+            let id =
+                fileservers::add(&db, &name, &format!("rack-{n}"), &url, &component).await.unwrap();
             fileservers::mark_countable(&db, id).await.unwrap();
             agents.push(agent);
             ids.push((id, 1));
         }
         let chosen: Vec<_> = ids.iter().map(|(id, _)| *id).collect();
         let replication_factor = u32::try_from(ids.len()).unwrap();
-        let import =
-            repositories::plan_import(&db, "team/it", ObjectFormat::Sha1, replication_factor, 1, &chosen).await.unwrap();
+        let import = repositories::plan_import(
+            &db,
+            "team/it",
+            ObjectFormat::Sha1,
+            replication_factor,
+            1,
+            &chosen,
+        )
+        .await
+        .unwrap();
         let checksum = Checksum { key: 1, sum: [7; 32] };
         repositories::finish_import(&db, import.id, &checksum, &ids).await.unwrap();
         let (component, secret_key) = component("rt-1", 99, Role::Router);
-        let credentials =
-            Credentials { fleet: "f".into(), component, secret_key, components: Vec::new(), checksum_key: None };
+        let credentials = Credentials {
+            fleet: "f".into(),
+            component,
+            secret_key,
+            components: Vec::new(),
+            checksum_key: None,
+        };
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let (metrics, router_metrics) = Metrics::with_router();
@@ -239,7 +273,8 @@ impl Fixture {
     }
 
     async fn fetch(&self, body: Vec<u8>) -> reqwest::Response {
-        let request = reqwest::Client::new().post(format!("{}/team/it.git/git-upload-pack", self.url));
+        let request =
+            reqwest::Client::new().post(format!("{}/team/it.git/git-upload-pack", self.url));
         let request = request.header("content-type", "application/x-git-upload-pack-request");
         request.header("git-protocol", "version=2:other").body(body).send().await.unwrap()
     }
@@ -274,11 +309,22 @@ async fn fails_over_before_first_byte() {
         AgentBehaviour::BreakEarly,
     ] {
         let fixture = Fixture::open(&[behaviour, AgentBehaviour::Serve]).await;
-        assert_eq!(fixture.get(REFS).await, (StatusCode::OK, "served by fs-1".into()), "{behaviour:?}");
+        assert_eq!(
+            fixture.get(REFS).await,
+            (StatusCode::OK, "served by fs-1".into()),
+            "{behaviour:?}"
+        );
         let (status, text) = status_and_body(fixture.fetch(vec![1; 3_000]).await).await;
         assert_eq!((status, text.as_str()), (StatusCode::OK, "served by fs-1"), "{behaviour:?}");
-        assert_eq!(fixture.requests(1), ["GET - blob:none 0", "POST version=2 blob:none 3000"], "{behaviour:?}");
-        assert!(fixture.metrics.text().unwrap().contains("trued_router_reads_saved_total 2"), "{behaviour:?}");
+        assert_eq!(
+            fixture.requests(1),
+            ["GET - blob:none 0", "POST version=2 blob:none 3000"],
+            "{behaviour:?}"
+        );
+        assert!(
+            fixture.metrics.text().unwrap().contains("trued_router_read_failovers_total 2"),
+            "{behaviour:?}"
+        );
         fixture.close().await;
     }
 }
@@ -304,8 +350,9 @@ async fn disconnects_client_that_stops_reading() {
     let fixture = Fixture::open(&[AgentBehaviour::Endless]).await;
     let mut stuck = fixture.fetch(vec![1]).await;
     assert!(stuck.chunk().await.unwrap().is_some());
-    let runs =
-        |count: u32| fixture.metrics.text().unwrap().contains(&format!("trued_router_reads_running {count}\n"));
+    let runs = |count: u32| {
+        fixture.metrics.text().unwrap().contains(&format!("trued_router_reads_running {count}\n"))
+    };
     assert!(runs(1));
     let ends = async {
         while !runs(0) {
@@ -319,7 +366,8 @@ async fn disconnects_client_that_stops_reading() {
 
 #[tokio::test]
 async fn forwards_git_error_when_all_replicas_reject() {
-    let fixture = Fixture::open(&[AgentBehaviour::MissingObject, AgentBehaviour::MissingObject]).await;
+    let fixture =
+        Fixture::open(&[AgentBehaviour::MissingObject, AgentBehaviour::MissingObject]).await;
     let (status, text) = status_and_body(fixture.fetch(vec![1]).await).await;
     assert_eq!((status, text.as_str()), (StatusCode::OK, MISSING_OBJECT_ERROR));
     assert_eq!((fixture.requests(0).len(), fixture.requests(1).len()), (1, 1));
@@ -332,14 +380,14 @@ async fn failure_after_first_byte_aborts_response() {
     let response = fixture.fetch(vec![1]).await;
     assert_eq!(response.status(), StatusCode::OK);
     let mut blocks = response.bytes_stream();
-    let (mut size, mut broke) = (0, false);
+    let (mut size, mut interrupted) = (0, false);
     while let Some(block) = blocks.next().await {
         match block {
             Ok(block) => size += block.len(),
-            Err(_) => broke = true,
+            Err(_) => interrupted = true,
         }
     }
-    assert!(broke && size > 128 << 10, "{size}");
+    assert!(interrupted && size > 128 << 10, "{size}");
     assert!(fixture.requests(1).is_empty(), "no retry after the first byte");
     fixture.close().await;
 }
@@ -356,7 +404,12 @@ async fn returns_retry_after_when_no_replica_is_available() {
 #[tokio::test]
 async fn rejects_requests_over_concurrency_limit() {
     let few = RouterSettings { max_concurrent_requests: 2, ..settings() };
-    let fixture = Fixture::start(&[AgentBehaviour::Hang], Authorizer::new(Some(Access::Read), None, None), few).await;
+    let fixture = Fixture::start(
+        &[AgentBehaviour::Hang],
+        Authorizer::new(Some(Access::Read), None, None),
+        few,
+    )
+    .await;
     let hanging: Vec<_> = (0..2)
         .map(|_| {
             let address = format!("{}{REFS}", fixture.url);
@@ -395,7 +448,8 @@ async fn answers_probe_without_calling_agent() {
 async fn large_request_uses_one_replica_and_full_deadline() {
     let impatient = RouterSettings { per_try_timeout: Duration::ZERO, ..settings() };
     let anonymous = Authorizer::new(Some(Access::Read), None, None);
-    let fixture = Fixture::start(&[AgentBehaviour::Serve, AgentBehaviour::Serve], anonymous, impatient).await;
+    let fixture =
+        Fixture::start(&[AgentBehaviour::Serve, AgentBehaviour::Serve], anonymous, impatient).await;
     let (status, _) = status_and_body(fixture.fetch(vec![1; 9 << 20]).await).await;
     assert_eq!(status, StatusCode::OK);
     assert_eq!(fixture.requests(0), [format!("POST version=2 blob:none {}", 9 << 20)]);
@@ -411,7 +465,12 @@ async fn forbidden_repository_looks_like_missing_one() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), format!("ci sha256:{} read other/*\n", digest("secret"))).unwrap();
     let tokens = TokenFile::open(file.path()).unwrap();
-    let fixture = Fixture::start(&[AgentBehaviour::Serve], Authorizer::new(None, Some(tokens), None), settings()).await;
+    let fixture = Fixture::start(
+        &[AgentBehaviour::Serve],
+        Authorizer::new(None, Some(tokens), None),
+        settings(),
+    )
+    .await;
     let client = reqwest::Client::new();
     let discover = async |name: &str, service: &str, secret: Option<&str>| {
         let request = client.get(format!("{}/{name}/info/refs?service={service}", fixture.url));
@@ -428,9 +487,16 @@ async fn forbidden_repository_looks_like_missing_one() {
     for service in ["git-upload-pack", "git-receive-pack"] {
         for secret in [None, Some("secret"), Some("nonsense")] {
             let existing = discover("team/it.git", service, secret).await;
-            assert_eq!(existing, discover("team/not.git", service, secret).await, "{service} {secret:?}");
-            let expected =
-                if secret == Some("secret") { StatusCode::NOT_FOUND } else { StatusCode::UNAUTHORIZED };
+            assert_eq!(
+                existing,
+                discover("team/not.git", service, secret).await,
+                "{service} {secret:?}"
+            );
+            let expected = if secret == Some("secret") {
+                StatusCode::NOT_FOUND
+            } else {
+                StatusCode::UNAUTHORIZED
+            };
             assert_eq!(existing.0, expected);
             let challenged = existing.1.iter().any(|header| header.starts_with("www-authenticate"));
             assert_eq!(challenged, expected == StatusCode::UNAUTHORIZED);
@@ -462,15 +528,27 @@ async fn rename_and_removal_take_effect_immediately() {
 #[tokio::test]
 async fn auto_create_errors_are_visible_to_git() {
     let auto_create = RouterSettings { auto_create_replicas: 3, ..settings() };
-    let fixture = Fixture::start(&[AgentBehaviour::Serve], Authorizer::new(Some(Access::Write), None, None), auto_create).await;
+    let fixture = Fixture::start(
+        &[AgentBehaviour::Serve],
+        Authorizer::new(Some(Access::Write), None, None),
+        auto_create,
+    )
+    .await;
     let discovery_path = |name: &str| format!("/{name}/info/refs?service=git-receive-pack");
     let (status, text) = fixture.get(&discovery_path("12")).await;
-    assert!(status == StatusCode::BAD_REQUEST && text.contains("invalid repository name"), "{text}");
+    assert!(
+        status == StatusCode::BAD_REQUEST && text.contains("invalid repository name"),
+        "{text}"
+    );
     let (status, text) = fixture.get(&discovery_path("team/it.git.git")).await;
-    assert!(status == StatusCode::BAD_REQUEST && text.contains("it would shadow the name"), "{text}");
+    assert!(
+        status == StatusCode::BAD_REQUEST && text.contains("it would shadow the name"),
+        "{text}"
+    );
     assert_eq!(fixture.get(&discovery_path("team/new.git")).await.0, StatusCode::OK);
     let command = format!("{} {} refs/heads/main\0report-status", "0".repeat(40), "a".repeat(40));
-    let request = reqwest::Client::new().post(format!("{}/team/new.git/git-receive-pack", fixture.url));
+    let request =
+        reqwest::Client::new().post(format!("{}/team/new.git/git-receive-pack", fixture.url));
     let request = request.header("content-type", "application/x-git-receive-pack-request");
     let body = format!("{:04x}{command}0000PACK", command.len() + 4);
     let (status, text) = status_and_body(request.body(body).send().await.unwrap()).await;
@@ -484,16 +562,28 @@ async fn a_former_name_reveals_nothing_without_access_to_the_current_name() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), format!("ci sha256:{} write team/*\n", digest("token"))).unwrap();
     let authorizer = Authorizer::new(None, Some(TokenFile::open(file.path()).unwrap()), None);
-    let fixture = Fixture::start(&[AgentBehaviour::Serve], authorizer, RouterSettings { auto_create_replicas: 1, ..settings() }).await;
+    let fixture = Fixture::start(
+        &[AgentBehaviour::Serve],
+        authorizer,
+        RouterSettings { auto_create_replicas: 1, ..settings() },
+    )
+    .await;
     repositories::rename(fixture.scratch.database(), RepositoryId(1), "secret/it").await.unwrap();
-    let client = reqwest::Client::builder().redirect(reqwest::redirect::Policy::none()).build().unwrap();
+    let client =
+        reqwest::Client::builder().redirect(reqwest::redirect::Policy::none()).build().unwrap();
     let url = format!("{}/team/it.git", fixture.url);
     for service in ["git-upload-pack", "git-receive-pack"] {
-        for (token, expected) in [("token", StatusCode::NOT_FOUND), ("wrong", StatusCode::UNAUTHORIZED)] {
+        for (token, expected) in
+            [("token", StatusCode::NOT_FOUND), ("wrong", StatusCode::UNAUTHORIZED)]
+        {
             let discovery = client.get(format!("{url}/info/refs?service={service}"));
             for request in [discovery, client.post(format!("{url}/{service}"))] {
-                let (status, body) = status_and_body(request.bearer_auth(token).send().await.unwrap()).await;
-                assert!(status == expected && !body.contains("secret"), "{service}: {status} {body}");
+                let (status, body) =
+                    status_and_body(request.bearer_auth(token).send().await.unwrap()).await;
+                assert!(
+                    status == expected && !body.contains("secret"),
+                    "{service}: {status} {body}"
+                );
             }
         }
     }
@@ -508,6 +598,9 @@ async fn lfs_endpoints_report_that_lfs_is_unsupported() {
         assert_eq!(status, StatusCode::NOT_IMPLEMENTED);
         assert!(body.starts_with(r#"{"message":"Git LFS is not supported"#), "{body}");
     }
-    assert_eq!(fixture.get("/a/info/lfs/b.git/info/refs?service=git-upload-pack").await.0, StatusCode::NOT_FOUND);
+    assert_eq!(
+        fixture.get("/a/info/lfs/b.git/info/refs?service=git-upload-pack").await.0,
+        StatusCode::NOT_FOUND
+    );
     fixture.close().await;
 }

@@ -33,19 +33,23 @@ impl RetryBudget {
     #[must_use]
     pub fn new(percent: u32, reserve: u32) -> Self {
         let max_balance = i64::from(reserve) * RETRY_COST;
-        Self { balance: AtomicI64::new(max_balance), credit_per_request: i64::from(percent), max_balance }
+        Self {
+            balance: AtomicI64::new(max_balance),
+            credit_per_request: i64::from(percent),
+            max_balance,
+        }
     }
 
     /// Credits the budget for one request.
     pub fn deposit(&self) {
-        let earned = |balance: i64| Some((balance + self.credit_per_request).min(self.max_balance));
-        let _ = self.balance.fetch_update(Ordering::Relaxed, Ordering::Relaxed, earned);
+        let credit = |balance: i64| Some((balance + self.credit_per_request).min(self.max_balance));
+        let _ = self.balance.fetch_update(Ordering::Relaxed, Ordering::Relaxed, credit);
     }
 
     /// Spends one retry. Returns `false` if the budget is exhausted.
     pub fn try_withdraw(&self) -> bool {
-        let taken = |balance: i64| (balance >= RETRY_COST).then_some(balance - RETRY_COST);
-        self.balance.fetch_update(Ordering::Relaxed, Ordering::Relaxed, taken).is_ok()
+        let debit = |balance: i64| (balance >= RETRY_COST).then_some(balance - RETRY_COST);
+        self.balance.fetch_update(Ordering::Relaxed, Ordering::Relaxed, debit).is_ok()
     }
 }
 

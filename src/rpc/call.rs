@@ -1,16 +1,16 @@
 //! A single HTTP call to an agent, with time and size limits and error decoding.
 
-use super::{CallError, CallControl, operation};
-use trued_model::grant::{Endpoint, GRANT_HEADER};
-use trued_model::wire::read::DEADLINE_HEADER;
-use trued_model::wire::{RpcError, RpcErrorCode};
-use trued_runtime::telemetry::traces;
+use super::{CallControl, CallError, operation};
 use anyhow::Context as _;
 use futures::StreamExt as _;
 use reqwest::{Method, RequestBuilder, Response};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::time::Duration;
+use trued_model::grant::{Endpoint, GRANT_HEADER};
+use trued_model::wire::read::DEADLINE_HEADER;
+use trued_model::wire::{RpcError, RpcErrorCode};
+use trued_runtime::telemetry::traces;
 
 /// Maximum response size of a short call, in bytes.
 const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
@@ -25,7 +25,7 @@ const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Builds the HTTP client for agents. It uses no proxy and follows no redirects.
-pub(super) fn client() -> anyhow::Result<reqwest::Client> {
+pub(super) fn build_client() -> anyhow::Result<reqwest::Client> {
     reqwest::Client::builder()
         .connect_timeout(CONNECT_TIMEOUT)
         .pool_idle_timeout(POOL_IDLE_TIMEOUT)
@@ -45,10 +45,16 @@ pub(super) struct AgentCall<'a> {
 }
 
 impl<'a> AgentCall<'a> {
-    pub(super) fn new(http: &reqwest::Client, agent: &'a Endpoint, grant: &str, method: Method, path: &str) -> Self {
+    pub(super) fn new(
+        http: &reqwest::Client,
+        agent: &'a Endpoint,
+        grant: &str,
+        method: Method,
+        path: &str,
+    ) -> Self {
         let url = format!("{}{path}", agent.url.trim_end_matches('/'));
         let call = Self { agent, request: http.request(method, url).header(GRANT_HEADER, grant) };
-        match traces::here() {
+        match traces::current() {
             Some(trace) => call.header(traces::HEADER, &trace.to_string()),
             None => call,
         }
@@ -82,7 +88,10 @@ impl<'a> AgentCall<'a> {
     }
 
     /// Sends the request and parses the JSON response within `timeout`.
-    pub(super) async fn send_json<T: DeserializeOwned>(self, timeout: Duration) -> Result<T, CallError> {
+    pub(super) async fn send_json<T: DeserializeOwned>(
+        self,
+        timeout: Duration,
+    ) -> Result<T, CallError> {
         let agent = self.agent;
         let bytes = with_timeout(agent, timeout, self.with_deadline(timeout).send_bytes()).await?;
         serde_json::from_slice(&bytes).map_err(|error| invalid_response(agent, &error))
@@ -92,7 +101,10 @@ impl<'a> AgentCall<'a> {
     pub(super) async fn send_for_ref_list(self, timeout: Duration) -> Result<Vec<u8>, CallError> {
         let agent = self.agent;
         let call = self.with_deadline(timeout);
-        with_timeout(agent, timeout, async move { read_body(agent, call.send().await?, MAX_REF_LIST_BYTES).await }).await
+        with_timeout(agent, timeout, async move {
+            read_body(agent, call.send().await?, MAX_REF_LIST_BYTES).await
+        })
+        .await
     }
 
     /// Sends the request and discards a successful response.
@@ -102,11 +114,15 @@ impl<'a> AgentCall<'a> {
     }
 
     /// Runs a long-running operation and returns the result from its last line.
-    pub(super) async fn send_operation<T: DeserializeOwned>(self, control: &CallControl) -> Result<T, CallError> {
+    pub(super) async fn send_operation<T: DeserializeOwned>(
+        self,
+        control: &CallControl,
+    ) -> Result<T, CallError> {
         let agent = self.agent;
         let work = async {
             // The operation may have to queue on the agent or wait for a predecessor to exit.
-            let response = with_timeout(agent, control.idle_timeout.max(START_TIMEOUT), self.send()).await?;
+            let response =
+                with_timeout(agent, control.idle_timeout.max(START_TIMEOUT), self.send()).await?;
             operation::read_result(agent, response, control).await
         };
         tokio::select! {
@@ -125,8 +141,13 @@ impl<'a> AgentCall<'a> {
 
     async fn send(self) -> Result<Response, CallError> {
         let agent = self.agent;
-        let response = self.request.send().await.map_err(|error| unreachable(agent, &error))?;
-        if response.status().is_success() { Ok(response) } else { Err(decode_error(agent, response).await) }
+        let response =
+            self.request.send().await.map_err(|error| unreachable_error(agent, &error))?;
+        if response.status().is_success() {
+            Ok(response)
+        } else {
+            Err(decode_error(agent, response).await)
+        }
     }
 }
 
@@ -135,16 +156,20 @@ async fn with_timeout<T>(
     timeout: Duration,
     work: impl Future<Output = Result<T, CallError>>,
 ) -> Result<T, CallError> {
-    tokio::time::timeout(timeout, work)
-        .await
-        .unwrap_or_else(|_| Err(CallError::TimedOut { fileserver: agent.name.clone(), after: timeout }))
+    tokio::time::timeout(timeout, work).await.unwrap_or_else(|_| {
+        Err(CallError::TimedOut { fileserver: agent.name.clone(), after: timeout })
+    })
 }
 
-async fn read_body(agent: &Endpoint, response: Response, max_bytes: usize) -> Result<Vec<u8>, CallError> {
+async fn read_body(
+    agent: &Endpoint,
+    response: Response,
+    max_bytes: usize,
+) -> Result<Vec<u8>, CallError> {
     let mut stream = response.bytes_stream();
     let mut bytes = Vec::new();
     while let Some(chunk) = stream.next().await {
-        let chunk = chunk.map_err(|error| unreachable(agent, &error))?;
+        let chunk = chunk.map_err(|error| unreachable_error(agent, &error))?;
         if bytes.len() + chunk.len() > max_bytes {
             return Err(invalid_response(agent, &format!("body exceeds {max_bytes} bytes")));
         }
@@ -160,16 +185,21 @@ async fn decode_error(agent: &Endpoint, response: Response) -> CallError {
     match read_body(agent, response, MAX_RESPONSE_BYTES).await {
         Err(error) => error,
         Ok(bytes) => match serde_json::from_slice::<RpcError>(&bytes) {
-            Ok(decode_error) => decode_error.into(),
+            Ok(rejection) => rejection.into(),
             Err(_) if status.is_server_error() => {
-                RpcError::new(RpcErrorCode::Failed, format!("{} returned {status}", agent.name)).into()
+                RpcError::new(RpcErrorCode::Failed, format!("{} returned {status}", agent.name))
+                    .into()
             }
             Err(_) => invalid_response(agent, &format!("unexpected status {status}")),
         },
     }
 }
 
-pub(super) fn unreachable(agent: &Endpoint, error: &(dyn std::error::Error + 'static)) -> CallError {
+/// Wraps a connection error, including the messages of its sources.
+pub(super) fn unreachable_error(
+    agent: &Endpoint,
+    error: &(dyn std::error::Error + 'static),
+) -> CallError {
     let mut reason = error.to_string();
     let mut source = error.source();
     while let Some(inner) = source {

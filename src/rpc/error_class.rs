@@ -24,8 +24,12 @@ impl CallError {
             Self::InvalidResponse { .. } => ErrorClass::Failover,
             Self::Cancelled => ErrorClass::Fatal,
             Self::Rejected(rejection) => match rejection.code {
-                RpcErrorCode::Busy | RpcErrorCode::Cancelled | RpcErrorCode::Failed => ErrorClass::Retry,
-                RpcErrorCode::BadRequest | RpcErrorCode::Rejected | RpcErrorCode::Expired => ErrorClass::Fatal,
+                RpcErrorCode::Busy | RpcErrorCode::Cancelled | RpcErrorCode::Failed => {
+                    ErrorClass::Retry
+                }
+                RpcErrorCode::BadRequest | RpcErrorCode::Rejected | RpcErrorCode::Expired => {
+                    ErrorClass::Fatal
+                }
                 _ => ErrorClass::Failover,
             },
         }
@@ -66,13 +70,22 @@ mod tests {
 
     #[test]
     fn replica_errors_are_not_fileserver_faults() {
-        for code in [RpcErrorCode::NotFound, RpcErrorCode::Corrupt, RpcErrorCode::Busy, RpcErrorCode::Forbidden] {
+        for code in [
+            RpcErrorCode::NotFound,
+            RpcErrorCode::Corrupt,
+            RpcErrorCode::Busy,
+            RpcErrorCode::Forbidden,
+        ] {
             assert!(!rejected(code).is_fileserver_fault(), "{code}");
             assert_ne!(rejected(code).class(), ErrorClass::Fatal, "{code}");
         }
-        let timed_out = CallError::TimedOut { fileserver: "fs".into(), after: std::time::Duration::ZERO };
+        let timed_out =
+            CallError::TimedOut { fileserver: "fs".into(), after: std::time::Duration::ZERO };
         assert!(timed_out.is_fileserver_fault() && timed_out.class() == ErrorClass::Retry);
-        assert!(rejected(RpcErrorCode::Failed).is_fileserver_fault(), "a git failure should count against the fileserver");
+        assert!(
+            rejected(RpcErrorCode::Failed).is_fileserver_fault(),
+            "a git failure should count against the fileserver"
+        );
     }
 
     #[test]

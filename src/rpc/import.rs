@@ -3,20 +3,21 @@
 
 use super::call::{self, AgentCall};
 use super::{AgentClient, CallError, DISK_SCAN_TIMEOUT, GrantSpec};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use futures::{Stream, StreamExt as _};
+use parking_lot::Mutex;
+use reqwest::Method;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
 use trued_model::checksum::RefTarget;
 use trued_model::fleet::ObjectFormat;
 use trued_model::grant::{Action, Endpoint};
 use trued_model::id::RepositoryId;
 use trued_model::push::INITIAL_HEAD;
-use trued_model::wire::{ReplicaIdentity, ImportResponse, ImportRequest, PackResponse};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use bytes::Bytes;
-use futures::{Stream, StreamExt as _};
-use reqwest::Method;
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
-use tokio::time::Instant;
+use trued_model::wire::{ImportRequest, ImportResponse, PackResponse, ReplicaIdentity};
 
 /// Minimum assumed indexing rate in bytes per second. Determines how long an agent may take after
 /// the last byte of a pack.
@@ -36,7 +37,7 @@ impl Importer {
     /// # Errors
     /// Fails if the HTTP client cannot be created.
     pub fn new() -> anyhow::Result<Self> {
-        Ok(Self { http: call::client()? })
+        Ok(Self { http: call::build_client()? })
     }
 
     /// Streams a pack to an agent's staging directory. Times out if the agent reads nothing for
@@ -54,12 +55,16 @@ impl Importer {
         idle_timeout: Duration,
     ) -> Result<PackResponse, CallError> {
         let path = format!("/v1/repositories/{id}/import/pack?object_format={object_format}");
-        let progress = Arc::new(Mutex::new(UploadProgress { last_read: Some(Instant::now()), bytes: 0, ended: false }));
+        let progress = Arc::new(Mutex::new(UploadProgress {
+            last_read: Some(Instant::now()),
+            bytes: 0,
+            ended: false,
+        }));
         let body = reqwest::Body::wrap_stream(track_progress(pack, Arc::clone(&progress)));
         let call = AgentCall::new(&self.http, agent, grant, Method::PUT, &path).body(body);
         tokio::select! {
             response = call.send_bytes() => serde_json::from_slice(&response?).map_err(|error| call::invalid_response(agent, &error)),
-            after = stalled(&progress, idle_timeout) => Err(CallError::TimedOut { fileserver: agent.name.clone(), after }),
+            after = wait_for_stall(&progress, idle_timeout) => Err(CallError::TimedOut { fileserver: agent.name.clone(), after }),
         }
     }
 
@@ -75,7 +80,10 @@ impl Importer {
         request: &ImportRequest,
     ) -> Result<ImportResponse, CallError> {
         let path = format!("/v1/repositories/{id}/import");
-        AgentCall::new(&self.http, agent, grant, Method::POST, &path).json(request).send_json(FINISH_TIMEOUT).await
+        AgentCall::new(&self.http, agent, grant, Method::POST, &path)
+            .json(request)
+            .send_json(FINISH_TIMEOUT)
+            .await
     }
 }
 
@@ -93,13 +101,22 @@ impl AgentClient {
         object_format: ObjectFormat,
         replication_factor: u32,
     ) -> Result<ImportResponse, CallError> {
-        let identity = ReplicaIdentity { repository: id, name: name.to_owned(), object_format, replication_factor, version: 1 };
-        let references = STANDARD.encode(format!("HEAD ref:{INITIAL_HEAD}\n"));
-        let request = ImportRequest { identity, head: RefTarget::Symbolic(INITIAL_HEAD.to_owned()), refs: references };
+        let identity = ReplicaIdentity {
+            repository: id,
+            name: name.to_owned(),
+            object_format,
+            replication_factor,
+            version: 1,
+        };
+        let refs = STANDARD.encode(format!("HEAD ref:{INITIAL_HEAD}\n"));
+        let request =
+            ImportRequest { identity, head: RefTarget::Symbolic(INITIAL_HEAD.to_owned()), refs };
         let path = format!("/v1/repositories/{id}/import");
         self.with_retries(|| {
             let grant = self.sign(agent, &GrantSpec::new(Action::Import, Some(id)));
-            self.call(agent, &grant, Method::POST, &path).json(&request).send_json(DISK_SCAN_TIMEOUT)
+            self.call(agent, &grant, Method::POST, &path)
+                .json(&request)
+                .send_json(DISK_SCAN_TIMEOUT)
         })
         .await
     }
@@ -116,12 +133,15 @@ struct UploadProgress {
 type SharedProgress = Arc<Mutex<UploadProgress>>;
 
 fn with_progress<T>(progress: &SharedProgress, update: impl FnOnce(&mut UploadProgress) -> T) -> T {
-    update(&mut progress.lock().unwrap_or_else(PoisonError::into_inner))
+    update(&mut progress.lock())
 }
 
 /// Wraps the pack stream to track progress. A poll for the next chunk means that the agent consumed
 /// the previous one.
-fn track_progress(pack: reqwest::Body, progress: SharedProgress) -> impl Stream<Item = Result<Bytes, axum::Error>> {
+fn track_progress(
+    pack: reqwest::Body,
+    progress: SharedProgress,
+) -> impl Stream<Item = Result<Bytes, axum::Error>> {
     let stream = axum::body::Body::new(pack).into_data_stream();
     futures::stream::unfold((stream, progress), |(mut stream, progress)| async move {
         with_progress(&progress, |progress| progress.last_read = None);
@@ -138,11 +158,14 @@ fn track_progress(pack: reqwest::Body, progress: SharedProgress) -> impl Stream<
 }
 
 /// Completes when the agent has read nothing for too long. Returns the timeout that expired.
-async fn stalled(progress: &SharedProgress, idle_timeout: Duration) -> Duration {
+async fn wait_for_stall(progress: &SharedProgress, idle_timeout: Duration) -> Duration {
     loop {
         let (last_read, allowed) = with_progress(progress, |progress| {
             let indexing = Duration::from_secs(progress.bytes / MIN_INDEX_BYTES_PER_SECOND);
-            (progress.last_read, if progress.ended { idle_timeout + indexing } else { idle_timeout })
+            (
+                progress.last_read,
+                if progress.ended { idle_timeout + indexing } else { idle_timeout },
+            )
         });
         match last_read {
             None => tokio::time::sleep(idle_timeout).await,

@@ -5,8 +5,6 @@
 //! and, for changes, one epoch. Long-running calls have an idle timeout but no overall limit.
 //! Disconnecting cancels the operation on the agent.
 
-mod retry;
-mod removal;
 pub mod budget;
 mod call;
 mod error_class;
@@ -14,30 +12,31 @@ mod import;
 mod operation;
 mod push;
 mod read;
-mod refs;
-mod stall;
+mod removal;
+mod retry;
 
 pub use error_class::ErrorClass;
 pub use import::Importer;
+pub use operation::stalled;
 pub use push::PushedObjects;
 pub use read::{Frames, GitReadOptions};
-pub use stall::stalled;
 
-use trued_runtime::clock;
-use trued_model::Millis;
-use trued_model::contents::{ContentsPage, EpochsResponse, RemovalMarker};
-use trued_model::grant::{Action, Endpoint, Credentials, Grant};
-use trued_model::id::RepositoryId;
-use trued_model::wire::{
-    ChecksumResponse, ChecksumRequest, CopyResponse, ReplicaIdentity, InventoryPage, TrustedComponents, OperationProgress, RpcError,
-    RepackResponse, ReplicateRequest, ResyncRequest, SalvageRequest, AgentStatus, VerifyResponse,
-};
 use anyhow::Context as _;
 use call::AgentCall;
 use reqwest::Method;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
+use trued_model::DurationMs;
+use trued_model::contents::{ContentsPage, EpochsResponse, RemovalMarker};
+use trued_model::grant::{Action, Credentials, Endpoint, Grant};
+use trued_model::id::RepositoryId;
+use trued_model::wire::{
+    AgentStatus, ChecksumRequest, ChecksumResponse, CopyResponse, InventoryPage, OperationProgress,
+    RepackResponse, ReplicaIdentity, ReplicateRequest, ResyncRequest, RpcError, SalvageRequest,
+    TrustedComponents, VerifyResponse,
+};
+use trued_runtime::clock;
 
 /// The reason an RPC to an agent failed.
 #[derive(Debug, thiserror::Error)]
@@ -75,9 +74,9 @@ pub enum CallError {
 }
 
 /// Lifetime of a grant for a short call. Covers the call and some clock skew.
-const SHORT_GRANT_TTL: Millis = 60_000;
+const SHORT_GRANT_TTL: DurationMs = 60_000;
 /// Lifetime of a grant for a transfer, which presents it to the source again for every file.
-const LONG_GRANT_TTL: Millis = 12 * 60 * 60 * 1000;
+const LONG_GRANT_TTL: DurationMs = 12 * 60 * 60 * 1000;
 /// Timeout for short calls.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for calls that measure a replica's size, such as quarantining.
@@ -99,7 +98,7 @@ pub struct AgentClient {
 
 impl std::fmt::Debug for AgentClient {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Agents {{ fleet: {}, part: {}, key: … }}", self.fleet, self.component)
+        write!(f, "AgentClient {{ fleet: {}, component: {}, key: … }}", self.fleet, self.component)
     }
 }
 
@@ -109,7 +108,7 @@ struct GrantSpec<'a> {
     repository: Option<RepositoryId>,
     source: Option<&'a Endpoint>,
     epoch: Option<i64>,
-    ttl: Millis,
+    ttl: DurationMs,
 }
 
 impl GrantSpec<'_> {
@@ -118,13 +117,13 @@ impl GrantSpec<'_> {
     }
 }
 
-/// Controls one long-running call. The call ends when `cancel` is cancelled or no line arrives
-/// within `idle_timeout`.
+/// Controls one long-running call. The call ends when `cancel` is cancelled or no progress message
+/// arrives within `idle_timeout`.
 #[derive(Debug, Clone)]
 pub struct CallControl {
     /// Cancels the call and the operation on the agent.
     pub cancel: CancellationToken,
-    /// Maximum time between lines once the response has started.
+    /// Maximum time between progress messages once the response has started.
     pub idle_timeout: Duration,
     /// Receives the latest progress update.
     pub progress: tokio::sync::watch::Sender<Option<OperationProgress>>,
@@ -136,9 +135,10 @@ impl AgentClient {
     /// # Errors
     /// Fails if the secret key is invalid.
     pub fn new(credentials: &Credentials) -> anyhow::Result<Self> {
-        let key = credentials.signing_key().context("invalid secret key in the credentials file")?;
+        let key =
+            credentials.signing_key().context("invalid secret key in the credentials file")?;
         Ok(Self {
-            http: call::client()?,
+            http: call::build_client()?,
             fleet: credentials.fleet.as_str().into(),
             component: credentials.component.id.as_str().into(),
             key: Arc::new(key),
@@ -164,7 +164,11 @@ impl AgentClient {
     ///
     /// # Errors
     /// See [`CallError`].
-    pub async fn status(&self, agent: &Endpoint, timeout: Duration) -> Result<AgentStatus, CallError> {
+    pub async fn status(
+        &self,
+        agent: &Endpoint,
+        timeout: Duration,
+    ) -> Result<AgentStatus, CallError> {
         let grant = self.sign(agent, &GrantSpec::new(Action::Observe, None));
         self.call(agent, &grant, Method::GET, "/v1/status").send_json(timeout).await
     }
@@ -173,12 +177,21 @@ impl AgentClient {
     ///
     /// # Errors
     /// See [`CallError`].
-    pub async fn put_components(&self, agent: &Endpoint, components: &TrustedComponents) -> Result<(), CallError> {
+    pub async fn put_components(
+        &self,
+        agent: &Endpoint,
+        components: &TrustedComponents,
+    ) -> Result<(), CallError> {
         let grant = self.sign(agent, &GrantSpec::new(Action::Configure, None));
-        self.call(agent, &grant, Method::PUT, "/v1/parts").json(components).send_discarding(SHORT_TIMEOUT).await
+        self.call(agent, &grant, Method::PUT, "/v1/parts")
+            .json(components)
+            .send_discarding(SHORT_TIMEOUT)
+            .await
     }
 
-    /// Fetches one page of the inventory.
+    /// Fetches one page of the agent's in-memory inventory: the entries that changed after
+    /// generation `since`, with IDs above `after`. Unlike [`Self::contents`], this reads nothing
+    /// from disk.
     ///
     /// # Errors
     /// See [`CallError`].
@@ -194,8 +207,8 @@ impl AgentClient {
         self.call(agent, &grant, Method::GET, &path).send_json(SHORT_TIMEOUT).await
     }
 
-    /// Fetches a replica's checksum after fencing. No epoch is needed, because only the fence
-    /// changes.
+    /// Fetches a replica's checksum after setting the request's push fence, if any. The grant needs
+    /// no attempt epoch, because the replica is not modified.
     ///
     /// # Errors
     /// See [`CallError`].
@@ -225,10 +238,16 @@ impl AgentClient {
         request: &ChecksumRequest,
         control: &CallControl,
     ) -> Result<VerifyResponse, CallError> {
-        let spec =
-            GrantSpec { epoch: Some(epoch), ttl: LONG_GRANT_TTL, ..GrantSpec::new(Action::Verify, Some(id)) };
+        let spec = GrantSpec {
+            epoch: Some(epoch),
+            ttl: LONG_GRANT_TTL,
+            ..GrantSpec::new(Action::Verify, Some(id))
+        };
         let path = format!("/v1/repositories/{id}/verify");
-        self.call(agent, &self.sign(agent, &spec), Method::POST, &path).json(request).send_operation(control).await
+        self.call(agent, &self.sign(agent, &spec), Method::POST, &path)
+            .json(request)
+            .send_operation(control)
+            .await
     }
 
     /// Fetches the agent's list of trusted components.
@@ -240,7 +259,9 @@ impl AgentClient {
         self.call(agent, &grant, Method::GET, "/v1/parts").send_json(SHORT_TIMEOUT).await
     }
 
-    /// Fetches one page of the replicas on the agent's disk.
+    /// Fetches one page of the replicas with IDs above `after`, each with its identity, checksum
+    /// and epochs. The agent reads these from disk, so this is much slower than
+    /// [`Self::inventory`].
     ///
     /// # Errors
     /// See [`CallError`].
@@ -259,7 +280,11 @@ impl AgentClient {
     ///
     /// # Errors
     /// See [`CallError`].
-    pub async fn epochs(&self, agent: &Endpoint, id: RepositoryId) -> Result<EpochsResponse, CallError> {
+    pub async fn epochs(
+        &self,
+        agent: &Endpoint,
+        id: RepositoryId,
+    ) -> Result<EpochsResponse, CallError> {
         let path = format!("/v1/repositories/{id}/epochs");
         self.with_retries(|| {
             let grant = self.sign(agent, &GrantSpec::new(Action::Observe, Some(id)));
@@ -272,11 +297,19 @@ impl AgentClient {
     ///
     /// # Errors
     /// See [`CallError`].
-    pub async fn put_identity(&self, agent: &Endpoint, epoch: i64, identity: &ReplicaIdentity) -> Result<(), CallError> {
+    pub async fn put_identity(
+        &self,
+        agent: &Endpoint,
+        epoch: i64,
+        identity: &ReplicaIdentity,
+    ) -> Result<(), CallError> {
         let id = identity.repository;
         let spec = GrantSpec { epoch: Some(epoch), ..GrantSpec::new(Action::Repair, Some(id)) };
         let path = format!("/v1/repositories/{id}/identity");
-        self.call(agent, &self.sign(agent, &spec), Method::PUT, &path).json(identity).send_discarding(SHORT_TIMEOUT).await
+        self.call(agent, &self.sign(agent, &spec), Method::PUT, &path)
+            .json(identity)
+            .send_discarding(SHORT_TIMEOUT)
+            .await
     }
 
     /// Stores a removal marker next to a replica.
@@ -291,7 +324,10 @@ impl AgentClient {
     ) -> Result<(), CallError> {
         let spec = GrantSpec::new(Action::Configure, Some(id));
         let path = format!("/v1/repositories/{id}/removal");
-        self.call(agent, &self.sign(agent, &spec), Method::PUT, &path).json(marker).send_discarding(SHORT_TIMEOUT).await
+        self.call(agent, &self.sign(agent, &spec), Method::PUT, &path)
+            .json(marker)
+            .send_discarding(SHORT_TIMEOUT)
+            .await
     }
 
     /// Checks every object of a replica at low priority. This can take hours.
@@ -306,10 +342,16 @@ impl AgentClient {
         request: &ChecksumRequest,
         control: &CallControl,
     ) -> Result<VerifyResponse, CallError> {
-        let spec =
-            GrantSpec { epoch: Some(epoch), ttl: LONG_GRANT_TTL, ..GrantSpec::new(Action::Verify, Some(id)) };
+        let spec = GrantSpec {
+            epoch: Some(epoch),
+            ttl: LONG_GRANT_TTL,
+            ..GrantSpec::new(Action::Verify, Some(id))
+        };
         let path = format!("/v1/repositories/{id}/scrub");
-        self.call(agent, &self.sign(agent, &spec), Method::POST, &path).json(request).send_operation(control).await
+        self.call(agent, &self.sign(agent, &spec), Method::POST, &path)
+            .json(request)
+            .send_operation(control)
+            .await
     }
 
     /// Repacks a replica.
@@ -325,7 +367,9 @@ impl AgentClient {
     ) -> Result<RepackResponse, CallError> {
         let spec = GrantSpec { epoch: Some(epoch), ..GrantSpec::new(Action::Repair, Some(id)) };
         let path = format!("/v1/repositories/{id}/repack");
-        self.call(agent, &self.sign(agent, &spec), Method::POST, &path).send_operation(control).await
+        self.call(agent, &self.sign(agent, &spec), Method::POST, &path)
+            .send_operation(control)
+            .await
     }
 
     /// Updates a replica to match `source`.
@@ -349,7 +393,13 @@ impl AgentClient {
     /// Signs a grant that lets `agent` read a repository from `source`, for
     /// [`SalvageRequest::source_grants`].
     #[must_use]
-    pub fn source_grant(&self, agent: &Endpoint, source: &Endpoint, id: RepositoryId, epoch: i64) -> String {
+    pub fn source_grant(
+        &self,
+        agent: &Endpoint,
+        source: &Endpoint,
+        id: RepositoryId,
+        epoch: i64,
+    ) -> String {
         self.sign(agent, &transfer_grant(source, id, epoch))
     }
 
@@ -365,7 +415,10 @@ impl AgentClient {
         control: &CallControl,
     ) -> Result<CopyResponse, CallError> {
         let id = request.identity.repository;
-        let grant = self.sign(agent, &GrantSpec { epoch: Some(epoch), ..GrantSpec::new(Action::Repair, Some(id)) });
+        let grant = self.sign(
+            agent,
+            &GrantSpec { epoch: Some(epoch), ..GrantSpec::new(Action::Repair, Some(id)) },
+        );
         let path = format!("/v1/repositories/{id}/salvage");
         self.call(agent, &grant, Method::POST, &path).json(request).send_operation(control).await
     }
@@ -388,10 +441,17 @@ impl AgentClient {
         self.call(agent, &grant, Method::POST, &path).json(request).send_operation(control).await
     }
 
-    fn call<'a>(&'a self, agent: &'a Endpoint, grant: &str, method: Method, path: &str) -> AgentCall<'a> {
+    fn call<'a>(
+        &'a self,
+        agent: &'a Endpoint,
+        grant: &str,
+        method: Method,
+        path: &str,
+    ) -> AgentCall<'a> {
         AgentCall::new(&self.http, agent, grant, method, path)
     }
 
+    /// Returns an encoded grant for `agent` that expires `spec.ttl` from now.
     fn sign(&self, agent: &Endpoint, spec: &GrantSpec<'_>) -> String {
         let grant = Grant {
             fleet: self.fleet.to_string(),
@@ -407,6 +467,7 @@ impl AgentClient {
     }
 }
 
+/// Describes a repair grant that also lets its destination read from `source`.
 const fn transfer_grant(source: &Endpoint, id: RepositoryId, epoch: i64) -> GrantSpec<'_> {
     GrantSpec {
         action: Action::Repair,

@@ -3,20 +3,20 @@
 //! Each takes its timeout as an argument, and none is retried here. A prepare or catch-up without a
 //! response may still have taken effect. A finish is idempotent, so callers may repeat it.
 
-use super::{AgentClient, CallError, LONG_GRANT_TTL, SHORT_GRANT_TTL, CallControl, GrantSpec};
-use trued_runtime::body::ByteStream;
-use trued_model::Millis;
-use trued_model::grant::{Action, Endpoint, GRANT_HEADER};
-use trued_model::id::RepositoryId;
-use trued_model::wire::push::{
-    FenceResponse, FenceRequest, FinishResponse, FinishRequest, IngestResponse, IngestRequest, PrepareRequest,
-    IngestResult, Vote,
-};
-use trued_model::wire::{CopyResponse, ResyncRequest};
+use super::{AgentClient, CallControl, CallError, GrantSpec, LONG_GRANT_TTL, SHORT_GRANT_TTL};
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use reqwest::Method;
 use std::time::Duration;
+use trued_model::DurationMs;
+use trued_model::grant::{Action, Endpoint, GRANT_HEADER};
+use trued_model::id::RepositoryId;
+use trued_model::wire::push::{
+    FenceRequest, FenceResponse, FinishRequest, FinishResponse, IngestRequest, IngestResponse,
+    IngestResult, PrepareRequest, Vote,
+};
+use trued_model::wire::{CopyResponse, ResyncRequest};
+use trued_runtime::body::ByteStream;
 
 /// Read access to the objects of an uncommitted push.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
@@ -95,10 +95,13 @@ impl AgentClient {
         ingest: &str,
         lifetime: Duration,
     ) -> PushedObjects {
-        let ttl = Millis::try_from(lifetime.as_millis()).unwrap_or(SHORT_GRANT_TTL);
+        let ttl = DurationMs::try_from(lifetime.as_millis()).unwrap_or(SHORT_GRANT_TTL);
         let grant = self.sign(agent, &GrantSpec { ttl, ..GrantSpec::new(Action::Read, Some(id)) });
         PushedObjects {
-            url: format!("{}/v1/repositories/{id}/pushes/{ingest}/git", agent.url.trim_end_matches('/')),
+            url: format!(
+                "{}/v1/repositories/{id}/pushes/{ingest}/git",
+                agent.url.trim_end_matches('/')
+            ),
             header: format!("{GRANT_HEADER}: {grant}"),
         }
     }
@@ -117,7 +120,10 @@ impl AgentClient {
         timeout: Duration,
     ) -> Result<Vote, CallError> {
         let path = format!("/v1/repositories/{id}/pushes/{ingest}/prepare");
-        self.call(agent, &self.push_grant(agent, id, epoch), Method::POST, &path).json(request).send_json(timeout).await
+        self.call(agent, &self.push_grant(agent, id, epoch), Method::POST, &path)
+            .json(request)
+            .send_json(timeout)
+            .await
     }
 
     /// Commits or aborts a prepared push. A change reported as committed is durable.
@@ -135,7 +141,10 @@ impl AgentClient {
         timeout: Duration,
     ) -> Result<FinishResponse, CallError> {
         let path = format!("/v1/repositories/{id}/pushes/{ingest}/finish");
-        self.call(agent, &self.push_grant(agent, id, epoch), Method::POST, &path).json(request).send_json(timeout).await
+        self.call(agent, &self.push_grant(agent, id, epoch), Method::POST, &path)
+            .json(request)
+            .send_json(timeout)
+            .await
     }
 
     /// Discards a push that has not been prepared.
@@ -168,9 +177,13 @@ impl AgentClient {
         request: &FenceRequest,
         timeout: Duration,
     ) -> Result<FenceResponse, CallError> {
-        let spec = GrantSpec { epoch: Some(epoch), ..GrantSpec::new(Action::RecoverPush, Some(id)) };
+        let spec =
+            GrantSpec { epoch: Some(epoch), ..GrantSpec::new(Action::RecoverPush, Some(id)) };
         let path = format!("/v1/repositories/{id}/fence");
-        self.call(agent, &self.sign(agent, &spec), Method::POST, &path).json(request).send_json(timeout).await
+        self.call(agent, &self.sign(agent, &spec), Method::POST, &path)
+            .json(request)
+            .send_json(timeout)
+            .await
     }
 
     /// Updates a fenced replica to match `source`, under the recovery epoch.
@@ -194,10 +207,16 @@ impl AgentClient {
             ttl: LONG_GRANT_TTL,
         };
         let path = format!("/v1/repositories/{id}/bring");
-        self.call(agent, &self.sign(agent, &spec), Method::POST, &path).json(request).send_operation(control).await
+        self.call(agent, &self.sign(agent, &spec), Method::POST, &path)
+            .json(request)
+            .send_operation(control)
+            .await
     }
 
     fn push_grant(&self, agent: &Endpoint, id: RepositoryId, epoch: i64) -> String {
-        self.sign(agent, &GrantSpec { epoch: Some(epoch), ..GrantSpec::new(Action::Push, Some(id)) })
+        self.sign(
+            agent,
+            &GrantSpec { epoch: Some(epoch), ..GrantSpec::new(Action::Push, Some(id)) },
+        )
     }
 }

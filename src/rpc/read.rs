@@ -1,20 +1,24 @@
-//! Git smart HTTP reads from a router to an agent. The timeout covers only the start of the
-//! streamed response.
+//! Calls that read a replica: Git smart HTTP, ref lists and reports of failed reads.
 
-use super::call::{unreachable, invalid_response};
-use super::{AgentClient, CallError, SHORT_TIMEOUT, GrantSpec};
+use std::time::Duration;
+
+use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
+use reqwest::Method;
+use tokio::io::{AsyncRead, AsyncReadExt as _};
+use tokio_util::io::StreamReader;
+use trued_model::fleet::ObjectFormat;
 use trued_model::grant::{Action, Endpoint};
 use trued_model::hidden_refs::HiddenRefs;
 use trued_model::id::RepositoryId;
+use trued_model::push::RefListing;
 use trued_model::wire::read::{
-    FILTERS_HEADER, FRAMED_HEADER, FailureReport, CloneFilter, Frame, HIDE_REFS_HEADER, ROUTER_CLOSES_AFTER,
-    ReadService,
+    CloneFilter, FILTERS_HEADER, FRAMED_HEADER, FailureReport, Frame, HIDE_REFS_HEADER,
+    ROUTER_CLOSES_AFTER, ReadService,
 };
-use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
-use reqwest::Method;
-use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncReadExt as _};
-use tokio_util::io::StreamReader;
+
+use super::call::{invalid_response, unreachable_error};
+use super::{AgentClient, CallError, GrantSpec, SHORT_TIMEOUT};
+use crate::call;
 
 /// How long to wait for the end of the HTTP body after the exit frame, so that the connection can
 /// be reused.
@@ -74,7 +78,7 @@ impl AgentClient {
             call = call.body(body);
         }
         let response = call.send_streaming(timeout).await?;
-        Ok(frames(
+        Ok(decode_frames(
             agent.clone(),
             StreamReader::new(response.bytes_stream().map_err(std::io::Error::other).boxed()),
         ))
@@ -92,11 +96,15 @@ impl AgentClient {
     ) -> Result<(), CallError> {
         let grant = self.sign(agent, &GrantSpec::new(Action::Read, Some(id)));
         let path = format!("/v1/repositories/{id}/read-failures");
-        self.call(agent, &grant, Method::POST, &path).json(&report).send_discarding(SHORT_TIMEOUT).await
+        self.call(agent, &grant, Method::POST, &path)
+            .json(&report)
+            .send_discarding(SHORT_TIMEOUT)
+            .await
     }
 }
 
-fn frames(agent: Endpoint, body: impl AsyncRead + Unpin + Send + 'static) -> Frames {
+/// Splits a response body into frames, up to and including the exit frame.
+fn decode_frames(agent: Endpoint, body: impl AsyncRead + Unpin + Send + 'static) -> Frames {
     futures::stream::try_unfold(Some((agent, body, 0_usize)), |state| async move {
         let Some((agent, mut body, received)) = state else { return Ok(None) };
         let frame = read_frame(&agent, &mut body).await?;
@@ -112,12 +120,36 @@ fn frames(agent: Endpoint, body: impl AsyncRead + Unpin + Send + 'static) -> Fra
     .boxed()
 }
 
-async fn read_frame(agent: &Endpoint, body: &mut (impl AsyncRead + Unpin)) -> Result<Frame, CallError> {
-    let broken = |error: std::io::Error| unreachable(agent, &error);
+async fn read_frame(
+    agent: &Endpoint,
+    body: &mut (impl AsyncRead + Unpin),
+) -> Result<Frame, CallError> {
+    let broken = |error: std::io::Error| unreachable_error(agent, &error);
     let invalid = || invalid_response(agent, &"invalid response frame");
     let tag = body.read_u8().await.map_err(broken)?;
     let length = usize::try_from(body.read_u64().await.map_err(broken)?).ok();
-    let mut payload = vec![0; length.filter(|length| *length <= Frame::MAX_PAYLOAD).ok_or_else(invalid)?];
+    let mut payload =
+        vec![0; length.filter(|length| *length <= Frame::MAX_PAYLOAD).ok_or_else(invalid)?];
     body.read_exact(&mut payload).await.map_err(broken)?;
     Frame::decode(tag, payload.into()).ok_or_else(invalid)
+}
+
+impl AgentClient {
+    /// Fetches HEAD and all refs of a replica within `timeout`. The caller compares their checksum
+    /// to tell whether they are authoritative.
+    ///
+    /// # Errors
+    /// See [`CallError`].
+    pub async fn list_refs(
+        &self,
+        agent: &Endpoint,
+        id: RepositoryId,
+        format: ObjectFormat,
+        timeout: Duration,
+    ) -> Result<RefListing, CallError> {
+        let grant = self.sign(agent, &GrantSpec::new(Action::Read, Some(id)));
+        let path = format!("/v1/repositories/{id}/references");
+        let text = self.call(agent, &grant, Method::GET, &path).send_for_ref_list(timeout).await?;
+        RefListing::parse(&text, format).map_err(|error| call::invalid_response(agent, &error))
+    }
 }

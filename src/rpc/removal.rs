@@ -1,10 +1,12 @@
 //! Calls that quarantine or delete replicas.
 
-use super::{AgentClient, CallError, DISK_SCAN_TIMEOUT, SHORT_TIMEOUT, CallControl, GrantSpec};
+use super::{AgentClient, CallControl, CallError, DISK_SCAN_TIMEOUT, GrantSpec, SHORT_TIMEOUT};
+use reqwest::Method;
 use trued_model::grant::{Action, Endpoint};
 use trued_model::id::RepositoryId;
-use trued_model::wire::{PurgeResponse, PurgeRequest, QuarantineResponse, QuarantinePage, QuarantineRequest};
-use reqwest::Method;
+use trued_model::wire::{
+    PurgeRequest, PurgeResponse, QuarantinePage, QuarantineRequest, QuarantineResponse,
+};
 
 impl AgentClient {
     /// Moves a replica into quarantine.
@@ -20,7 +22,10 @@ impl AgentClient {
     ) -> Result<QuarantineResponse, CallError> {
         let spec = GrantSpec { epoch: Some(epoch), ..GrantSpec::new(Action::Repair, Some(id)) };
         let path = format!("/v1/repositories/{id}/quarantine");
-        self.call(agent, &self.sign(agent, &spec), Method::POST, &path).json(request).send_json(DISK_SCAN_TIMEOUT).await
+        self.call(agent, &self.sign(agent, &spec), Method::POST, &path)
+            .json(request)
+            .send_json(DISK_SCAN_TIMEOUT)
+            .await
     }
 
     /// Permanently deletes a replica.
@@ -37,7 +42,10 @@ impl AgentClient {
     ) -> Result<PurgeResponse, CallError> {
         let spec = GrantSpec { epoch: Some(epoch), ..GrantSpec::new(Action::Repair, Some(id)) };
         let path = format!("/v1/repositories/{id}/purge");
-        self.call(agent, &self.sign(agent, &spec), Method::POST, &path).json(request).send_operation(control).await
+        self.call(agent, &self.sign(agent, &spec), Method::POST, &path)
+            .json(request)
+            .send_operation(control)
+            .await
     }
 
     /// Fetches one page of quarantined replicas.

@@ -3,10 +3,11 @@
 
 use super::budget::RetryBudget;
 use super::{AgentClient, CallError, ErrorClass};
+use backon::{ExponentialBuilder, Retryable as _};
 use std::time::Duration;
 
 /// Maximum number of retries per call.
-const MAX_RETRIES: u32 = 3;
+const MAX_RETRIES: usize = 3;
 /// Delay before the first retry. Doubles with each further retry.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
 
@@ -23,16 +24,15 @@ impl AgentClient {
         F: Future<Output = Result<T, CallError>>,
     {
         self.budget.deposit();
-        for retry in 0..MAX_RETRIES {
-            match call().await {
-                Err(error) if is_retryable(&error) && self.budget.try_withdraw() => {
-                    tracing::debug!(error = &error as &dyn std::error::Error, "retrying agent call");
-                    tokio::time::sleep(INITIAL_BACKOFF * 2_u32.pow(retry)).await;
-                }
-                result => return result,
-            }
-        }
-        call().await
+        call.retry(
+            ExponentialBuilder::new().with_min_delay(INITIAL_BACKOFF).with_max_times(MAX_RETRIES),
+        )
+        .when(is_retryable)
+        .adjust(|_, delay| delay.filter(|_| self.budget.try_withdraw()))
+        .notify(|error, _| {
+            tracing::debug!(error = error as &dyn std::error::Error, "retrying agent call");
+        })
+        .await
     }
 }
 

@@ -3,10 +3,6 @@
 mod push;
 
 use super::*;
-use trued_model::checksum::{Checksum, RefTarget};
-use trued_model::fleet::ObjectFormat;
-use trued_model::grant::{GRANT_HEADER, Component, Role};
-use trued_model::wire::{ReplicaIdentity, ImportRequest, StreamMessage, PackResponse, QuarantineRequest, RpcErrorCode};
 use axum::body::{Body, Bytes};
 use axum::extract::{Path, RawQuery, State};
 use axum::http::{HeaderMap, Response, StatusCode};
@@ -15,6 +11,12 @@ use base64::Engine as _;
 use futures::StreamExt as _;
 use std::sync::Mutex;
 use tokio::sync::watch;
+use trued_model::checksum::{Checksum, RefTarget};
+use trued_model::fleet::ObjectFormat;
+use trued_model::grant::{Component, GRANT_HEADER, Role};
+use trued_model::wire::{
+    ImportRequest, PackResponse, QuarantineRequest, ReplicaIdentity, RpcErrorCode, StreamMessage,
+};
 
 const ID: RepositoryId = RepositoryId(7);
 
@@ -61,7 +63,10 @@ async fn agent() -> StubAgent {
         .route("/v1/inventory", get(inventory))
         .route("/v1/repositories/{id}/checksum", post(checksum))
         .route("/v1/repositories/{id}/references", get(references))
-        .route("/v1/repositories/{id}/quarantine", post(|| async { (StatusCode::BAD_GATEWAY, "proxy") }))
+        .route(
+            "/v1/repositories/{id}/quarantine",
+            post(|| async { (StatusCode::BAD_GATEWAY, "proxy") }),
+        )
         .route("/v1/repositories/{id}/{work}", post(operation))
         .route("/v1/repositories/{id}/import/pack", put(pack))
         .with_state(observed.clone());
@@ -75,8 +80,9 @@ async fn agent() -> StubAgent {
 impl Observed {
     fn record_grant(&self, headers: &HeaderMap) {
         let key = credentials().component.key().unwrap();
-        let grant =
-            Grant::verify(headers[GRANT_HEADER].to_str().unwrap(), |part| (part == "worker-1").then_some(key));
+        let grant = Grant::verify(headers[GRANT_HEADER].to_str().unwrap(), |part| {
+            (part == "worker-1").then_some(key)
+        });
         self.grants.lock().unwrap().push(grant.unwrap());
     }
 }
@@ -87,7 +93,12 @@ async fn reject() -> (StatusCode, axum::Json<RpcError>) {
 
 async fn inventory(RawQuery(query): RawQuery) -> axum::Json<InventoryPage> {
     assert_eq!(query.as_deref(), Some("since=5&after=7&limit=100"));
-    axum::Json(InventoryPage { start_id: "s".to_owned(), generation: 6, entries: Vec::new(), more: false })
+    axum::Json(InventoryPage {
+        start_id: "s".to_owned(),
+        generation: 6,
+        entries: Vec::new(),
+        more: false,
+    })
 }
 
 fn sum() -> Checksum {
@@ -107,7 +118,9 @@ async fn checksum(
 /// Returns 65 MiB of invalid ref list that ends in the middle of a line.
 async fn references() -> Body {
     let piece = Bytes::from(vec![b'x'; 1 << 20]);
-    Body::from_stream(futures::stream::iter((0..65).map(move |_| Ok::<_, std::io::Error>(piece.clone()))))
+    Body::from_stream(futures::stream::iter(
+        (0..65).map(move |_| Ok::<_, std::io::Error>(piece.clone())),
+    ))
 }
 
 fn line<T: serde::Serialize>(line: &StreamMessage<T>) -> Bytes {
@@ -117,7 +130,11 @@ fn line<T: serde::Serialize>(line: &StreamMessage<T>) -> Bytes {
 }
 
 fn progress(bytes: i64) -> Bytes {
-    line::<()>(&StreamMessage::Progress(OperationProgress { phase: "copying packs".to_owned(), bytes, total: 10 }))
+    line::<()>(&StreamMessage::Progress(OperationProgress {
+        phase: "copying packs".to_owned(),
+        bytes,
+        total: 10,
+    }))
 }
 
 fn copy_response() -> CopyResponse {
@@ -142,22 +159,25 @@ async fn operation(
     observed.record_grant(&headers);
     let (first, second) = (progress(1), progress(5));
     let split = [first.slice(..9), first.slice(9..), second];
-    let begun = futures::stream::iter(split.map(Ok::<_, std::io::Error>));
+    let prefix = futures::stream::iter(split.map(Ok::<_, std::io::Error>));
     let last = match id {
         1 => line(&StreamMessage::Done(copy_response())),
-        2 => line::<()>(&StreamMessage::Error(RpcError::new(RpcErrorCode::SourceFailed, "it went away"))),
+        2 => line::<()>(&StreamMessage::Error(RpcError::new(
+            RpcErrorCode::SourceFailed,
+            "it went away",
+        ))),
         3 => Bytes::from_static(b"nonsense\n"),
         _ => Bytes::new(),
     };
     if id == 5 {
         let guard = observed.disconnected.clone().drop_guard();
-        let silent = futures::stream::once(async move {
+        let stalled = futures::stream::once(async move {
             let _guard = guard;
             futures::future::pending().await
         });
-        return Response::new(Body::from_stream(begun.chain(silent)));
+        return Response::new(Body::from_stream(prefix.chain(stalled)));
     }
-    Response::new(Body::from_stream(begun.chain(futures::stream::iter([Ok(last)]))))
+    Response::new(Body::from_stream(prefix.chain(futures::stream::iter([Ok(last)]))))
 }
 
 /// Receives a pack. For repository 9, reads one chunk and then hangs.
@@ -180,15 +200,26 @@ async fn pack(
     axum::Json(PackResponse { bytes, objects: 3 })
 }
 
-fn call_control(idle_timeout: Duration) -> (CallControl, watch::Receiver<Option<OperationProgress>>) {
+fn call_control(
+    idle_timeout: Duration,
+) -> (CallControl, watch::Receiver<Option<OperationProgress>>) {
     let (progress, observed) = watch::channel(None);
     (CallControl { cancel: CancellationToken::new(), idle_timeout, progress }, observed)
 }
 
-async fn replicate(agent: &StubAgent, id: i64, watch: &CallControl) -> Result<CopyResponse, CallError> {
+async fn replicate(
+    agent: &StubAgent,
+    id: i64,
+    watch: &CallControl,
+) -> Result<CopyResponse, CallError> {
     let object_format = ObjectFormat::Sha1;
-    let identity =
-        ReplicaIdentity { repository: RepositoryId(id), name: "a".to_owned(), object_format, replication_factor: 3, version: 1 };
+    let identity = ReplicaIdentity {
+        repository: RepositoryId(id),
+        name: "a".to_owned(),
+        object_format,
+        replication_factor: 3,
+        version: 1,
+    };
     let source = Endpoint { name: "fs2".to_owned(), url: "http://two".to_owned() };
     let request = ReplicateRequest { identity, bytes_per_second: 0 };
     client().replicate(&agent.endpoint, &source, RepositoryId(id), 8, &request, watch).await
@@ -198,7 +229,8 @@ async fn replicate(agent: &StubAgent, id: i64, watch: &CallControl) -> Result<Co
 async fn grant_is_scoped_to_call() {
     let agent = agent().await;
     let before = clock::now();
-    let found = client().checksum(&agent.endpoint, ID, &ChecksumRequest { fence: Some(4) }).await.unwrap();
+    let found =
+        client().checksum(&agent.endpoint, ID, &ChecksumRequest { fence: Some(4) }).await.unwrap();
     assert_eq!(found.checksum, sum());
     let (watch, _) = call_control(Duration::from_secs(5));
     replicate(&agent, 1, &watch).await.unwrap();
@@ -209,7 +241,9 @@ async fn grant_is_scoped_to_call() {
         (Action::Verify, Some(ID), None, &None)
     );
     assert_eq!((short.fleet.as_str(), &short.destination), ("fleet", &agent.endpoint));
-    assert!((before + SHORT_GRANT_TTL..before + SHORT_GRANT_TTL + 30_000).contains(&short.expires_at));
+    assert!(
+        (before + SHORT_GRANT_TTL..before + SHORT_GRANT_TTL + 30_000).contains(&short.expires_at)
+    );
     assert_eq!((long.action, long.epoch), (Action::Repair, Some(8)));
     assert_eq!(long.source.as_ref().unwrap().name, "fs2");
     assert!(long.expires_at >= before + LONG_GRANT_TTL);
@@ -219,10 +253,14 @@ async fn grant_is_scoped_to_call() {
 // them dead.
 #[tokio::test]
 async fn grants_use_synchronized_clock() {
-    const HOUR: Millis = 3_600_000;
+    const HOUR: DurationMs = 3_600_000;
     let (agent, synced, before) = (agent().await, clock::SyncedClock::default(), clock::now());
     synced.sync(before + HOUR);
-    client().with_clock(&synced).checksum(&agent.endpoint, ID, &ChecksumRequest { fence: Some(4) }).await.unwrap();
+    client()
+        .with_clock(&synced)
+        .checksum(&agent.endpoint, ID, &ChecksumRequest { fence: Some(4) })
+        .await
+        .unwrap();
     let expires = agent.observed.grants.lock().unwrap()[0].expires_at;
     assert!(expires >= before + HOUR + SHORT_GRANT_TTL, "{expires}, requested at {before}");
 }
@@ -234,14 +272,20 @@ async fn errors_are_classified_by_kind() {
     assert_eq!(page.generation, 6);
     let status = client().status(&agent.endpoint, Duration::from_secs(5)).await.unwrap_err();
     assert!(matches!(status, CallError::InvalidResponse { .. }), "{status}");
-    let parts = client().put_components(&agent.endpoint, &TrustedComponents { components: Vec::new() }).await.unwrap_err();
+    let parts = client()
+        .put_components(&agent.endpoint, &TrustedComponents { components: Vec::new() })
+        .await
+        .unwrap_err();
     assert!(
         matches!(&parts, CallError::Rejected(rejection) if rejection.code == RpcErrorCode::StaleEpoch),
         "{parts}"
     );
     let request = QuarantineRequest { reason: "x".to_owned(), version: None };
     let proxy = client().quarantine(&agent.endpoint, ID, 1, &request).await.unwrap_err();
-    assert!(matches!(&proxy, CallError::Rejected(rejection) if rejection.code == RpcErrorCode::Failed), "{proxy}");
+    assert!(
+        matches!(&proxy, CallError::Rejected(rejection) if rejection.code == RpcErrorCode::Failed),
+        "{proxy}"
+    );
 }
 
 // Regression: pushes to a repository with a million refs failed because every ref list exceeded the
@@ -249,10 +293,11 @@ async fn errors_are_classified_by_kind() {
 #[tokio::test]
 async fn large_ref_list_is_read_completely() {
     let agent = agent().await;
-    let listed = client().list_refs(&agent.endpoint, ID, ObjectFormat::Sha1, Duration::from_mins(1)).await;
+    let listed =
+        client().list_refs(&agent.endpoint, ID, ObjectFormat::Sha1, Duration::from_mins(1)).await;
     let error = listed.unwrap_err();
     assert!(
-        matches!(&error, CallError::InvalidResponse { reason, .. } if reason.contains("ends amid a line")),
+        matches!(&error, CallError::InvalidResponse { reason, .. } if reason.contains("the last line is truncated")),
         "{error}"
     );
 }
@@ -261,9 +306,15 @@ async fn large_ref_list_is_read_completely() {
 async fn reports_unreachable_and_unresponsive_agents() {
     let unreachable = Endpoint { name: "fs9".to_owned(), url: "http://127.0.0.1:1".to_owned() };
     let error = client().status(&unreachable, Duration::from_secs(5)).await.unwrap_err();
-    assert!(matches!(&error, CallError::Unreachable { reason, .. } if reason.contains("refused")), "{error}");
+    assert!(
+        matches!(&error, CallError::Unreachable { reason, .. } if reason.contains("refused")),
+        "{error}"
+    );
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let unresponsive = Endpoint { name: "fs9".to_owned(), url: format!("http://{}", listener.local_addr().unwrap()) };
+    let unresponsive = Endpoint {
+        name: "fs9".to_owned(),
+        url: format!("http://{}", listener.local_addr().unwrap()),
+    };
     let error = client().status(&unresponsive, Duration::from_millis(50)).await.unwrap_err();
     assert!(matches!(error, CallError::TimedOut { .. }), "{error}");
 }
@@ -282,7 +333,10 @@ async fn operation_result_comes_from_last_line() {
     let error = replicate(&agent, 3, &watch).await.unwrap_err();
     assert!(matches!(error, CallError::InvalidResponse { .. }), "{error}");
     let error = replicate(&agent, 4, &watch).await.unwrap_err();
-    assert!(matches!(&error, CallError::Unreachable { reason, .. } if reason.contains("truncated")), "{error}");
+    assert!(
+        matches!(&error, CallError::Unreachable { reason, .. } if reason.contains("truncated")),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -302,9 +356,16 @@ async fn idle_or_cancelled_operation_disconnects() {
     assert!(matches!(result, Err(CallError::Cancelled)));
 }
 
-async fn send(agent: &StubAgent, id: i64, body: reqwest::Body, idle_timeout: Duration) -> Result<PackResponse, CallError> {
+async fn send(
+    agent: &StubAgent,
+    id: i64,
+    body: reqwest::Body,
+    idle_timeout: Duration,
+) -> Result<PackResponse, CallError> {
     let importer = Importer::new().unwrap();
-    importer.pack(&agent.endpoint, "grant", RepositoryId(id), ObjectFormat::Sha256, body, idle_timeout).await
+    importer
+        .pack(&agent.endpoint, "grant", RepositoryId(id), ObjectFormat::Sha256, body, idle_timeout)
+        .await
 }
 
 fn chunks(count: usize, pause: Duration) -> reqwest::Body {
@@ -319,14 +380,18 @@ fn chunks(count: usize, pause: Duration) -> reqwest::Body {
 async fn slow_pack_source_does_not_time_out() {
     let agent = agent().await;
     let copy_response =
-        send(&agent, 8, chunks(3, Duration::from_millis(120)), Duration::from_millis(100)).await.unwrap();
+        send(&agent, 8, chunks(3, Duration::from_millis(120)), Duration::from_millis(100))
+            .await
+            .unwrap();
     assert_eq!(copy_response, PackResponse { bytes: 3 * 64 * 1024, objects: 3 });
 }
 
 #[tokio::test]
 async fn stalled_pack_upload_times_out() {
     let agent = agent().await;
-    let error = send(&agent, 9, chunks(1000, Duration::ZERO), Duration::from_millis(200)).await.unwrap_err();
+    let error = send(&agent, 9, chunks(1000, Duration::ZERO), Duration::from_millis(200))
+        .await
+        .unwrap_err();
     assert!(matches!(error, CallError::TimedOut { .. }), "{error}");
     assert_eq!(*agent.observed.chunks_read.lock().unwrap(), 1);
 }
@@ -335,8 +400,15 @@ async fn stalled_pack_upload_times_out() {
 async fn import_finish_reports_invalid_response() {
     let agent = agent().await;
     let object_format = ObjectFormat::Sha1;
-    let identity = ReplicaIdentity { repository: ID, name: "a".to_owned(), object_format, replication_factor: 3, version: 1 };
-    let request = ImportRequest { identity, head: RefTarget::Object("1".repeat(40)), refs: String::new() };
+    let identity = ReplicaIdentity {
+        repository: ID,
+        name: "a".to_owned(),
+        object_format,
+        replication_factor: 3,
+        version: 1,
+    };
+    let request =
+        ImportRequest { identity, head: RefTarget::Object("1".repeat(40)), refs: String::new() };
     let importer = Importer::new().unwrap();
     let mut wrong = agent.endpoint.clone();
     wrong.url.push_str("nowhere");

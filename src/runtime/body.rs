@@ -112,7 +112,8 @@ mod tests {
     async fn idle_timeout_ends_body_with_error() {
         let first = stream::iter([Ok::<_, io::Error>(Bytes::from("PACK"))]);
         let stalled = first.chain(stream::pending());
-        let received: Vec<_> = with_idle_timeout(stalled, Duration::from_millis(20)).collect().await;
+        let received: Vec<_> =
+            with_idle_timeout(stalled, Duration::from_millis(20)).collect().await;
         assert_eq!(received.len(), 2);
         assert_eq!(received[0].as_ref().unwrap(), "PACK");
         assert_eq!(received[1].as_ref().unwrap_err().kind(), io::ErrorKind::TimedOut);
@@ -133,7 +134,8 @@ mod tests {
         };
         let (mut trickle, mut deadline) = (bytes(1), BodyDeadline::new(Duration::from_millis(50)));
         while deadline.next(&mut trickle).await.is_ok() {}
-        let (mut bulk, mut deadline) = (bytes(100_000), BodyDeadline::new(Duration::from_millis(50)));
+        let (mut bulk, mut deadline) =
+            (bytes(100_000), BodyDeadline::new(Duration::from_millis(50)));
         for _ in 0..20 {
             assert!(deadline.next(&mut bulk).await.unwrap().is_some());
         }

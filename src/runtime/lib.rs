@@ -7,4 +7,6 @@ pub mod listener;
 pub mod shutdown;
 pub mod subprocess;
 pub mod telemetry;
+#[cfg(any(test, feature = "test-util"))]
+pub mod testing;
 pub mod tls;

@@ -2,7 +2,7 @@
 //! time of request headers, and tracks every connection task. Handlers get the client address from
 //! `ConnectInfo<SocketAddr>`.
 
-use crate::shutdown::{Shutdown, supervise, failpoint};
+use crate::shutdown::{Shutdown, failpoint, supervise};
 use crate::tls::ServerCertificate;
 use axum::Router;
 use axum::extract::ConnectInfo;
@@ -49,7 +49,8 @@ pub async fn serve(
         let certificate = Arc::clone(certificate);
         tasks.spawn("certificate", move |stop| Arc::clone(&certificate).watch(stop));
     }
-    let (listener, connections) = (Arc::new(listener), Arc::new(Semaphore::new(limits.connections)));
+    let (listener, connections) =
+        (Arc::new(listener), Arc::new(Semaphore::new(limits.connections)));
     let stop = tasks.token();
     let accept = move |stop: CancellationToken| {
         let (listener, connections) = (Arc::clone(&listener), Arc::clone(&connections));
@@ -64,9 +65,17 @@ pub async fn serve(
                 failpoint("client.accepted");
                 match accepted {
                     Ok((stream, peer)) => {
-                        let (certificate, routes, connection_tasks) = (certificate.clone(), routes.clone(), tasks.clone());
+                        let (certificate, routes, connection_tasks) =
+                            (certificate.clone(), routes.clone(), tasks.clone());
                         tasks.spawn_once(async move {
-                            handle_connection((stream, peer), certificate, limits.send_timeout, routes, connection_tasks).await;
+                            handle_connection(
+                                (stream, peer),
+                                certificate,
+                                limits.send_timeout,
+                                routes,
+                                connection_tasks,
+                            )
+                            .await;
                             drop(permit);
                         });
                     }
@@ -82,6 +91,7 @@ pub async fn serve(
     supervise("connections", stop, accept).await;
 }
 
+/// Sets the socket options, performs the TLS handshake if needed and serves the connection.
 async fn handle_connection(
     (mut stream, peer): (TcpStream, SocketAddr),
     certificate: Option<Arc<ServerCertificate>>,
@@ -92,7 +102,10 @@ async fn handle_connection(
     let _ = stream.set_nodelay(true);
     let _ = sockopt::set_socket_send_buffer_size(&stream, SEND_BUFFER);
     // A client that does not read its response would otherwise hold a request slot.
-    let _ = sockopt::set_tcp_user_timeout(&stream, u32::try_from(send_timeout.as_millis()).unwrap_or(u32::MAX));
+    let _ = sockopt::set_tcp_user_timeout(
+        &stream,
+        u32::try_from(send_timeout.as_millis()).unwrap_or(u32::MAX),
+    );
     if let Some(certificate) = certificate {
         match certificate.accept(stream).await {
             Ok(mut stream) => {
@@ -117,14 +130,22 @@ fn prepare_close(stream: &TcpStream, result: hyper::Result<()>) {
     }
 }
 
-async fn serve_requests<S>(stream: &mut S, peer: SocketAddr, routes: Router, tasks: Shutdown) -> hyper::Result<()>
+async fn serve_requests<S>(
+    stream: &mut S,
+    peer: SocketAddr,
+    routes: Router,
+    tasks: Shutdown,
+) -> hyper::Result<()>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send,
 {
     // HTTP/1.1 only: an HTTP/2 client could stall its response forever while its connection looks
     // alive.
     let mut builder = Builder::new();
-    builder.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).max_buf_size(MAX_HEADER_BYTES);
+    builder
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEADER_TIMEOUT)
+        .max_buf_size(MAX_HEADER_BYTES);
     let service = service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(ConnectInfo(peer));
         routes.clone().call(request)

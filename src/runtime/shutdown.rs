@@ -1,10 +1,10 @@
 //! Graceful shutdown: one token cancels all tasks, and tracked tasks are awaited up to a deadline.
 
-mod reload;
 mod failpoints;
+mod reload;
 
-pub use reload::{wait_for_reload, request_reload};
 pub use failpoints::failpoint;
+pub use reload::{request_reload, wait_for_reload};
 
 use futures::FutureExt as _;
 use std::future::Future;
@@ -62,8 +62,11 @@ impl Shutdown {
 
     /// Spawns a loop that [`Shutdown::finish`] waits for. The loop must stop when the token passed
     /// to `start` is cancelled. It is restarted after a panic, which would otherwise go unnoticed.
-    pub fn spawn<F>(&self, name: &'static str, start: impl FnMut(CancellationToken) -> F + Send + 'static)
-    where
+    pub fn spawn<F>(
+        &self,
+        name: &'static str,
+        start: impl FnMut(CancellationToken) -> F + Send + 'static,
+    ) where
         F: Future<Output = ()> + Send + 'static,
     {
         self.tasks.spawn(supervise(name, self.token(), start));
@@ -71,7 +74,10 @@ impl Shutdown {
 
     /// Spawns a one-off task that [`Shutdown::finish`] waits for, such as one that owns a request
     /// or a socket. It is not restarted after a panic.
-    #[allow(clippy::disallowed_methods, reason = "this module is the designated place to spawn tasks")]
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "this module is the designated place to spawn tasks"
+    )]
     pub fn spawn_once<F>(&self, task: F)
     where
         F: Future<Output = ()> + Send + 'static,
@@ -176,6 +182,9 @@ mod tests {
             ended.send("the work").unwrap();
         });
         assert!(shutdown.finish(Duration::from_secs(20)).await);
-        assert_eq!([order.recv().await, order.recv().await], [Some("the work"), Some("the keeper")]);
+        assert_eq!(
+            [order.recv().await, order.recv().await],
+            [Some("the work"), Some("the keeper")]
+        );
     }
 }

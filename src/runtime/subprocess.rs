@@ -1,18 +1,14 @@
 //! Runs operator-supplied programs: checks their permissions and supervises their whole process
 //! group.
 
-mod check;
-mod output;
-
-pub use check::check_executable;
-pub use output::MAX_OUTPUT_BYTES;
-
-use output::OutputTail;
-use rustix::process::{Pid, Signal, kill_process_group, test_kill_process_group};
-use std::path::Path;
+use std::fs::Metadata;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
-use tokio::io::AsyncWriteExt as _;
+
+use rustix::process::{Pid, Signal, geteuid, kill_process_group, test_kill_process_group};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
 use tokio_util::task::TaskTracker;
 
@@ -47,22 +43,48 @@ pub struct ProgramOutput {
     pub line: Option<String>,
 }
 
+/// Why a program was not run.
+#[derive(Debug, thiserror::Error)]
+pub enum ProgramError {
+    /// The program or one of its parent directories cannot be inspected.
+    #[error("{0}: {1}")]
+    Inaccessible(PathBuf, std::io::Error),
+    /// The path is not a regular file with an execute bit.
+    #[error("{0} is not an executable file")]
+    NotExecutable(PathBuf),
+    /// Another user owns the program or one of its parent directories.
+    #[error("{0} is owned by user {1}, not by root or the current user")]
+    UntrustedOwner(PathBuf, u32),
+    /// Other users can modify the program or one of its parent directories.
+    #[error("{0} is writable by group or others")]
+    Writable(PathBuf),
+    /// The process could not be spawned.
+    #[error("cannot start {0}: {1}")]
+    Spawn(PathBuf, std::io::Error),
+    /// The process was used after it was terminated.
+    #[error("the program was already reaped")]
+    Reaped,
+}
+
 /// Runs a program until it exits or times out. If the future is dropped, a task on `reaper` kills
 /// the process group.
 ///
 /// # Errors
-/// Returns a message if the program cannot be started.
+/// Fails if the program cannot be started.
 pub async fn run(
     program: &Path,
     arguments: &[String],
     input: &[u8],
     timeout: Duration,
     reaper: &TaskTracker,
-) -> Result<ProgramOutput, String> {
+) -> Result<ProgramOutput, ProgramError> {
     let mut group = ProcessGroup::start(program, arguments, reaper)?;
     let (mut stdout, mut stderr) = (OutputTail::default(), OutputTail::default());
-    let pipes =
-        (group.child_mut()?.stdin.take(), group.child_mut()?.stdout.take(), group.child_mut()?.stderr.take());
+    let pipes = (
+        group.child_mut()?.stdin.take(),
+        group.child_mut()?.stdout.take(),
+        group.child_mut()?.stderr.take(),
+    );
     let termination = {
         let communicate = communicate(pipes, input, &mut stdout, &mut stderr);
         let work = wait_for_exit(group.child_mut()?, communicate);
@@ -98,11 +120,17 @@ async fn wait_for_exit(child: &mut Child, communicate: impl Future<Output = bool
     status.ok().and_then(|status| status.code()).map_or(Termination::Signal, Termination::Exit)
 }
 
+/// A child's stdin, stdout and stderr.
 type Pipes = (Option<ChildStdin>, Option<ChildStdout>, Option<ChildStderr>);
 
 /// Writes the input and reads both output streams. Returns `false` if the output limit was
 /// exceeded.
-async fn communicate(pipes: Pipes, input: &[u8], stdout: &mut OutputTail, stderr: &mut OutputTail) -> bool {
+async fn communicate(
+    pipes: Pipes,
+    input: &[u8],
+    stdout: &mut OutputTail,
+    stderr: &mut OutputTail,
+) -> bool {
     let (Some(mut stdin), Some(mut out), Some(mut err)) = pipes else { return true };
     let feed = async {
         // A program may ignore its input. Only its exit status matters.
@@ -123,19 +151,22 @@ struct ProcessGroup {
 }
 
 impl ProcessGroup {
-    fn start(program: &Path, arguments: &[String], reaper: &TaskTracker) -> Result<Self, String> {
+    fn start(
+        program: &Path,
+        arguments: &[String],
+        reaper: &TaskTracker,
+    ) -> Result<Self, ProgramError> {
         let mut command = Command::new(program);
         command.args(arguments).env_clear().current_dir("/").process_group(0);
         command.envs(ENV_ALLOWLIST.iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let child =
-            command.spawn().map_err(|error| format!("cannot start {}: {error}", program.display()))?;
+        let child = command.spawn().map_err(|error| ProgramError::Spawn(program.into(), error))?;
         let id = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
         Ok(Self { child: Some(child), id, reaper: reaper.clone() })
     }
 
-    fn child_mut(&mut self) -> Result<&mut Child, String> {
-        self.child.as_mut().ok_or_else(|| "the program was already reaped".to_owned())
+    fn child_mut(&mut self) -> Result<&mut Child, ProgramError> {
+        self.child.as_mut().ok_or(ProgramError::Reaped)
     }
 
     async fn terminate(&mut self) {
@@ -153,20 +184,20 @@ impl Drop for ProcessGroup {
         match tokio::runtime::Handle::try_current() {
             Ok(runtime) => drop(self.reaper.spawn_on(terminate(child, self.id), &runtime)),
             // Without a runtime there is no way to wait, so kill immediately.
-            Err(_) => signal(self.id, Signal::KILL),
+            Err(_) => signal_group(self.id, Signal::KILL),
         }
     }
 }
 
 /// Sends SIGTERM to the process group, then SIGKILL after two seconds.
 async fn terminate(mut child: Child, group: Option<Pid>) {
-    signal(group, Signal::TERM);
+    signal_group(group, Signal::TERM);
     let wait_until_empty = async {
         let _ = child.wait().await;
         wait_until_empty(group).await;
     };
     if tokio::time::timeout(TERMINATION_TIMEOUT, wait_until_empty).await.is_err() {
-        signal(group, Signal::KILL);
+        signal_group(group, Signal::KILL);
         let _ = child.wait().await;
         let _ = tokio::time::timeout(TERMINATION_TIMEOUT, self::wait_until_empty(group)).await;
     }
@@ -180,9 +211,162 @@ async fn wait_until_empty(group: Option<Pid>) {
     }
 }
 
-fn signal(group: Option<Pid>, signal: Signal) {
+fn signal_group(group: Option<Pid>, signal: Signal) {
     if let Some(group) = group {
         // This fails only if the group is already empty.
         let _ = kill_process_group(group, signal);
+    }
+}
+
+/// Mode bits for group-writable or world-writable.
+const GROUP_OR_WORLD_WRITABLE: u32 = 0o022;
+/// In a sticky directory, only a file's owner can replace the file.
+const STICKY: u32 = 0o1000;
+const EXECUTABLE: u32 = 0o111;
+
+/// Checks that a program is safe to run and returns its canonical path.
+///
+/// The check runs before every execution and covers the file and all its parent directories, after
+/// resolving symlinks. Anyone with write access to them could run arbitrary code with this
+/// process's privileges.
+///
+/// # Errors
+/// Fails if the path is not an executable file, or if another user could modify it.
+pub fn check_executable(path: &str) -> Result<PathBuf, ProgramError> {
+    let real = Path::new(path)
+        .canonicalize()
+        .map_err(|error| ProgramError::Inaccessible(path.into(), error))?;
+    let meta = metadata(&real)?;
+    if !meta.is_file() || meta.mode() & EXECUTABLE == 0 {
+        return Err(ProgramError::NotExecutable(real));
+    }
+    check_permissions(&real, &meta, false)?;
+    for directory in real.ancestors().skip(1) {
+        check_permissions(directory, &metadata(directory)?, true)?;
+    }
+    Ok(real)
+}
+
+fn metadata(path: &Path) -> Result<Metadata, ProgramError> {
+    path.metadata().map_err(|error| ProgramError::Inaccessible(path.into(), error))
+}
+
+/// Fails if a user other than root or the current user could modify `path`.
+fn check_permissions(path: &Path, meta: &Metadata, directory: bool) -> Result<(), ProgramError> {
+    let owner = meta.uid();
+    if owner != 0 && owner != geteuid().as_raw() {
+        return Err(ProgramError::UntrustedOwner(path.into(), owner));
+    }
+    let is_sticky = directory && meta.mode() & STICKY != 0;
+    if meta.mode() & GROUP_OR_WORLD_WRITABLE != 0 && !is_sticky {
+        return Err(ProgramError::Writable(path.into()));
+    }
+    Ok(())
+}
+
+/// Maximum bytes per output stream. The program is killed if it writes more.
+pub const MAX_OUTPUT_BYTES: usize = 16 << 20;
+/// Bytes retained from the end of a stream to find the last line.
+const TAIL_BYTES: usize = 8 << 10;
+/// Maximum length of a result message, in characters.
+const MAX_MESSAGE_CHARS: usize = 1_000;
+
+/// The tail of one output stream.
+#[derive(Debug, Default)]
+struct OutputTail {
+    bytes: Vec<u8>,
+    total_bytes: usize,
+}
+
+impl OutputTail {
+    /// Reads until EOF or the limit. Returns `false` if the limit was exceeded.
+    async fn read(&mut self, stream: &mut (impl AsyncRead + Unpin)) -> bool {
+        let mut buffer = vec![0; 4096];
+        while let Ok(count @ 1..) = stream.read(&mut buffer).await {
+            self.total_bytes = self.total_bytes.saturating_add(count);
+            self.bytes.extend_from_slice(&buffer[..count]);
+            if self.bytes.len() > 2 * TAIL_BYTES {
+                self.bytes.drain(..self.bytes.len() - TAIL_BYTES);
+            }
+            if self.total_bytes > MAX_OUTPUT_BYTES {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Returns the last non-empty line, truncated and with control characters replaced.
+    fn last_line(&self) -> String {
+        let text = String::from_utf8_lossy(&self.bytes);
+        let line =
+            text.lines().rev().map(str::trim).find(|line| !line.is_empty()).unwrap_or_default();
+        sanitize(line).take(MAX_MESSAGE_CHARS).collect()
+    }
+
+    /// Returns the last line without truncation, or `None` if its start is no longer buffered.
+    fn whole_line(&self) -> Option<String> {
+        let text = String::from_utf8_lossy(&self.bytes);
+        let text = text.trim_end();
+        match text.rsplit_once('\n') {
+            Some((_, line)) => Some(sanitize(line.trim()).collect()),
+            None => (self.total_bytes == self.bytes.len()).then(|| sanitize(text.trim()).collect()),
+        }
+    }
+}
+
+/// Replaces control characters with spaces.
+fn sanitize(line: &str) -> impl Iterator<Item = char> {
+    line.chars().map(|character| if character.is_control() { ' ' } else { character })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn tail(text: &[u8]) -> (OutputTail, bool) {
+        let mut tail = OutputTail::default();
+        let within_limit = tail.read(&mut &*text).await;
+        (tail, within_limit)
+    }
+
+    #[tokio::test]
+    async fn returns_last_non_empty_line() {
+        for (text, line) in [
+            ("", ""),
+            ("one", "one"),
+            ("one\ntwo\n", "two"),
+            ("one\n \n\n", "one"),
+            ("a\u{1b}[31mred", "a [31mred"),
+        ] {
+            let tail = tail(text.as_bytes()).await.0;
+            assert_eq!(
+                (tail.last_line().as_str(), tail.whole_line().as_deref()),
+                (line, Some(line))
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn whole_line_is_never_truncated() {
+        let long = "x".repeat(5 * MAX_MESSAGE_CHARS);
+        let (tail, _) = tail(format!("one\n{long}\n").as_bytes()).await;
+        assert_eq!((tail.last_line().len(), tail.whole_line()), (MAX_MESSAGE_CHARS, Some(long)));
+        let (tail, _) = self::tail("x".repeat(4 * TAIL_BYTES).as_bytes()).await;
+        assert_eq!(tail.whole_line(), None);
+    }
+
+    #[tokio::test]
+    async fn memory_is_bounded_for_large_output() {
+        let mut text = vec![b'x'; 1 << 20];
+        text.extend_from_slice(b"\nthe end\n");
+        let (tail, within_limit) = tail(&text).await;
+        assert!(within_limit && tail.bytes.capacity() < 64 << 10);
+        assert_eq!(tail.last_line(), "the end");
+    }
+
+    #[tokio::test]
+    async fn endless_output_exceeds_limit() {
+        let mut endless = tokio::io::repeat(b'y');
+        assert!(!OutputTail::default().read(&mut endless).await);
     }
 }

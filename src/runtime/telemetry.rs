@@ -5,17 +5,19 @@
 //! operator events (target [`EVENT`]) to stdout, one plain line each. Metrics are served at
 //! `/metrics`. Only [`traces`] are pushed, and only if an endpoint is configured.
 
-pub mod events;
 pub mod metrics;
 pub mod traces;
 
-pub use metrics::pushes::PushMetrics;
-
-use events::EventPrinter;
 use std::io::Write;
-use tracing_subscriber::layer::SubscriberExt as _;
+
+use tracing::field::{Field, Visit};
+use tracing::{Event, Subscriber};
+use tracing_subscriber::layer::{Context, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
-use tracing_subscriber::{EnvFilter, Layer as _};
+use tracing_subscriber::{EnvFilter, Layer};
+use trued_model::humanize::escape_control_chars;
+
+pub use metrics::PushMetrics;
 
 /// Log target of operator events, such as a repair or a fileserver going down or coming back.
 pub const EVENT: &str = "trued::event";
@@ -42,13 +44,13 @@ pub fn init(
     traces: Option<traces::ExportLayer>,
 ) -> anyhow::Result<()> {
     let filter = match std::env::var("RUST_LOG") {
-        Ok(text) if !text.is_empty() => {
-            EnvFilter::try_new(&text).map_err(|error| anyhow::anyhow!("RUST_LOG={text:?}: {error}"))?
-        }
+        Ok(text) if !text.is_empty() => EnvFilter::try_new(&text)
+            .map_err(|error| anyhow::anyhow!("RUST_LOG={text:?}: {error}"))?,
         _ => EnvFilter::try_new(filter)?,
     };
-    let lines =
-        tracing_subscriber::fmt::layer().with_writer(|| SingleLineWriter(std::io::stderr())).with_target(false);
+    let lines = tracing_subscriber::fmt::layer()
+        .with_writer(|| SingleLineWriter(std::io::stderr()))
+        .with_target(false);
     let lines = match format {
         LogFormat::Text => {
             let color = std::io::IsTerminal::is_terminal(&std::io::stderr())
@@ -57,7 +59,11 @@ pub fn init(
         }
         LogFormat::Json => lines.json().with_filter(filter).boxed(),
     };
-    tracing_subscriber::registry().with(traces).with(print_events.then_some(EventPrinter)).with(lines).try_init()?;
+    tracing_subscriber::registry()
+        .with(traces)
+        .with(print_events.then_some(EventPrinter))
+        .with(lines)
+        .try_init()?;
     Ok(())
 }
 
@@ -81,6 +87,49 @@ impl<W: Write> Write for SingleLineWriter<W> {
     }
 }
 
+/// Prints events with the target [`EVENT`].
+#[derive(Debug, Clone, Copy)]
+pub struct EventPrinter;
+
+impl<S: Subscriber> Layer<S> for EventPrinter {
+    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+        if event.metadata().target() != EVENT {
+            return;
+        }
+        let mut message = MessageVisitor(String::new());
+        event.record(&mut message);
+        let line = format_event_line(crate::clock::now(), &message.0);
+        // The output is informational, so ignore a closed stdout.
+        let _ = std::io::stdout().lock().write_all(line.as_bytes());
+    }
+}
+
+/// Formats an event as one line. Line breaks are replaced and terminal control characters are
+/// escaped.
+fn format_event_line(now: trued_model::Timestamp, message: &str) -> String {
+    let time = chrono::DateTime::from_timestamp_millis(now).unwrap_or_default();
+    format!(
+        "{}  {}\n",
+        time.format("%H:%M:%SZ"),
+        escape_control_chars(&message.replace(['\n', '\r'], " "))
+    )
+}
+
+/// Extracts an event's message.
+struct MessageVisitor(String);
+
+impl Visit for MessageVisitor {
+    // The event's message arrives as format arguments. Ignore string fields, even one with the same
+    // name.
+    fn record_str(&mut self, _: &Field, _: &str) {}
+
+    fn record_debug(&mut self, field: &Field, value: &dyn std::fmt::Debug) {
+        if field.name() == "message" {
+            self.0 = format!("{value:?}");
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -90,6 +139,21 @@ mod tests {
         let mut log = Vec::new();
         let event = "WARN git failed error=fatal: no\n14:00:00Z  FORGED\r\n";
         SingleLineWriter(&mut log).write_all(event.as_bytes()).unwrap();
-        assert_eq!(String::from_utf8(log).unwrap(), "WARN git failed error=fatal: no 14:00:00Z  FORGED \n");
+        assert_eq!(
+            String::from_utf8(log).unwrap(),
+            "WARN git failed error=fatal: no 14:00:00Z  FORGED \n"
+        );
+    }
+
+    #[test]
+    fn formats_event_as_one_timestamped_line() {
+        assert_eq!(
+            format_event_line(3_723_000, "fs-2 is\noffline"),
+            "01:02:03Z  fs-2 is offline\n"
+        );
+        assert_eq!(
+            format_event_line(0, "a\u{1b}[2J\r\u{202e}b"),
+            "00:00:00Z  a\\u001b[2J \\u202eb\n"
+        );
     }
 }

@@ -4,9 +4,10 @@
 //! certificate stays in use. Client certificates are not used. Authorization is up to the server.
 
 use crate::shutdown::wait_for_reload;
+use parking_lot::{Mutex, RwLock};
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
@@ -70,6 +71,7 @@ impl std::fmt::Debug for ServerCertificate {
     }
 }
 
+/// The raw contents of the certificate file and the key file.
 #[derive(PartialEq, Eq)]
 struct PemFiles {
     certificate: Vec<u8>,
@@ -82,8 +84,8 @@ impl ServerCertificate {
     /// # Errors
     /// See [`TlsError`].
     pub fn open(certificate: &Path, key: &Path) -> Result<Self, TlsError> {
-        let files = PemFiles { certificate: read(certificate)?, key: read(key)? };
-        let config = RwLock::new(Arc::new(config(certificate, key, &files)?));
+        let files = PemFiles { certificate: read_pem_file(certificate)?, key: read_pem_file(key)? };
+        let config = RwLock::new(Arc::new(build_server_config(certificate, key, &files)?));
         let (chain, key) = (certificate.to_owned(), key.to_owned());
         Ok(Self { chain, key, last_contents: Mutex::new(files), config })
     }
@@ -94,7 +96,7 @@ impl ServerCertificate {
         match self.load_if_changed() {
             Ok(None) => false,
             Ok(Some(config)) => {
-                *self.config.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(config);
+                *self.config.write() = Arc::new(config);
                 tracing::info!(path = %self.chain.display(), "certificate reloaded");
                 true
             }
@@ -106,14 +108,15 @@ impl ServerCertificate {
     }
 
     fn load_if_changed(&self) -> Result<Option<ServerConfig>, TlsError> {
-        let files = PemFiles { certificate: read(&self.chain)?, key: read(&self.key)? };
-        let mut last_contents = self.last_contents.lock().unwrap_or_else(PoisonError::into_inner);
+        let files =
+            PemFiles { certificate: read_pem_file(&self.chain)?, key: read_pem_file(&self.key)? };
+        let mut last_contents = self.last_contents.lock();
         if files == *last_contents {
             return Ok(None);
         }
         // Store the contents first, so that invalid files are reported only once.
         *last_contents = files;
-        config(&self.chain, &self.key, &last_contents).map(Some)
+        build_server_config(&self.chain, &self.key, &last_contents).map(Some)
     }
 
     /// Checks the files periodically until `stop` is cancelled.
@@ -133,7 +136,7 @@ impl ServerCertificate {
     /// # Errors
     /// Fails if the client does not speak TLS, rejects the certificate or times out.
     pub async fn accept(&self, stream: TcpStream) -> std::io::Result<TlsStream<TcpStream>> {
-        let config = Arc::clone(&self.config.read().unwrap_or_else(PoisonError::into_inner));
+        let config = Arc::clone(&self.config.read());
         let handshake = TlsAcceptor::from(config).accept(stream);
         let timed_out =
             |_| std::io::Error::new(std::io::ErrorKind::TimedOut, "TLS handshake timed out");
@@ -141,19 +144,26 @@ impl ServerCertificate {
     }
 }
 
-fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
+fn read_pem_file(path: &Path) -> Result<Vec<u8>, TlsError> {
     let mut text = Vec::new();
-    let read = std::fs::File::open(path).and_then(|file| file.take(MAX_FILE_BYTES).read_to_end(&mut text));
+    let read =
+        std::fs::File::open(path).and_then(|file| file.take(MAX_FILE_BYTES).read_to_end(&mut text));
     read.map_err(|cause| TlsError::Unreadable { path: path.display().to_string(), cause })?;
     Ok(text)
 }
 
-fn config(certificate: &Path, key: &Path, files: &PemFiles) -> Result<ServerConfig, TlsError> {
-    let missing = |path: &Path, item| TlsError::MissingPem { path: path.display().to_string(), item };
+fn build_server_config(
+    certificate: &Path,
+    key: &Path,
+    files: &PemFiles,
+) -> Result<ServerConfig, TlsError> {
+    let missing =
+        |path: &Path, item| TlsError::MissingPem { path: path.display().to_string(), item };
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&files.certificate).collect();
     let chain = chain.ok().filter(|chain| !chain.is_empty());
     let chain = chain.ok_or_else(|| missing(certificate, "certificate"))?;
-    let secret = PrivateKeyDer::from_pem_slice(&files.key).map_err(|_| missing(key, "private key"))?;
+    let secret =
+        PrivateKeyDer::from_pem_slice(&files.key).map_err(|_| missing(key, "private key"))?;
     let server_config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()
         .and_then(|config| config.with_no_client_auth().with_single_cert(chain, secret));

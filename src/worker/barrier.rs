@@ -3,13 +3,13 @@
 //! Steps first run optimistically. Only when a push invalidates their work do they raise the
 //! barrier, so attempts on idle repositories cost no extra SQL.
 
-use trued_db::pushes::{self, barrier};
-use trued_db::{Database};
-use trued_model::Millis;
-use trued_model::id::RepositoryId;
 use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
+use trued_db::Database;
+use trued_db::pushes::{self, barrier};
+use trued_model::Timestamp;
+use trued_model::id::RepositoryId;
 
 /// Interval between checks for the open push to close.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -21,7 +21,7 @@ pub(super) struct WriteBarrier(Mutex<Option<BarrierLease>>);
 #[derive(Clone, Copy)]
 struct BarrierLease {
     repository: RepositoryId,
-    until: Millis,
+    until: Timestamp,
     raised_at: Instant,
 }
 
@@ -38,7 +38,8 @@ impl WriteBarrier {
         let mut slot = self.0.lock().await;
         if slot.is_none() {
             let until = barrier::raise(db, repository, epoch).await?;
-            *slot = until.map(|until| BarrierLease { repository, until, raised_at: Instant::now() });
+            *slot =
+                until.map(|until| BarrierLease { repository, until, raised_at: Instant::now() });
         }
         while slot.is_some_and(|lease| lease.raised_at.elapsed() < barrier::LIFETIME) {
             match pushes::blockers(db, repository).await?.open_push {

@@ -1,18 +1,26 @@
 //! Records the outcome of an attempt: its event, the retry backoff and any source replica to
 //! verify.
+//!
+//! Also defines [`StepOutcome`] and the mapping from RPC and database errors to it.
 
-use super::outcome::StepOutcome;
-use super::{Worker, millis};
-use trued_db::{attempts, fileservers, findings, inventory, pushes, replicas, repositories, maintenance};
-use trued_model::Millis;
+use std::time::Duration;
+
+use trued_db::{
+    DatabaseError, attempts, fileservers, findings, inventory, maintenance, pushes, replicas,
+    repositories,
+};
+use trued_model::DurationMs;
 use trued_model::attempt::{Attempt, AttemptEvent, AttemptOutcome, Step};
-use trued_model::rng::Rng;
 use trued_model::finding::Subject;
 use trued_model::grant::Endpoint;
 use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::rng::Rng;
+use trued_model::wire::RpcErrorCode;
 use trued_planner::file::RetryPolicy;
+use trued_rpc::CallError;
 use trued_runtime::telemetry::traces;
-use std::time::Duration;
+
+use super::{Worker, millis};
 
 /// Maximum number of tries to write an outcome. After that the lease expires and the goal is
 /// evaluated again.
@@ -30,18 +38,25 @@ const fn keeps_replica_row(event: AttemptEvent, blame: Option<FileserverId>) -> 
 
 /// Returns the retry delay after `failures` failed attempts. Uses full jitter with a one-second
 /// floor, because an immediate retry would hit the same failure.
-fn failure_backoff(retry: Option<RetryPolicy>, failures: i32, rng: &Rng) -> Millis {
+fn failure_backoff(retry: Option<RetryPolicy>, failures: i32, rng: &Rng) -> DurationMs {
     let ceiling = retry.map_or(30_000, |retry| retry.ceiling(failures));
     rng.up_to(ceiling).max(1_000.min(ceiling))
 }
 
 impl Worker {
     /// Records an outcome if this worker still owns the attempt.
-    pub(super) async fn record_outcome(&self, attempt: &Attempt, outcome: StepOutcome, elapsed: Duration) {
+    pub(super) async fn record_outcome(
+        &self,
+        attempt: &Attempt,
+        outcome: StepOutcome,
+        elapsed: Duration,
+    ) {
         let (outcome, epochs_raised) = self.resolve_epoch_conflict(attempt, outcome).await;
         let is_bad_source = matches!(outcome, StepOutcome::BadSource { .. });
         let (event, message, bytes, blame) = match outcome {
-            StepOutcome::Succeeded { message, bytes } => (AttemptEvent::Succeed, message, bytes, None),
+            StepOutcome::Succeeded { message, bytes } => {
+                (AttemptEvent::Succeed, message, bytes, None)
+            }
             StepOutcome::Failed { message, blame } | StepOutcome::BadSource { message, blame } => {
                 (AttemptEvent::Fail, message, 0, blame)
             }
@@ -57,7 +72,7 @@ impl Worker {
             }
         };
         if event == AttemptEvent::Fail {
-            traces::failed(&message);
+            traces::mark_failed(&message);
         }
         if let (Some(source), Some(repository)) = (blame, attempt.plan.repository_id) {
             self.flag_source(repository, source, is_bad_source).await;
@@ -65,16 +80,16 @@ impl Worker {
         if attempt.plan.step.creates_replica() && !keeps_replica_row(event, blame) {
             self.abandon_replica(attempt).await;
         }
-        let ending = AttemptOutcome { event, message, bytes, blame };
+        let result = AttemptOutcome { event, message, bytes, blame };
         // Raising the epochs removed the cause of the failure, so the retry does not need to wait.
         let backoff = if epochs_raised { 0 } else { self.backoff(attempt, event).await };
-        if self.write_result(attempt, &ending, backoff).await {
+        if self.write_result(attempt, &result, backoff).await {
             // The attempt no longer counts against the concurrency limits.
             self.trigger.dispatch();
             if event == AttemptEvent::Succeed {
                 self.metrics.succeeded(&attempt.repair, attempt.id.0, elapsed);
             }
-            self.log_completion(attempt, &ending, elapsed).await;
+            self.log_completion(attempt, &result, elapsed).await;
         }
     }
 
@@ -82,13 +97,22 @@ impl Worker {
     /// attempt was superseded, the result is discarded. Otherwise the agent is ahead of the
     /// database, and the next claim gets a higher epoch. Also returns whether the database's epochs
     /// were raised.
-    async fn resolve_epoch_conflict(&self, attempt: &Attempt, outcome: StepOutcome) -> (StepOutcome, bool) {
+    async fn resolve_epoch_conflict(
+        &self,
+        attempt: &Attempt,
+        outcome: StepOutcome,
+    ) -> (StepOutcome, bool) {
         let StepOutcome::StaleEpoch(message) = outcome else { return (outcome, false) };
-        if !matches!(attempts::is_lease_valid(&self.database, attempt.id, attempt.epoch).await, Ok(true)) {
+        if !matches!(
+            attempts::is_lease_valid(&self.database, attempt.id, attempt.epoch).await,
+            Ok(true)
+        ) {
             return (StepOutcome::NotOwned(message), false);
         }
         let mut raised = false;
-        for fileserver in [attempt.plan.destination_id, attempt.plan.source_id].into_iter().flatten() {
+        for fileserver in
+            [attempt.plan.destination_id, attempt.plan.source_id].into_iter().flatten()
+        {
             raised |= self.raise_epoch(attempt, fileserver).await;
         }
         (StepOutcome::failed(message), raised)
@@ -102,13 +126,20 @@ impl Worker {
             let row = fileservers::by_ids(&self.database, &[fileserver_id]).await.ok()?.pop()?;
             let endpoint = Endpoint { name: row.name, url: row.url };
             let agent_epochs = self.agents.epochs(&endpoint, repository).await.ok()?;
-            let pushes = pushes::advance_epoch(&self.database, repository, agent_epochs.push).await.ok()?;
-            Some(maintenance::raise_epoch(&self.database, repository, agent_epochs.repair).await.ok()? || pushes)
+            let push_epoch_raised =
+                pushes::advance_epoch(&self.database, repository, agent_epochs.push).await.ok()?;
+            Some(
+                maintenance::raise_epoch(&self.database, repository, agent_epochs.repair)
+                    .await
+                    .ok()?
+                    || push_epoch_raised,
+            )
         };
         let raised = raised.await == Some(true);
         if raised {
             tracing::warn!(
-                "raised epochs to match the agent: the database was restored or the agent's journal was corrupt"
+                "raised epochs to match the agent: the database was restored or the agent's \
+                 journal was corrupt"
             );
         }
         raised
@@ -116,7 +147,12 @@ impl Worker {
 
     /// Flags a source replica for verification. A bad source is also distrusted until it has been
     /// verified.
-    async fn flag_source(&self, repository: RepositoryId, source: FileserverId, is_bad_source: bool) {
+    async fn flag_source(
+        &self,
+        repository: RepositoryId,
+        source: FileserverId,
+        is_bad_source: bool,
+    ) {
         let flagged = async {
             if is_bad_source {
                 inventory::mark_unverified(&self.database, repository, source).await?;
@@ -131,10 +167,13 @@ impl Worker {
 
     /// Deletes the row of an abandoned new replica while this attempt's epoch is still current.
     async fn abandon_replica(&self, attempt: &Attempt) {
-        let (Some(repository), Some(fileserver_id)) = (attempt.plan.repository_id, attempt.plan.destination_id) else {
+        let (Some(repository), Some(fileserver_id)) =
+            (attempt.plan.repository_id, attempt.plan.destination_id)
+        else {
             return;
         };
-        let result = replicas::abandon_copy(&self.database, repository, fileserver_id, attempt.epoch).await;
+        let result =
+            replicas::abandon_copy(&self.database, repository, fileserver_id, attempt.epoch).await;
         if let Err(error) = result {
             // The next attempt on this repository deletes the row.
             let error = &error as &dyn std::error::Error;
@@ -143,10 +182,12 @@ impl Worker {
     }
 
     /// Returns the delay before the finding's next attempt.
-    async fn backoff(&self, attempt: &Attempt, event: AttemptEvent) -> Millis {
+    async fn backoff(&self, attempt: &Attempt, event: AttemptEvent) -> DurationMs {
         let retry = self.repairs.snapshot().get(&attempt.repair).map(|repair| repair.retry);
         match event {
-            AttemptEvent::Fail => failure_backoff(retry, self.failure_count(attempt).await, &self.rng),
+            AttemptEvent::Fail => {
+                failure_backoff(retry, self.failure_count(attempt).await, &self.rng)
+            }
             AttemptEvent::MarkStale => {
                 let max_delay = millis(self.settings.stale_backoff);
                 self.rng.up_to(retry.map_or(max_delay, |retry| retry.first_ms.min(max_delay)))
@@ -171,9 +212,15 @@ impl Worker {
     }
 
     /// Writes the result, retrying on database errors. Returns `true` if the write is confirmed.
-    async fn write_result(&self, attempt: &Attempt, ending: &AttemptOutcome, backoff: Millis) -> bool {
+    async fn write_result(
+        &self,
+        attempt: &Attempt,
+        result: &AttemptOutcome,
+        backoff: DurationMs,
+    ) -> bool {
         for retry in 0..MAX_WRITE_ATTEMPTS {
-            match attempts::finish(&self.database, attempt.id, attempt.epoch, ending, backoff).await {
+            match attempts::finish(&self.database, attempt.id, attempt.epoch, result, backoff).await
+            {
                 Ok(true) => return true,
                 // An earlier write that returned an error may still have committed.
                 Ok(false) => {
@@ -184,7 +231,10 @@ impl Worker {
                     return false;
                 }
                 Err(error) => {
-                    tracing::warn!(error = &error as &dyn std::error::Error, "cannot write the attempt result");
+                    tracing::warn!(
+                        error = &error as &dyn std::error::Error,
+                        "cannot write the attempt result"
+                    );
                     tokio::time::sleep(self.rng.jitter(Duration::from_millis(250 << retry))).await;
                 }
             }
@@ -192,6 +242,7 @@ impl Worker {
         false
     }
 
+    /// Returns an unfinished attempt to the queue during shutdown.
     async fn requeue(&self, attempt: &Attempt) {
         if attempt.plan.step == Step::Exec {
             // The program was signalled but may take time to exit. Another worker must not start it
@@ -210,20 +261,20 @@ impl Worker {
         }
     }
 
-    /// Logs the `attempt.ended` event, using names instead of IDs where available.
-    async fn log_completion(&self, attempt: &Attempt, ending: &AttemptOutcome, elapsed: Duration) {
+    /// Logs the `attempt.finished` event, using names instead of IDs where available.
+    async fn log_completion(&self, attempt: &Attempt, result: &AttemptOutcome, elapsed: Duration) {
         if !tracing::enabled!(target: "trued::event", tracing::Level::INFO) {
             return;
         }
-        let state = attempt.state.transition(ending.event).unwrap_or(attempt.state);
+        let state = attempt.state.transition(result.event).unwrap_or(attempt.state);
         let subject: &Subject = &attempt.subject;
-        let on = self.describe_target(attempt).await;
+        let target_name = self.describe_target(attempt).await;
         tracing::info!(
             target: "trued::event",
-            kind = "attempt.ended", attempt = %attempt.id, goal = attempt.goal, repair = attempt.repair,
-            subject = %subject, state = %state, said = ending.message, bytes = ending.bytes,
+            kind = "attempt.finished", attempt = %attempt.id, goal = attempt.goal, repair = attempt.repair,
+            subject = %subject, state = %state, detail = result.message, bytes = result.bytes,
             duration_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX),
-            "{} of {on} {state}: {}", attempt.repair, ending.message,
+            "{} of {target_name} {state}: {}", attempt.repair, result.message,
         );
     }
 
@@ -236,25 +287,166 @@ impl Worker {
         let repository = repositories::by_id(&self.database, id).await.unwrap_or_default();
         let name = repository.map_or_else(|| format!("repository {id}"), |row| row.name);
         let Some(fileserver) = fileserver else { return name };
-        let fileserver = fileservers::by_ids(&self.database, &[fileserver]).await.unwrap_or_default().pop();
-        format!("{name} on {}", fileserver.map_or_else(|| "a removed fileserver".to_owned(), |row| row.name))
+        let fileserver =
+            fileservers::by_ids(&self.database, &[fileserver]).await.unwrap_or_default().pop();
+        format!(
+            "{name} on {}",
+            fileserver.map_or_else(|| "a removed fileserver".to_owned(), |row| row.name)
+        )
+    }
+}
+
+/// The result of running one attempt.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum StepOutcome {
+    /// The step completed. The next evaluation determines whether the goal is met.
+    Succeeded {
+        /// Human-readable result.
+        message: String,
+        /// Bytes transferred.
+        bytes: i64,
+    },
+    /// The step failed. Uses one retry.
+    Failed {
+        /// Human-readable error.
+        message: String,
+        /// The source fileserver, if it caused the failure. Its replica is flagged for
+        /// verification.
+        blame: Option<FileserverId>,
+    },
+    /// The step failed because the source replica does not match its database record. Uses one
+    /// retry. Other sources are preferred until this one has been verified.
+    BadSource {
+        /// Human-readable error.
+        message: String,
+        /// The source fileserver.
+        blame: Option<FileserverId>,
+    },
+    /// There was nothing to do, or the plan was out of date.
+    Stale(String),
+    /// A dependency was unreachable or busy. Uses no retry.
+    Unavailable(String),
+    /// A push invalidated a comparison. The step is repeated once under the write barrier.
+    ConcurrentPush,
+    /// An agent has seen a higher epoch. Nothing is written if the database confirms it.
+    StaleEpoch(String),
+    /// This worker no longer owns the attempt. Nothing is written.
+    NotOwned(String),
+    /// The worker is shutting down. The attempt returns to the queue.
+    Requeue,
+}
+
+impl StepOutcome {
+    /// Creates a failure that blames no source.
+    pub(super) fn failed(message: impl Into<String>) -> Self {
+        Self::Failed { message: message.into(), blame: None }
+    }
+
+    /// Maps an RPC error to an outcome. `source` is the source fileserver of the transfer.
+    pub(super) fn from_rpc_error(error: CallError, source: Option<FileserverId>) -> Self {
+        match error {
+            CallError::Unreachable { .. } | CallError::TimedOut { .. } | CallError::Cancelled => {
+                Self::Unavailable(error.to_string())
+            }
+            CallError::InvalidResponse { .. } => Self::failed(error.to_string()),
+            CallError::Rejected(rejection) => match rejection.code {
+                RpcErrorCode::StaleEpoch => Self::StaleEpoch(rejection.message),
+                RpcErrorCode::Busy | RpcErrorCode::Cancelled => {
+                    Self::Unavailable(rejection.message)
+                }
+                RpcErrorCode::SourceFailed => {
+                    Self::Failed { message: rejection.message, blame: source }
+                }
+                RpcErrorCode::SourceCorrupt => {
+                    Self::BadSource { message: rejection.message, blame: source }
+                }
+                _ => Self::failed(rejection.to_string()),
+            },
+        }
+    }
+}
+
+impl From<DatabaseError> for StepOutcome {
+    /// An unavailable database does not count as a failure. A rejected change means that the plan
+    /// is stale.
+    fn from(error: DatabaseError) -> Self {
+        match error {
+            DatabaseError::Rejected(reason) => Self::Stale(reason),
+            DatabaseError::Sql { context, source } => {
+                Self::Unavailable(format!("{context}: {source}"))
+            }
+            other => Self::failed(other.to_string()),
+        }
+    }
+}
+
+/// Returns the error code if the agent rejected the request.
+pub(super) fn rpc_error_code(error: &CallError) -> Option<RpcErrorCode> {
+    match error {
+        CallError::Rejected(rejection) => Some(rejection.code),
+        _ => None,
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::collections::BTreeSet;
+
+    use trued_model::wire::RpcError;
+
+    use super::*;
 
     #[test]
     fn failure_backoff_is_jittered_and_capped_at_one_hour() {
         let (rng, shipped) = (Rng::new(1), trued_planner::library::shipped().unwrap());
         let retry = shipped.by_name["re-replicate"].retry;
-        for (tries, max_delay) in [(1, 30_000), (2, 60_000), (5, 480_000), (8, 3_600_000), (99, 3_600_000)] {
-            let delays: BTreeSet<_> = (0..1_000).map(|_| failure_backoff(Some(retry), tries, &rng)).collect();
+        for (tries, max_delay) in
+            [(1, 30_000), (2, 60_000), (5, 480_000), (8, 3_600_000), (99, 3_600_000)]
+        {
+            let delays: BTreeSet<_> =
+                (0..1_000).map(|_| failure_backoff(Some(retry), tries, &rng)).collect();
             let (min, max) = (*delays.first().unwrap(), *delays.last().unwrap());
             assert!(min >= 1_000 && max <= max_delay, "after {tries}: {min} to {max} ms");
-            assert!(max > max_delay / 10 * 9 && delays.len() > 900, "after {tries}: {} distinct delays", delays.len());
+            assert!(
+                max > max_delay / 10 * 9 && delays.len() > 900,
+                "after {tries}: {} distinct delays",
+                delays.len()
+            );
         }
+    }
+
+    fn rejection(code: RpcErrorCode) -> StepOutcome {
+        StepOutcome::from_rpc_error(
+            CallError::Rejected(RpcError::new(code, "x")),
+            Some(FileserverId(7)),
+        )
+    }
+
+    #[test]
+    fn unreachable_or_busy_agent_uses_no_retry() {
+        let unreachable =
+            CallError::Unreachable { fileserver: "fs-1".into(), reason: "refused".into() };
+        assert!(matches!(
+            StepOutcome::from_rpc_error(unreachable, None),
+            StepOutcome::Unavailable(_)
+        ));
+        assert!(matches!(rejection(RpcErrorCode::Busy), StepOutcome::Unavailable(_)));
+    }
+
+    #[test]
+    fn source_errors_blame_the_source() {
+        let expected = StepOutcome::Failed { message: "x".into(), blame: Some(FileserverId(7)) };
+        assert_eq!(rejection(RpcErrorCode::SourceFailed), expected);
+        let expected = StepOutcome::BadSource { message: "x".into(), blame: Some(FileserverId(7)) };
+        assert_eq!(rejection(RpcErrorCode::SourceCorrupt), expected);
+        assert!(matches!(
+            rejection(RpcErrorCode::DiskFull),
+            StepOutcome::Failed { blame: None, .. }
+        ));
+    }
+
+    #[test]
+    fn stale_epoch_is_distinct_from_failure() {
+        assert!(matches!(rejection(RpcErrorCode::StaleEpoch), StepOutcome::StaleEpoch(_)));
     }
 }

@@ -7,14 +7,14 @@
 //! at the deadline. The goal's next evaluation determines whether the program helped.
 
 use super::Worker;
-use super::outcome::StepOutcome;
-use trued_runtime::clock;
+use crate::completion::StepOutcome;
+use std::time::Duration;
+use tokio_util::task::TaskTracker;
 use trued_db::{fileservers, findings, repositories};
 use trued_model::attempt::Attempt;
 use trued_model::finding::{Finding, Subject};
+use trued_runtime::clock;
 use trued_runtime::subprocess;
-use std::time::Duration;
-use tokio_util::task::TaskTracker;
 
 #[cfg(test)]
 mod tests;
@@ -65,6 +65,7 @@ struct ProgramInput<'a> {
     deadline_seconds: u64,
 }
 
+/// The attempt's ID and number, and the count of the finding's ineffective attempts.
 #[derive(Debug, serde::Serialize)]
 struct AttemptInput {
     id: i64,
@@ -97,46 +98,62 @@ impl Worker {
     }
 
     async fn try_exec(&self, attempt: &Attempt) -> Result<StepOutcome, StepOutcome> {
-        let command =
-            self.repairs.snapshot().get(&attempt.repair).map(|repair| repair.exec.clone()).unwrap_or_default();
+        let command = self
+            .repairs
+            .snapshot()
+            .get(&attempt.repair)
+            .map(|repair| repair.exec.clone())
+            .unwrap_or_default();
         let Some(executable) = command.first() else {
-            return Err(StepOutcome::Unavailable(format!("this worker has no repair file with a program for {}", attempt.repair)));
+            return Err(StepOutcome::Unavailable(format!(
+                "this worker has no repair file with a program for {}",
+                attempt.repair
+            )));
         };
-        let path = subprocess::check_executable(executable).map_err(StepOutcome::failed)?;
+        let failed = |error: subprocess::ProgramError| StepOutcome::failed(error.to_string());
+        let path = subprocess::check_executable(executable).map_err(failed)?;
         let timeout = Duration::from_millis(u64::try_from(attempt.plan.deadline_ms).unwrap_or(0));
         let Some(finding) = findings::by_id(&self.database, attempt.finding_id).await? else {
             return Err(StepOutcome::Stale("the finding is closed".into()));
         };
         let subject_input = self.subject_input(&attempt.subject).await?;
         let input = encode_input(attempt, &finding, subject_input, timeout)?;
-        let exit = subprocess::run(&path, &command[1..], &input, timeout, &self.programs.reaper).await;
-        Ok(exit_outcome(&exit.map_err(StepOutcome::failed)?, timeout))
+        let exit =
+            subprocess::run(&path, &command[1..], &input, timeout, &self.programs.reaper).await;
+        Ok(exit_outcome(&exit.map_err(failed)?, timeout))
     }
 
     async fn subject_input(&self, subject: &Subject) -> Result<SubjectInput, StepOutcome> {
-        let mut subject_input = SubjectInput { kind: subject.kind().as_str(), ..SubjectInput::default() };
+        let mut input = SubjectInput { kind: subject.kind().as_str(), ..SubjectInput::default() };
         if let Some(id) = subject.repository() {
             let Some(row) = repositories::by_id(&self.database, id).await? else {
                 return Err(StepOutcome::Stale("the repository no longer exists".into()));
             };
-            (subject_input.repository_id, subject_input.repository) = (Some(id.0), Some(row.name));
+            (input.repository_id, input.repository) = (Some(id.0), Some(row.name));
         }
         if let Some(id) = subject.fileserver() {
             let Some(row) = fileservers::by_ids(&self.database, &[id]).await?.pop() else {
-                return Err(StepOutcome::Stale(format!("fileserver {id} was removed from the fleet")));
+                return Err(StepOutcome::Stale(format!(
+                    "fileserver {id} was removed from the fleet"
+                )));
             };
-            (subject_input.fileserver_id, subject_input.fileserver) = (Some(id.0), Some(row.name));
+            (input.fileserver_id, input.fileserver) = (Some(id.0), Some(row.name));
         }
         if let Subject::Key(key) = subject {
-            subject_input.key = Some(key.clone());
+            input.key = Some(key.clone());
         }
-        Ok(subject_input)
+        Ok(input)
     }
 }
 
-fn encode_input(attempt: &Attempt, finding: &Finding, subject: SubjectInput, timeout: Duration) -> Result<Vec<u8>, StepOutcome> {
+fn encode_input(
+    attempt: &Attempt,
+    finding: &Finding,
+    subject: SubjectInput,
+    timeout: Duration,
+) -> Result<Vec<u8>, StepOutcome> {
     let until = clock::now().saturating_add(super::millis(timeout));
-    let encode_input = ProgramInput {
+    let input = ProgramInput {
         version: 1,
         goal: &attempt.goal,
         repair: &attempt.repair,
@@ -144,31 +161,45 @@ fn encode_input(attempt: &Attempt, finding: &Finding, subject: SubjectInput, tim
         finding: attempt.finding_id.0,
         reason: finding.reason.as_deref(),
         evidence: &finding.evidence,
-        attempt: AttemptInput { id: attempt.id.0, number: attempt.number, ineffective: finding.ineffective },
+        attempt: AttemptInput {
+            id: attempt.id.0,
+            number: attempt.number,
+            ineffective: finding.ineffective,
+        },
         deadline: chrono::DateTime::from_timestamp_millis(until).unwrap_or_default().to_rfc3339(),
         deadline_seconds: timeout.as_secs(),
     };
-    let mut text = serde_json::to_vec(&encode_input).map_err(|error| StepOutcome::failed(error.to_string()))?;
+    let mut text =
+        serde_json::to_vec(&input).map_err(|error| StepOutcome::failed(error.to_string()))?;
     text.push(b'\n');
     Ok(text)
 }
 
 /// Maps a program's exit to an outcome. The last line of output becomes the message.
 fn exit_outcome(exit: &subprocess::ProgramOutput, timeout: Duration) -> StepOutcome {
-    let output_or = |fallback: String| if exit.message.is_empty() { fallback } else { exit.message.clone() };
+    let output_or =
+        |fallback: String| if exit.message.is_empty() { fallback } else { exit.message.clone() };
     match exit.termination {
-        subprocess::Termination::Exit(0) => StepOutcome::Succeeded { message: output_or("done".into()), bytes: 0 },
-        subprocess::Termination::Exit(EX_TEMPFAIL) => StepOutcome::Unavailable(output_or("the program requested a later retry".into())),
+        subprocess::Termination::Exit(0) => {
+            StepOutcome::Succeeded { message: output_or("done".into()), bytes: 0 }
+        }
+        subprocess::Termination::Exit(EX_TEMPFAIL) => {
+            StepOutcome::Unavailable(output_or("the program requested a later retry".into()))
+        }
         subprocess::Termination::Exit(code) => StepOutcome::failed(match exit.message.as_str() {
             "" => format!("exit code {code} with no output"),
             output => format!("exit code {code}: {output}"),
         }),
-        subprocess::Termination::Signal => StepOutcome::failed(output_or("the program was killed by a signal".into())),
-        subprocess::Termination::TimedOut => {
-            StepOutcome::failed(format!("the program timed out after {} s and was killed", timeout.as_secs()))
+        subprocess::Termination::Signal => {
+            StepOutcome::failed(output_or("the program was killed by a signal".into()))
         }
-        subprocess::Termination::OutputLimit => {
-            StepOutcome::failed(format!("the program exceeded {} MiB of output and was killed", subprocess::MAX_OUTPUT_BYTES >> 20))
-        }
+        subprocess::Termination::TimedOut => StepOutcome::failed(format!(
+            "the program timed out after {} s and was killed",
+            timeout.as_secs()
+        )),
+        subprocess::Termination::OutputLimit => StepOutcome::failed(format!(
+            "the program exceeded {} MiB of output and was killed",
+            subprocess::MAX_OUTPUT_BYTES >> 20
+        )),
     }
 }

@@ -6,28 +6,26 @@
 //! the lease is lost, the worker disconnects from the agent and writes nothing. The worker makes no
 //! planning decisions: an attempt whose plan is out of date ends as stale.
 
-use trued_db::Database;
-use trued_rpc::AgentClient;
-use trued_model::Millis;
-use trued_model::attempt::Step;
-use trued_model::rng::Rng;
-use trued_model::finding::Subject;
-use trued_queue::{AttemptHandler, ReconcileTrigger, AttemptNotifier, WorkerPoolConfig};
-use trued_planner::RepairRegistry;
-use trued_runtime::telemetry::metrics::loops::LoopMetrics;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
+use trued_db::Database;
+use trued_model::DurationMs;
+use trued_model::attempt::Step;
+use trued_model::finding::Subject;
+use trued_model::rng::Rng;
+use trued_planner::RepairRegistry;
+use trued_queue::{AttemptHandler, AttemptNotifier, ReconcileTrigger, WorkerPoolConfig};
+use trued_rpc::AgentClient;
+use trued_runtime::telemetry::metrics::loops::LoopMetrics;
 
 mod barrier;
 mod completion;
 mod exec;
-mod snapshot;
-mod lease;
-mod outcome;
 mod execute;
+mod snapshot;
 mod steps;
 
 #[cfg(test)]
@@ -42,7 +40,11 @@ pub trait Recheck: Send + Sync + 'static {
     /// Returns whether the goal still reports the subject, or `None` if the query failed. On
     /// `None`, additive repairs proceed because running one unnecessarily is harmless. Destructive
     /// repairs wait.
-    fn is_still_violated<'a>(&'a self, goal: &'a str, subject: &'a Subject) -> BoxFuture<'a, Option<bool>>;
+    fn is_still_violated<'a>(
+        &'a self,
+        goal: &'a str,
+        subject: &'a Subject,
+    ) -> BoxFuture<'a, Option<bool>>;
 }
 
 /// Worker settings. Every value is configurable.
@@ -121,6 +123,7 @@ impl Worker {
     pub async fn run(self, stop: CancellationToken) {
         let workers = WorkerPoolConfig {
             name: format!("{}-{:016x}", self.name, self.rng.next()),
+            fleet: self.agents.fleet().to_owned(),
             concurrency: self.settings.concurrency,
             lease_ms: millis(self.settings.lease),
             steps: self.supported_steps(),
@@ -128,7 +131,8 @@ impl Worker {
         };
         let (database, notifications) = (self.database.clone(), self.notifications.clone());
         let programs = self.programs.clone();
-        let (rng, shutdown_grace, abort) = (Arc::clone(&self.rng), self.settings.shutdown_grace, CancellationToken::new());
+        let (rng, shutdown_grace, abort) =
+            (Arc::clone(&self.rng), self.settings.shutdown_grace, CancellationToken::new());
         let worker = Arc::new(self);
         let token = abort.clone();
         let handler: AttemptHandler = Arc::new(move |attempt| {
@@ -152,11 +156,15 @@ impl Worker {
     /// Returns the steps that this worker claims: all known steps, except `Exec` if programs are
     /// not allowed.
     fn supported_steps(&self) -> Vec<Step> {
-        Step::ALL.iter().copied().filter(|step| *step != Step::Exec || self.programs.allowed()).collect()
+        Step::ALL
+            .iter()
+            .copied()
+            .filter(|step| *step != Step::Exec || self.programs.allowed())
+            .collect()
     }
 }
 
 /// Converts a duration to the milliseconds stored in the database, saturating on overflow.
-fn millis(duration: Duration) -> Millis {
-    Millis::try_from(duration.as_millis()).unwrap_or(Millis::MAX)
+fn millis(duration: Duration) -> DurationMs {
+    DurationMs::try_from(duration.as_millis()).unwrap_or(DurationMs::MAX)
 }

@@ -1,13 +1,13 @@
 //! The database snapshot that a step works from, and validation of the plan against it.
 
-use super::outcome::StepOutcome;
+use crate::completion::StepOutcome;
+use std::collections::BTreeMap;
 use trued_db::{Database, fileservers, pushes, repositories};
 use trued_model::attempt::{Attempt, Plan, Step};
 use trued_model::fleet::{Fileserver, Health, Intent, Replica, ReplicaState, Repository};
 use trued_model::grant::Endpoint;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::wire::ReplicaIdentity;
-use std::collections::BTreeMap;
 
 /// A repository with its replicas and the relevant fileservers.
 #[derive(Debug, Clone)]
@@ -43,10 +43,15 @@ impl RepositorySnapshot {
     ) -> trued_db::Result<Option<Self>> {
         let Some(repository) = repositories::by_id(db, id).await? else { return Ok(None) };
         let replicas = repositories::replicas_of(db, &[id]).await?;
-        let named_ids = [attempt.plan.source_id, attempt.plan.destination_id, attempt.subject.fileserver()];
-        let ids: Vec<_> =
-            replicas.iter().map(|row| row.fileserver_id).chain(named_ids.into_iter().flatten()).collect();
-        let fileservers = fileservers::by_ids(db, &ids).await?.into_iter().map(|row| (row.id, row)).collect();
+        let named_ids =
+            [attempt.plan.source_id, attempt.plan.destination_id, attempt.subject.fileserver()];
+        let ids: Vec<_> = replicas
+            .iter()
+            .map(|row| row.fileserver_id)
+            .chain(named_ids.into_iter().flatten())
+            .collect();
+        let fileservers =
+            fileservers::by_ids(db, &ids).await?.into_iter().map(|row| (row.id, row)).collect();
         let Some(fence) = pushes::closed_epoch(db, id).await? else { return Ok(None) };
         Ok(Some(Self { repository, replicas, fileservers, fence }))
     }
@@ -60,7 +65,8 @@ impl RepositorySnapshot {
         }
         let current = repositories::by_id(db, self.repository.id).await?;
         let same = current.is_some_and(|current| {
-            current.version == self.repository.version && current.push_epoch == self.repository.push_epoch
+            current.version == self.repository.version
+                && current.push_epoch == self.repository.push_epoch
         });
         Ok(!same)
     }
@@ -94,17 +100,24 @@ impl RepositorySnapshot {
         if self.repository.removed_at.is_some() {
             return Err(StepOutcome::Stale("the repository was removed".into()));
         }
-        let destination_id =
-            plan.destination_id.ok_or_else(|| StepOutcome::Stale("the plan has no destination fileserver".into()))?;
+        let destination_id = plan
+            .destination_id
+            .ok_or_else(|| StepOutcome::Stale("the plan has no destination fileserver".into()))?;
         let destination = self.reachable_endpoint(destination_id)?;
         match plan.step {
-            Step::Verify | Step::Resync | Step::Scrub | Step::Repack => self.require_replica(destination_id)?,
+            Step::Verify | Step::Resync | Step::Scrub | Step::Repack => {
+                self.require_replica(destination_id)?;
+            }
             Step::Resume => self.require_in_transition(destination_id)?,
             Step::Remove | Step::Purge => self.require_removable(destination_id)?,
-            Step::Replicate if plan.source_id.is_none() => self.require_retainable(destination_id)?,
+            Step::Replicate if plan.source_id.is_none() => {
+                self.require_retainable(destination_id)?;
+            }
             Step::Replicate | Step::Move => self.require_accepts_replica(destination_id)?,
             Step::RecoverPush | Step::Exec => {
-                return Err(StepOutcome::Stale("the step does not apply to a single replica".into()));
+                return Err(StepOutcome::Stale(
+                    "the step does not apply to a single replica".into(),
+                ));
             }
         }
         let source = match (plan.step, plan.source_id) {
@@ -130,19 +143,33 @@ impl RepositorySnapshot {
         reachable_endpoint(self.fileservers.get(&id), id)
     }
 
+    /// Requires a replica in state `live` or `leaving`.
     fn require_replica(&self, fileserver_id: FileserverId) -> Result<(), StepOutcome> {
         match self.replica(fileserver_id).map(|replica| replica.state) {
             Some(ReplicaState::Live | ReplicaState::Leaving) => Ok(()),
-            Some(state) => Err(StepOutcome::Stale(format!("the replica on {} is {state}", self.name(fileserver_id)))),
-            None => Err(StepOutcome::Stale(format!("the replica on {} no longer exists", self.name(fileserver_id)))),
+            Some(state) => Err(StepOutcome::Stale(format!(
+                "the replica on {} is {state}",
+                self.name(fileserver_id)
+            ))),
+            None => Err(StepOutcome::Stale(format!(
+                "the replica on {} no longer exists",
+                self.name(fileserver_id)
+            ))),
         }
     }
 
+    /// Requires a replica in state `creating` or `removing`.
     fn require_in_transition(&self, fileserver_id: FileserverId) -> Result<(), StepOutcome> {
         match self.replica(fileserver_id).map(|replica| replica.state) {
             Some(ReplicaState::Creating | ReplicaState::Removing) => Ok(()),
-            Some(state) => Err(StepOutcome::Stale(format!("the replica on {} is {state}", self.name(fileserver_id)))),
-            None => Err(StepOutcome::Stale(format!("the replica on {} no longer exists", self.name(fileserver_id)))),
+            Some(state) => Err(StepOutcome::Stale(format!(
+                "the replica on {} is {state}",
+                self.name(fileserver_id)
+            ))),
+            None => Err(StepOutcome::Stale(format!(
+                "the replica on {} no longer exists",
+                self.name(fileserver_id)
+            ))),
         }
     }
 
@@ -154,8 +181,11 @@ impl RepositorySnapshot {
         }
     }
 
+    /// Requires a serving fileserver that has no replica yet, or only an incomplete one.
     fn require_accepts_replica(&self, fileserver_id: FileserverId) -> Result<(), StepOutcome> {
-        if let Some(replica) = self.replica(fileserver_id).filter(|replica| replica.state != ReplicaState::Creating) {
+        if let Some(replica) =
+            self.replica(fileserver_id).filter(|replica| replica.state != ReplicaState::Creating)
+        {
             return Err(StepOutcome::Stale(format!(
                 "{} already has a replica in state {}",
                 self.name(fileserver_id),
@@ -164,29 +194,47 @@ impl RepositorySnapshot {
         }
         match self.fileservers.get(&fileserver_id).map(|row| row.intent) {
             Some(Intent::Serve) => Ok(()),
-            _ => Err(StepOutcome::Stale(format!("{} no longer accepts new replicas", self.name(fileserver_id)))),
+            _ => Err(StepOutcome::Stale(format!(
+                "{} no longer accepts new replicas",
+                self.name(fileserver_id)
+            ))),
         }
     }
 
     /// Requires a healthy replica in state `leaving` on a fileserver where it would count.
     fn require_retainable(&self, fileserver_id: FileserverId) -> Result<(), StepOutcome> {
-        let is_leaving = self.replica(fileserver_id).is_some_and(|replica| replica.state == ReplicaState::Leaving);
-        let serves = self.fileservers.get(&fileserver_id).is_some_and(|row| row.counts_for_replication && row.intent == Intent::Serve);
+        let is_leaving = self
+            .replica(fileserver_id)
+            .is_some_and(|replica| replica.state == ReplicaState::Leaving);
+        let serves = self
+            .fileservers
+            .get(&fileserver_id)
+            .is_some_and(|row| row.counts_for_replication && row.intent == Intent::Serve);
         if is_leaving && serves && self.is_authoritative(fileserver_id) {
             return Ok(());
         }
-        Err(StepOutcome::Stale(format!("the replica on {} can no longer be kept", self.name(fileserver_id))))
+        Err(StepOutcome::Stale(format!(
+            "the replica on {} can no longer be kept",
+            self.name(fileserver_id)
+        )))
     }
 
     /// Whether the replica on a fileserver is readable and has the authoritative checksum.
     pub(super) fn is_authoritative(&self, fileserver_id: FileserverId) -> bool {
-        self.replica(fileserver_id).is_some_and(|replica| replica.is_authoritative(&self.repository))
+        self.replica(fileserver_id)
+            .is_some_and(|replica| replica.is_authoritative(&self.repository))
     }
 
-    fn source_endpoint(&self, id: FileserverId, destination: FileserverId) -> Result<Endpoint, StepOutcome> {
+    fn source_endpoint(
+        &self,
+        id: FileserverId,
+        destination: FileserverId,
+    ) -> Result<Endpoint, StepOutcome> {
         if !self.is_authoritative(id) || id == destination {
             let name = self.name(id);
-            return Err(StepOutcome::Stale(format!("{name} no longer has the authoritative checksum")));
+            return Err(StepOutcome::Stale(format!(
+                "{name} no longer has the authoritative checksum"
+            )));
         }
         self.reachable_endpoint(id)
     }
@@ -196,7 +244,10 @@ impl RepositorySnapshot {
 ///
 /// # Errors
 /// Returns the attempt's outcome if the fileserver is removed or unavailable.
-pub(super) fn reachable_endpoint(fileserver: Option<&Fileserver>, id: FileserverId) -> Result<Endpoint, StepOutcome> {
+pub(super) fn reachable_endpoint(
+    fileserver: Option<&Fileserver>,
+    id: FileserverId,
+) -> Result<Endpoint, StepOutcome> {
     let Some(fileserver) = fileserver else {
         return Err(StepOutcome::Stale(format!("fileserver {id} was removed from the fleet")));
     };
@@ -204,7 +255,10 @@ pub(super) fn reachable_endpoint(fileserver: Option<&Fileserver>, id: Fileserver
         return Err(StepOutcome::Unavailable(format!("fileserver {} is offline", fileserver.name)));
     }
     if fileserver.empty_since.is_some() {
-        return Err(StepOutcome::Unavailable(format!("the storage root of fileserver {} has changed", fileserver.name)));
+        return Err(StepOutcome::Unavailable(format!(
+            "the storage root of fileserver {} has changed",
+            fileserver.name
+        )));
     }
     Ok(Endpoint { name: fileserver.name.clone(), url: fileserver.url.clone() })
 }

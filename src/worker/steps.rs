@@ -2,20 +2,21 @@
 
 use super::Worker;
 use super::barrier::WriteBarrier;
-use super::snapshot::{StepEndpoints, RepositorySnapshot};
-use super::outcome::StepOutcome;
+use super::snapshot::{RepositorySnapshot, StepEndpoints};
+use crate::completion::StepOutcome;
+use std::time::Duration;
 use trued_db::repositories;
-use trued_rpc::{AgentClient, CallError, CallControl};
 use trued_model::attempt::{Attempt, Step};
 use trued_model::grant::Endpoint;
 use trued_model::id::{FileserverId, RepositoryId};
-use trued_model::wire::{ChecksumResponse, ChecksumRequest, OperationProgress};
-use std::time::Duration;
+use trued_model::wire::{ChecksumRequest, ChecksumResponse, OperationProgress};
+use trued_rpc::{AgentClient, CallControl, CallError};
 
 mod catch_up;
 mod compare;
-mod relocate;
 mod purge;
+mod recover_push;
+mod relocate;
 mod remove;
 mod repack;
 mod replicate;
@@ -23,7 +24,6 @@ mod resume;
 mod resync;
 mod salvage;
 mod scrub;
-mod recover_push;
 mod verify;
 
 pub(super) use purge::purge;
@@ -43,7 +43,7 @@ pub(super) struct StepContext<'a> {
     /// Source and destination agents.
     pub(super) endpoints: &'a StepEndpoints,
     /// Cancellation, idle timeout and progress for long-running calls.
-    pub(super) watch: &'a CallControl,
+    pub(super) control: &'a CallControl,
     /// Delays pushes while a checksum is compared and recorded.
     pub(super) barrier: &'a WriteBarrier,
 }
@@ -63,8 +63,10 @@ pub(super) async fn run(ctx: &StepContext<'_>, snapshot: RepositorySnapshot) -> 
         Step::Repack => repack::repack(ctx, snapshot).await,
         Step::Resume => resume::resume(ctx, snapshot).await,
         Step::Remove => remove::remove(ctx, snapshot).await,
-        Step::Purge => purge::purge(ctx.worker, ctx.attempt, ctx.watch, ctx.barrier).await,
-        Step::RecoverPush | Step::Exec => Err(StepOutcome::Stale("the step does not apply to a single replica".into())),
+        Step::Purge => purge::purge(ctx.worker, ctx.attempt, ctx.control, ctx.barrier).await,
+        Step::RecoverPush | Step::Exec => {
+            Err(StepOutcome::Stale("the step does not apply to a single replica".into()))
+        }
     }
 }
 
@@ -80,7 +82,8 @@ impl StepContext<'_> {
 
     /// Loads a fresh snapshot. The attempt is stale if the repository was removed.
     async fn current_snapshot(&self) -> Result<RepositorySnapshot, StepOutcome> {
-        let snapshot = self.load_snapshot().await?.filter(|snapshot| snapshot.repository.removed_at.is_none());
+        let snapshot =
+            self.load_snapshot().await?.filter(|snapshot| snapshot.repository.removed_at.is_none());
         snapshot.ok_or_else(|| StepOutcome::Stale("the repository was removed".into()))
     }
 
@@ -88,7 +91,7 @@ impl StepContext<'_> {
     /// released by [`Self::resume_pushes`] or when the attempt ends.
     async fn pause_pushes(&self, round: u32) -> Result<(), StepOutcome> {
         let phase = format!("retrying after a concurrent push (try {round})");
-        self.watch.progress.send_replace(Some(OperationProgress { phase, bytes: 0, total: 0 }));
+        self.control.progress.send_replace(Some(OperationProgress { phase, bytes: 0, total: 0 }));
         if !self.barrier.raise(&self.worker.database, self.repository, self.epoch()).await? {
             tokio::time::sleep(self.worker.rng.jitter(Duration::from_millis(100))).await;
         }
@@ -115,7 +118,10 @@ impl StepContext<'_> {
 
     /// Returns the source of the transfer. Only called for plans that have one.
     fn source(&self) -> Result<&Endpoint, StepOutcome> {
-        self.endpoints.source.as_ref().ok_or_else(|| StepOutcome::Stale("the plan has no source".into()))
+        self.endpoints
+            .source
+            .as_ref()
+            .ok_or_else(|| StepOutcome::Stale("the plan has no source".into()))
     }
 
     /// Maps an error from a transfer RPC to an outcome.
@@ -125,20 +131,34 @@ impl StepContext<'_> {
 
     /// Requests a checksum, fenced at the last closed push, within the configured timeout. The
     /// agent reports no progress meanwhile, so this function does, to avoid the stall timeout.
-    async fn checksum(&self, endpoint: &Endpoint, push_epoch: i64) -> Result<ChecksumResponse, CallError> {
+    async fn checksum(
+        &self,
+        endpoint: &Endpoint,
+        push_epoch: i64,
+    ) -> Result<ChecksumResponse, CallError> {
         let after = self.worker.settings.checksum_timeout;
         let request = ChecksumRequest { fence: Some(push_epoch) };
-        let response = tokio::time::timeout(after, self.agents().checksum(endpoint, self.repository(), &request));
+        let response = tokio::time::timeout(
+            after,
+            self.agents().checksum(endpoint, self.repository(), &request),
+        );
         tokio::pin!(response);
         let mut waited = Duration::ZERO;
         loop {
             match tokio::time::timeout(PROGRESS_INTERVAL, &mut response).await {
                 Ok(Ok(response)) => return response,
-                Ok(Err(_)) => return Err(CallError::TimedOut { fileserver: endpoint.name.clone(), after }),
+                Ok(Err(_)) => {
+                    return Err(CallError::TimedOut { fileserver: endpoint.name.clone(), after });
+                }
                 Err(_) => waited += PROGRESS_INTERVAL,
             }
-            let phase = format!("waiting for the checksum of {} ({} s)", endpoint.name, waited.as_secs());
-            self.watch.progress.send_replace(Some(OperationProgress { phase, bytes: 0, total: 0 }));
+            let phase =
+                format!("waiting for the checksum of {} ({} s)", endpoint.name, waited.as_secs());
+            self.control.progress.send_replace(Some(OperationProgress {
+                phase,
+                bytes: 0,
+                total: 0,
+            }));
         }
     }
 
@@ -152,7 +172,8 @@ impl StepContext<'_> {
         let page = page.map_err(|error| StepOutcome::from_rpc_error(error, None))?;
         let entry = page.replicas.into_iter().find(|entry| entry.repository == id);
         let Some(identity) = entry.and_then(|entry| entry.identity) else { return Ok(None) };
-        let is_former_name = repositories::had_name(&self.worker.database, id, &identity.name).await?;
+        let is_former_name =
+            repositories::had_name(&self.worker.database, id, &identity.name).await?;
         Ok(Some(identity.name).filter(|_| !is_former_name))
     }
 
@@ -165,7 +186,10 @@ impl StepContext<'_> {
     ///
     /// # Errors
     /// Returns the attempt's outcome if the source cannot be confirmed.
-    async fn confirm_source(&self, snapshot: &RepositorySnapshot) -> Result<RepositorySnapshot, StepOutcome> {
+    async fn confirm_source(
+        &self,
+        snapshot: &RepositorySnapshot,
+    ) -> Result<RepositorySnapshot, StepOutcome> {
         let mut snapshot = snapshot.clone();
         for round in 1..=self.worker.settings.max_rounds {
             if self.check_source(&snapshot).await? {
@@ -174,7 +198,8 @@ impl StepContext<'_> {
             }
             self.pause_pushes(round).await?;
             let current = self.load_snapshot().await?;
-            snapshot = current.ok_or_else(|| StepOutcome::Stale("the repository no longer exists".into()))?;
+            snapshot = current
+                .ok_or_else(|| StepOutcome::Stale("the repository no longer exists".into()))?;
             // The source may have missed that push. The plan is then stale, and the source is not
             // blamed.
             snapshot.validate_plan(&self.attempt.plan)?;
@@ -184,7 +209,10 @@ impl StepContext<'_> {
             // A move is optional, so abandon the new replica instead of blocking pushes for it.
             return Err(StepOutcome::failed(message));
         }
-        Err(StepOutcome::Succeeded { message: format!("{message}; the next evaluation will recheck"), bytes: 0 })
+        Err(StepOutcome::Succeeded {
+            message: format!("{message}; the next evaluation will recheck"),
+            bytes: 0,
+        })
     }
 
     /// Checks the source's checksum. Returns `false` if a concurrent push makes the result
@@ -197,11 +225,15 @@ impl StepContext<'_> {
                 if snapshot.is_outdated(&self.worker.database).await? {
                     return Ok(false);
                 }
-                let message = format!("{} no longer has the authoritative checksum", self.source()?.name);
+                let message =
+                    format!("{} no longer has the authoritative checksum", self.source()?.name);
                 Err(StepOutcome::BadSource { message, blame })
             }
             Err(CallError::Rejected(rejection)) if is_corrupt_or_missing(rejection.code) => {
-                Err(StepOutcome::BadSource { message: format!("source replica: {}", rejection.message), blame })
+                Err(StepOutcome::BadSource {
+                    message: format!("source replica: {}", rejection.message),
+                    blame,
+                })
             }
             Err(error) => Err(StepOutcome::from_rpc_error(error, blame)),
         }

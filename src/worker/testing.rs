@@ -1,23 +1,6 @@
 //! Test fleet for the worker: a real database and real RPCs to in-memory fake agents.
 
-use super::{ProgramRunner, Recheck, WorkerSettings, Worker};
-use trued_db::findings::{FindingMerge, MergeParams};
-use trued_db::scratch::ScratchDatabase;
-use trued_db::{Database, attempts, fileservers, findings, repositories};
-use trued_rpc::AgentClient;
-use trued_model::attempt::{Plan, Step};
-use trued_model::rng::Rng;
-use trued_model::checksum::Checksum;
-use trued_model::contents::EpochsResponse;
-use trued_model::finding::{Violation, Finding, PlanHints, PriorityClass, Subject};
-use trued_model::fleet::{Health, ObjectFormat, Replica, Repository};
-use trued_model::grant::{Credentials, GRANT_HEADER, Grant, Component, Role};
-use trued_model::id::{FileserverId, RepositoryId};
-use trued_model::wire::{ChecksumResponse, CopyResponse, StreamMessage, OperationProgress, RpcError, RpcErrorCode, RepackResponse};
-use trued_queue::AttemptNotifier;
-use trued_planner::RepairSet;
-use trued_planner::testing::repair;
-use trued_runtime::telemetry::metrics::loops::LoopMetrics;
+use super::{ProgramRunner, Recheck, Worker, WorkerSettings};
 use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::extract::{Path, State};
@@ -33,10 +16,30 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
+use trued_db::findings::{FindingMerge, MergeParams};
+use trued_db::scratch::ScratchDatabase;
+use trued_db::{Database, attempts, fileservers, findings, repositories};
+use trued_model::attempt::{Plan, Step};
+use trued_model::checksum::Checksum;
+use trued_model::contents::EpochsResponse;
+use trued_model::finding::{Finding, PlanHints, PriorityClass, Subject, Violation};
+use trued_model::fleet::{Health, ObjectFormat, Replica, Repository};
+use trued_model::grant::{Component, Credentials, GRANT_HEADER, Grant, Role};
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::rng::Rng;
+use trued_model::wire::{
+    ChecksumResponse, CopyResponse, OperationProgress, RepackResponse, RpcError, RpcErrorCode,
+    StreamMessage,
+};
+use trued_planner::RepairSet;
+use trued_planner::testing::repair;
+use trued_queue::AttemptNotifier;
+use trued_rpc::AgentClient;
+use trued_runtime::telemetry::metrics::loops::LoopMetrics;
 
-mod queries;
-mod faults;
 mod corruption;
+mod faults;
+mod queries;
 
 pub(super) const SECRET: [u8; 32] = [7; 32];
 
@@ -122,8 +125,13 @@ fn credentials() -> Credentials {
 
 /// Creates fileservers `fs-1`, `fs-2` and so on. The first `replica_count` of them store a healthy
 /// replica.
-pub(super) async fn fleet(scratch: ScratchDatabase, fileserver_count: u8, replica_count: usize) -> WorkerTestFleet {
-    let (disks, open) = (Arc::new(Mutex::new(FakeAgentState::default())), Arc::new(AtomicUsize::new(0)));
+pub(super) async fn fleet(
+    scratch: ScratchDatabase,
+    fileserver_count: u8,
+    replica_count: usize,
+) -> WorkerTestFleet {
+    let (disks, open) =
+        (Arc::new(Mutex::new(FakeAgentState::default())), Arc::new(AtomicUsize::new(0)));
     let (mut running, mut ids) = (JoinSet::new(), Vec::new());
     for number in 1..=fileserver_count {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -132,30 +140,55 @@ pub(super) async fn fleet(scratch: ScratchDatabase, fileserver_count: u8, replic
         let router = Router::new()
             .route("/v1/contents", get(corruption::contents))
             .route("/v1/repositories/{id}/epochs", get(epochs))
-            .route("/v1/repositories/{id}/{what}", post(faults::handle_freezable).put(faults::identify))
+            .route(
+                "/v1/repositories/{id}/{what}",
+                post(faults::handle_freezable).put(faults::identify),
+            )
             .with_state(agent);
         running.spawn(async move { axum::serve(listener, router).await.unwrap() });
         ids.push(fileserver(scratch.database(), number, &url).await);
     }
     let repository = repository(scratch.database(), &ids[..replica_count]).await;
     for number in 1..=replica_count {
-        disks.lock().unwrap().replicas.insert((format!("fs-{number}"), repository.id), Some(sum(1)));
+        disks
+            .lock()
+            .unwrap()
+            .replicas
+            .insert((format!("fs-{number}"), repository.id), Some(sum(1)));
     }
     let (holds, repairs) = (Arc::new(AtomicBool::new(true)), RepairSet::default());
-    WorkerTestFleet { scratch, repository, disks, ids, still_violated: holds, repairs, open, running, separate_runtime: None }
+    WorkerTestFleet {
+        scratch,
+        repository,
+        disks,
+        ids,
+        still_violated: holds,
+        repairs,
+        open,
+        running,
+        separate_runtime: None,
+    }
 }
 
 async fn fileserver(db: &Database, number: u8, url: &str) -> FileserverId {
     let name = format!("fs-{number}");
     let public_key = base64::engine::general_purpose::STANDARD.encode([number; 32]);
-    let component = Component { id: name.clone(), name: name.clone(), role: Role::Agent, public_key };
+    let component =
+        Component { id: name.clone(), name: name.clone(), role: Role::Agent, public_key };
     let id = fileservers::add(db, &name, &format!("rack-{number}"), url, &component).await.unwrap();
     fileservers::record_assessments(db, &[verdict(id, Health::Online)]).await.unwrap();
     id
 }
 
 pub(super) fn verdict(id: FileserverId, health: Health) -> fileservers::HealthAssessment {
-    fileservers::HealthAssessment { id, health, health_since: 1, offline_ms: 0, counts: true, empty_since: None }
+    fileservers::HealthAssessment {
+        id,
+        health,
+        health_since: 1,
+        offline_ms: 0,
+        counts: true,
+        empty_since: None,
+    }
 }
 
 async fn repository(db: &Database, on: &[FileserverId]) -> Repository {
@@ -237,7 +270,7 @@ impl WorkerTestFleet {
             subject: subject.kind(),
             repair: Some(repair.into()),
             last_replicas: false,
-            began_at: self.db().now().await.unwrap(),
+            started_at: self.db().now().await.unwrap(),
             lag_ms: 0,
             backoff_ms: vec![0],
             stuck_after: 9,
@@ -257,8 +290,8 @@ impl WorkerTestFleet {
         let mut merge = FindingMerge::begin(self.db(), into).await.unwrap();
         merge.add(&[row]).await.unwrap();
         merge.finish(1).await.unwrap();
-        let lane = subject.fileserver().map_or(PriorityClass::Common, PriorityClass::Fileserver);
-        let ready = findings::class_head(self.db(), lane, 50, 0).await.unwrap();
+        let class = subject.fileserver().map_or(PriorityClass::Common, PriorityClass::Fileserver);
+        let ready = findings::class_head(self.db(), class, 50, 0).await.unwrap();
         ready.into_iter().find(|finding| finding.goal == goal).unwrap()
     }
 
@@ -303,7 +336,8 @@ impl WorkerTestFleet {
     }
 
     pub(super) async fn wait_until_idle(&self) {
-        eventually(async || attempts::live(self.db()).await.unwrap().is_empty().then_some(())).await;
+        eventually(async || attempts::live(self.db()).await.unwrap().is_empty().then_some(()))
+            .await;
     }
 
     pub(super) async fn replica(&self, number: usize) -> Option<Replica> {
@@ -340,7 +374,9 @@ pub(super) async fn eventually<T>(mut poll: impl AsyncFnMut() -> Option<T>) -> T
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(90), found).await.expect("timed out waiting for the condition")
+    tokio::time::timeout(Duration::from_secs(90), found)
+        .await
+        .expect("timed out waiting for the condition")
 }
 
 /// Returns settings with short intervals.
@@ -359,7 +395,8 @@ pub(super) fn fast_settings() -> WorkerSettings {
 pub(super) const GENERATION: i64 = 5;
 
 async fn epochs(State(agent): State<FakeAgent>, Path(id): Path<i64>) -> axum::Json<EpochsResponse> {
-    let repair = agent.disks.lock().unwrap().epochs.get(&RepositoryId(id)).copied().unwrap_or_default();
+    let repair =
+        agent.disks.lock().unwrap().epochs.get(&RepositoryId(id)).copied().unwrap_or_default();
     axum::Json(EpochsResponse { repair, push: 0 })
 }
 
@@ -406,32 +443,50 @@ async fn handle_rpc(
                     .into_response()
             }
         },
-        "verify" | "scrub" => done_response(&corruption::verify_response(&disks, &replica_key, operation == "scrub")),
-        "repack" => {
-            done_response(&RepackResponse { bytes: 40, packs: 1, loose: 0, indexed: true, message: "packed".to_owned() })
+        "verify" | "scrub" => {
+            done_response(&corruption::verify_response(&disks, &replica_key, operation == "scrub"))
         }
+        "repack" => done_response(&RepackResponse {
+            bytes: 40,
+            packs: 1,
+            loose: 0,
+            indexed: true,
+            message: "packed".to_owned(),
+        }),
         "quarantine" => faults::quarantine(&mut disks, &replica_key),
         "purge" => faults::purge(&mut disks, &replica_key, &body),
         "replicate" if disks.replicas.contains_key(&replica_key) => reject(RpcErrorCode::Exists),
         _ => {
             let source = grant.source.map(|source| (source.name, id));
-            let Some(Some(checksum)) = source.and_then(|source| disks.replicas.get(&source).copied()) else {
+            let Some(Some(checksum)) =
+                source.and_then(|source| disks.replicas.get(&source).copied())
+            else {
                 return reject(RpcErrorCode::SourceFailed);
             };
             let checksum = if disks.stale.contains(&replica_key.0) { sum(9) } else { checksum };
             let rebuilt = disks.replicas.insert(replica_key, Some(checksum)).is_none();
             let (moved, bytes, generation, message) = (70, 80, GENERATION, operation.clone());
-            done_response(&CopyResponse { checksum, moved, bytes, refs_changed: 1, rebuilt, generation, message })
+            done_response(&CopyResponse {
+                checksum,
+                moved,
+                bytes,
+                refs_changed: 1,
+                rebuilt,
+                generation,
+                message,
+            })
         }
     }
 }
 
 fn reject(code: RpcErrorCode) -> Response {
-    (StatusCode::CONFLICT, axum::Json(RpcError::new(code, format!("refused: {code}")))).into_response()
+    (StatusCode::CONFLICT, axum::Json(RpcError::new(code, format!("refused: {code}"))))
+        .into_response()
 }
 
 fn done_response<T: serde::Serialize + Clone>(done: &T) -> Response {
-    format!("{}\n", serde_json::to_string(&StreamMessage::Done(done.clone())).unwrap()).into_response()
+    format!("{}\n", serde_json::to_string(&StreamMessage::Done(done.clone())).unwrap())
+        .into_response()
 }
 
 /// Counts a call as in progress until the caller disconnects.
@@ -446,7 +501,11 @@ impl Drop for OpenCallGuard {
 fn hang(agent: &FakeAgent) -> Response {
     agent.open.fetch_add(1, Ordering::SeqCst);
     let open = OpenCallGuard(Arc::clone(&agent.open));
-    let progress = StreamMessage::<()>::Progress(OperationProgress { phase: "copying packs".into(), bytes: 1, total: 2 });
+    let progress = StreamMessage::<()>::Progress(OperationProgress {
+        phase: "copying packs".into(),
+        bytes: 1,
+        total: 2,
+    });
     let text = format!("{}\n", serde_json::to_string(&progress).unwrap());
     let lines = futures::stream::unfold(open, move |open| {
         let text = text.clone();

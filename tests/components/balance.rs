@@ -12,17 +12,17 @@ use trued_db::findings::{FindingMerge, MergeParams};
 use trued_db::scratch::ScratchDatabase;
 use trued_db::{fileservers, flows, repositories};
 use trued_goals::session::GoalEvaluator;
-use trued_goals::{SqlEngine, Goal};
+use trued_goals::{Goal, SqlEngine};
 use trued_model::attempt::Plan;
-use trued_model::rng::Rng;
-use trued_model::finding::{Deferral, Violation, Finding, FindingState, PriorityClass};
+use trued_model::finding::{Deferral, Finding, FindingState, PriorityClass, Violation};
 use trued_model::fleet::{Intent, Replica, ReplicaState};
 use trued_model::goal::SubjectKind;
 use trued_model::id::{EvaluationId, FileserverId, FindingId, RepositoryId};
+use trued_model::rng::Rng;
 use trued_planner::Repair;
 use trued_planner::placement;
 use trued_planner::plan::plan_with_load;
-use trued_planner::in_flight::InFlightLoad;
+use trued_planner::view::InFlightLoad;
 use trued_planner::view::{FleetView, RepositoryView};
 
 /// Checksum shared by all repositories and replicas.
@@ -45,7 +45,10 @@ impl InFlightLoad for DispatchRound {
         self.busy.get(&id).copied().unwrap_or(0)
     }
     fn limit_deferral(&self, id: FileserverId) -> Option<Deferral> {
-        let limited = || Deferral::FileserverAtLimit { fileserver: id.to_string(), limit: MAX_CONCURRENT_MOVES };
+        let limited = || Deferral::FileserverAtLimit {
+            fileserver: id.to_string(),
+            limit: MAX_CONCURRENT_MOVES,
+        };
         (self.active_attempts(id) >= MAX_CONCURRENT_MOVES).then(limited)
     }
 }
@@ -63,7 +66,8 @@ struct Simulation {
 impl Simulation {
     async fn new(seed: u64) -> Self {
         let scratch = ScratchDatabase::sqlite().await.unwrap();
-        let pool = SqlitePoolOptions::new().max_connections(1).connect(scratch.url()).await.unwrap();
+        let pool =
+            SqlitePoolOptions::new().max_connections(1).connect(scratch.url()).await.unwrap();
         // The database is temporary, so durability does not matter.
         sqlx::query("PRAGMA synchronous = OFF").execute(&pool).await.unwrap();
         let path = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/goals/disks-balance.sql"));
@@ -90,14 +94,17 @@ impl Simulation {
         let racks = 4 + self.random_below(3);
         let mut id: i64 = 0;
         for rack in 1..=racks {
-            self.execute(&format!("INSERT INTO racks (id, name) VALUES ({rack}, 'rack-{rack}')")).await;
+            self.execute(&format!("INSERT INTO racks (id, name) VALUES ({rack}, 'rack-{rack}')"))
+                .await;
             for _ in 0..2 + self.random_below(2) {
                 id += 1;
-                let capacity = [8_000, 10_000, 20_000][usize::try_from(self.random_below(3)).unwrap()];
+                let capacity =
+                    [8_000, 10_000, 20_000][usize::try_from(self.random_below(3)).unwrap()];
                 self.add_fileserver(id, rack, capacity).await;
             }
         }
-        let new: BTreeSet<i64> = (0..=self.random_below(2)).map(|_| 1 + self.random_below(id.unsigned_abs())).collect();
+        let new: BTreeSet<i64> =
+            (0..=self.random_below(2)).map(|_| 1 + self.random_below(id.unsigned_abs())).collect();
         let total_capacity: i64 = self.query_scalar("SELECT sum(capacity) FROM fileservers").await;
         let mut view = self.view(&[]).await;
         for id in &new {
@@ -108,7 +115,11 @@ impl Simulation {
         let utilization = 35 + self.random_below(30);
         while stored < total_capacity * utilization / 100 {
             repository += 1;
-            let bytes = if self.random_below(40) == 0 { 100 + self.random_below(300) } else { 1 + self.random_below(40) };
+            let bytes = if self.random_below(40) == 0 {
+                100 + self.random_below(300)
+            } else {
+                1 + self.random_below(40)
+            };
             if !self.add_repository(&mut view, repository, bytes).await {
                 break;
             }
@@ -122,7 +133,8 @@ impl Simulation {
     /// disk; the others take 0.5%.
     async fn build_expanded(&self) {
         for rack in 1..=4 {
-            self.execute(&format!("INSERT INTO racks (id, name) VALUES ({rack}, 'rack-{rack}')")).await;
+            self.execute(&format!("INSERT INTO racks (id, name) VALUES ({rack}, 'rack-{rack}')"))
+                .await;
         }
         let new = 9;
         for id in 1..=new {
@@ -134,14 +146,17 @@ impl Simulation {
         self.execute("BEGIN").await;
         for repository in 1..=123 {
             let bytes = if repository % 41 == 0 { 1_060 } else { 60 };
-            assert!(self.add_repository(&mut view, repository, bytes).await, "the repository should fit");
+            assert!(
+                self.add_repository(&mut view, repository, bytes).await,
+                "the repository should fit"
+            );
         }
         self.execute("COMMIT").await;
     }
 
     async fn add_fileserver(&self, id: i64, rack: i64, capacity: i64) {
         self.execute(&format!(
-            "INSERT INTO fileservers (id, name, rack_id, url, health, health_since, counts, capacity, disk_free, seen_at)
+            "INSERT INTO fileservers (id, name, rack_id, url, health, health_since, counts_for_replication, capacity, disk_free, seen_at)
              VALUES ({id}, 'fs-{id:02}', {rack}, 'http://nowhere.invalid', 'online', 1, TRUE, {capacity}, {capacity}, 9000000000000)"
         )).await;
     }
@@ -153,7 +168,7 @@ impl Simulation {
             return false;
         }
         self.execute(&format!(
-            "INSERT INTO repositories (id, name, bytes, wanted, seats, version, checksum, checksum_key, created_at)
+            "INSERT INTO repositories (id, name, bytes, replication_factor, voter_count, version, checksum, checksum_key, created_at)
              VALUES ({repository}, 'r{repository}', {bytes}, 3, 3, 1, {CHECKSUM}, 1, 1)"
         )).await;
         for target in targets {
@@ -171,8 +186,10 @@ impl Simulation {
              VALUES ({repository}, {target}, 'live', 1, {CHECKSUM}, 1, TRUE, {bytes}, 1, 1)"
         )).await;
         self.execute(&format!(
-            "UPDATE fileservers SET disk_used = disk_used + {bytes}, disk_free = disk_free - {bytes} WHERE id = {target}"
-        )).await;
+            "UPDATE fileservers SET disk_used = disk_used + {bytes}, disk_free = disk_free - \
+             {bytes} WHERE id = {target}"
+        ))
+        .await;
     }
 
     /// Deletes leaving replicas, as another goal does in production.
@@ -196,10 +213,12 @@ impl Simulation {
 
     async fn view(&self, ids: &[RepositoryId]) -> FleetView {
         let db = self.scratch.database();
-        let mut view = FleetView { fill_limit: 90, ..FleetView::default() };
-        view.fileservers = fileservers::all(db).await.unwrap().into_iter().map(|item| (item.id, item)).collect();
+        let mut view = FleetView { max_utilization: 90, ..FleetView::default() };
+        view.fileservers =
+            fileservers::all(db).await.unwrap().into_iter().map(|item| (item.id, item)).collect();
         for item in repositories::by_ids(db, ids).await.unwrap() {
-            view.repositories.insert(item.id, RepositoryView { repository: item, replicas: Vec::new() });
+            view.repositories
+                .insert(item.id, RepositoryView { repository: item, replicas: Vec::new() });
         }
         for replica in repositories::replicas_of(db, ids).await.unwrap() {
             view.repositories.get_mut(&replica.repository_id).unwrap().replicas.push(replica);
@@ -214,7 +233,7 @@ impl Simulation {
     /// the open findings.
     async fn evaluate(&self) -> Vec<Violation> {
         let db = self.scratch.database();
-        let began_at = db.now().await.unwrap();
+        let started_at = db.now().await.unwrap();
         let (rows, _) = self.source.collect(&self.goal, u64::MAX).await.unwrap();
         let into = MergeParams {
             goal: self.goal.name.clone(),
@@ -222,7 +241,7 @@ impl Simulation {
             subject: SubjectKind::Replica,
             repair: Some("rebalance".into()),
             last_replicas: false,
-            began_at,
+            started_at,
             lag_ms: 0,
             backoff_ms: vec![0],
             stuck_after: 12,
@@ -238,8 +257,13 @@ impl Simulation {
     }
 
     /// Runs one dispatch round: plans moves up to the limits and applies each immediately.
-    async fn dispatch(&mut self, rows: &[Violation], dispatched: &mut BTreeSet<RepositoryId>) -> usize {
-        let ids: Vec<RepositoryId> = rows.iter().filter_map(|row| row.subject.repository()).collect();
+    async fn dispatch(
+        &mut self,
+        rows: &[Violation],
+        dispatched: &mut BTreeSet<RepositoryId>,
+    ) -> usize {
+        let ids: Vec<RepositoryId> =
+            rows.iter().filter_map(|row| row.subject.repository()).collect();
         let view = self.view(&ids).await;
         let (mut round, mut done) = (DispatchRound::default(), 0);
         for (index, row) in rows.iter().enumerate() {
@@ -248,7 +272,8 @@ impl Simulation {
                 continue;
             }
             let finding = finding(index, row);
-            let Ok(plan) = plan_with_load(&finding, &self.repair, &view, &round, self.rng.next()) else {
+            let Ok(plan) = plan_with_load(&finding, &self.repair, &view, &round, self.rng.next())
+            else {
                 continue;
             };
             dispatched.insert(repository);
@@ -269,22 +294,30 @@ impl Simulation {
         let racks = |on: Vec<FileserverId>| -> usize {
             on.iter().map(|id| view.fileservers[id].rack_id).collect::<BTreeSet<_>>().len()
         };
-        let live: Vec<FileserverId> =
-            before.replicas.iter().filter(|item| is_live(item)).map(|item| item.fileserver_id).collect();
+        let live: Vec<FileserverId> = before
+            .replicas
+            .iter()
+            .filter(|item| is_live(item))
+            .map(|item| item.fileserver_id)
+            .collect();
         let after: Vec<FileserverId> =
             live.iter().copied().filter(|item| *item != source_id).chain([to]).collect();
-        assert!(racks(after.clone()) >= racks(live.clone()), "rack diversity decreased: {live:?} to {after:?}");
+        assert!(
+            racks(after.clone()) >= racks(live.clone()),
+            "rack diversity decreased: {live:?} to {after:?}"
+        );
         assert!(after.len() >= live.len(), "the number of countable replicas decreased");
         self.add_replica(id.0, to, plan.bytes).await;
         self.execute(&format!(
-            "UPDATE replicas SET state = 'leaving' WHERE repository_id = {id} AND fileserver_id = {source_id}"
+            "UPDATE replicas SET state = 'leaving' WHERE repository_id = {id} \
+             AND fileserver_id = {source_id}"
         ))
         .await;
         self.execute(&format!(
             "INSERT INTO attempt_history (id, finding_id, goal, subject, repository_id, repair, step, number, outcome, plan,
                                           destination_id, bytes, epoch, queued_at, finished_at, message)
              SELECT 1 + COALESCE(max(id), 0), 1, 'disks-balance', 'replica:{id}:{source_id}', {id}, 'rebalance', 'move', 1, 'succeeded',
-                    '{{}}', {to}, {bytes}, 1, 1, (SELECT now FROM clock), 'as a test says' FROM attempt_history",
+                    '{{}}', {to}, {bytes}, 1, 1, (SELECT now FROM clock), 'simulated' FROM attempt_history",
             bytes = plan.bytes,
         )).await;
         self.moved += plan.bytes;
@@ -372,7 +405,11 @@ async fn rebalance(simulation: &mut Simulation, seed: u64) {
             break;
         }
         rounds += 1;
-        assert!(rounds < 60, "seed {seed}: did not converge, from {initial:?} to {:?}", simulation.utilizations().await);
+        assert!(
+            rounds < 60,
+            "seed {seed}: did not converge, from {initial:?} to {:?}",
+            simulation.utilizations().await
+        );
         let mut dispatched = BTreeSet::new();
         while simulation.dispatch(&rows, &mut dispatched).await > 0 {}
         simulation.remove_leaving().await;
@@ -382,7 +419,8 @@ async fn rebalance(simulation: &mut Simulation, seed: u64) {
 async fn assert_converges(seed: u64) {
     let mut simulation = Simulation::new(seed).await;
     simulation.build().await;
-    let (initial, min_bytes_to_move) = (simulation.utilizations().await, min_bytes_to_move(&simulation).await);
+    let (initial, min_bytes_to_move) =
+        (simulation.utilizations().await, min_bytes_to_move(&simulation).await);
     rebalance(&mut simulation, seed).await;
     let balanced = simulation.utilizations().await;
     // The rack constraint may rule out the emptiest disks. The others then share the excess, each
@@ -391,7 +429,10 @@ async fn assert_converges(seed: u64) {
     let max_gap = simulation.max_gap().await;
     let (allowed_gap, factor) = if spread(&balanced) > max_gap { (1_400, 4) } else { (800, 2) };
     if spread(&initial) > 1_000 {
-        assert!(max_gap <= allowed_gap, "seed {seed}: {initial:?} ended as {balanced:?}, gap {max_gap}");
+        assert!(
+            max_gap <= allowed_gap,
+            "seed {seed}: {initial:?} ended as {balanced:?}, gap {max_gap}"
+        );
     }
     assert!(
         simulation.moved <= factor * min_bytes_to_move,
@@ -400,7 +441,11 @@ async fn assert_converges(seed: u64) {
     );
     let moved = simulation.moved;
     for _ in 0..3 {
-        assert_eq!(simulation.evaluate().await, [], "seed {seed}: rebalancing restarted at {balanced:?}");
+        assert_eq!(
+            simulation.evaluate().await,
+            [],
+            "seed {seed}: rebalancing restarted at {balanced:?}"
+        );
     }
     assert_eq!(simulation.moved, moved);
 }

@@ -2,12 +2,16 @@
 
 use crate::goal_support::{GoalTestDatabase, engines};
 use std::path::Path;
+use trued_goals::dry_run::compare;
 use trued_goals::fixture::{self, Fixture, FixtureDatabase};
 use trued_goals::lint::lint;
-use trued_goals::dry_run::compare;
-use trued_goals::{SqlEngine, Goal, library};
+use trued_goals::{Goal, SqlEngine, library};
 
-const FLEET: &str = "[[case]]\nname = 'x'\nrepositories = [{ name = 'p', on = ['a', 'b', 'c'] }, { name = 'q', on = ['a', 'b', 'c'] }, { name = 'r', on = ['a', 'b', 'c'] }]\nreplicas = [{ repository = 'p', fileserver = 'a', out_of_sync = '1m' }, { repository = 'q', fileserver = 'b', state = 'leaving', out_of_sync = '1m' }, { repository = 'r', fileserver = 'c', state = 'creating' }]\nexpect = ['p@a', 'q@b']\n";
+const FLEET: &str = "[[case]]\nname = 'x'\nrepositories = [{ name = 'p', on = ['a', 'b', 'c'] }, { name = 'q', on \
+     = ['a', 'b', 'c'] }, { name = 'r', on = ['a', 'b', 'c'] }]\n\
+     replicas = [{ repository = 'p', fileserver = 'a', out_of_sync = '1m' }, { repository = 'q', \
+     fileserver = 'b', state = 'leaving', out_of_sync = '1m' }, { repository = 'r', fileserver = \
+     'c', state = 'creating' }]\nexpect = ['p@a', 'q@b']\n";
 
 fn shipped(name: &str, engine: SqlEngine) -> Goal {
     library::builtin_goals(engine).unwrap().into_iter().find(|goal| goal.name == name).unwrap()
@@ -15,7 +19,8 @@ fn shipped(name: &str, engine: SqlEngine) -> Goal {
 
 fn edited(goal: &Goal, from: &str, to: &str, engine: SqlEngine) -> Goal {
     assert!(goal.text.contains(from), "{from}");
-    Goal::parse(Path::new(&format!("{}.sql", goal.name)), &goal.text.replace(from, to), engine).unwrap()
+    Goal::parse(Path::new(&format!("{}.sql", goal.name)), &goal.text.replace(from, to), engine)
+        .unwrap()
 }
 
 #[tokio::test]
@@ -27,12 +32,18 @@ async fn edited_condition_reports_differing_subjects() {
         let mut scratch = FixtureDatabase::connect(&tables.url).await.unwrap();
         let fixture = Fixture::parse(Path::new("x.toml"), FLEET).unwrap();
         let running = shipped("replicas-match", engine);
-        assert_eq!(fixture::run(&mut scratch, &source, &running, &fixture.case[0]).await.unwrap(), None);
+        assert_eq!(
+            fixture::run(&mut scratch, &source, &running, &fixture.case[0]).await.unwrap(),
+            None
+        );
         let states = "r.state IN ('live', 'leaving') AND f.health";
         for (to, expected) in [
             (states, vec![]),
             ("r.state IN ('live') AND f.health", vec!["- replica:2:2"]),
-            ("r.state IN ('leaving', 'creating') AND f.health", vec!["- replica:1:1", "+ replica:3:3"]),
+            (
+                "r.state IN ('leaving', 'creating') AND f.health",
+                vec!["- replica:1:1", "+ replica:3:3"],
+            ),
         ] {
             let edit = edited(&running, states, to, engine);
             let comparison = compare(&source, Some(&running), &edit, 10).await.unwrap();
@@ -51,7 +62,10 @@ async fn edited_condition_reports_differing_subjects() {
         );
         let comparison = compare(&source, Some(&running), &higher_priority, 10).await.unwrap();
         assert_eq!((comparison.added, comparison.removed, comparison.changed), (0, 0, 2));
-        assert_eq!((comparison.rows[0].was_priority, comparison.rows[0].priority), (Some(300), 301));
+        assert_eq!(
+            (comparison.rows[0].was_priority, comparison.rows[0].priority),
+            (Some(300), 301)
+        );
         let comparison = compare(&source, None, &running, 1).await.unwrap();
         assert_eq!((comparison.before, comparison.added, comparison.rows.len()), (None, 2, 1));
         drop(scratch);
@@ -65,7 +79,8 @@ async fn comparison_succeeds_when_running_version_times_out() {
         let tables = GoalTestDatabase::new(server.as_deref()).await;
         let source = tables.source();
         let goal = |sql: &str| {
-            let text = format!("-- goal: x\n-- summary: X.\n-- subject: key\n-- timeout: 1s\n--\n{sql}\n");
+            let text =
+                format!("-- goal: x\n-- summary: X.\n-- subject: key\n-- timeout: 1s\n--\n{sql}\n");
             Goal::parse(Path::new("x.sql"), &text, source.engine()).unwrap()
         };
         let endless = goal(
@@ -77,7 +92,10 @@ async fn comparison_succeeds_when_running_version_times_out() {
         assert_eq!((comparison.before, comparison.added, comparison.rows.len()), (None, 1, 1));
         let unfinished = comparison.active_error.unwrap();
         assert!(unfinished.starts_with("x.sql:6:1: timed out after 1s (57014); "), "{unfinished}");
-        assert!(compare(&source, Some(&fixed), &endless, 10).await.is_err(), "the edited goal must finish");
+        assert!(
+            compare(&source, Some(&fixed), &endless, 10).await.is_err(),
+            "the edited goal must finish"
+        );
         tables.drop().await;
     }
 }
@@ -88,8 +106,9 @@ async fn plan_reports_full_scans_of_large_tables() {
         let tables = GoalTestDatabase::new(server.as_deref()).await;
         let source = tables.source();
         let goal = |sql: &str| {
-            let text =
-                format!("-- goal: x\n-- summary: X.\n-- subject: repository\n-- param: n = 4\n--\n{sql}\n");
+            let text = format!(
+                "-- goal: x\n-- summary: X.\n-- subject: repository\n-- param: n = 4\n--\n{sql}\n"
+            );
             Goal::parse(Path::new("x.sql"), &text, source.engine()).unwrap()
         };
         let scans = async |sql: &str| {
@@ -98,19 +117,28 @@ async fn plan_reports_full_scans_of_large_tables() {
             assert_eq!(plan.cost.is_some(), source.engine() == SqlEngine::Postgres);
             plan.scans.into_iter().map(|scan| scan.table).collect::<Vec<_>>()
         };
-        let full_scan = "SELECT id AS repository_id FROM repositories WHERE wanted < :n";
+        let full_scan =
+            "SELECT id AS repository_id FROM repositories WHERE replication_factor < :n";
         assert_eq!(scans(full_scan).await, ["repositories"]);
-        let view = "SELECT repository_id FROM countable_replicas GROUP BY repository_id HAVING count(*) < :n";
+        let view = "SELECT repository_id FROM countable_replicas \
+             GROUP BY repository_id HAVING count(*) < :n";
         assert_eq!(scans(view).await, ["replicas"], "scans through a view must be reported");
-        let marked = "SELECT id AS repository_id FROM repositories WHERE miscounted AND wanted < :n";
+        let marked = "SELECT id AS repository_id FROM repositories WHERE miscounted \
+             AND replication_factor < :n";
         assert!(scans(marked).await.is_empty());
         let by_id = "SELECT id AS repository_id FROM repositories WHERE id = :n";
         assert!(scans(by_id).await.is_empty());
-        let counting = "-- goal: x\n-- summary: X.\n-- subject: key\n-- population: SELECT count(*) AS n FROM replicas\n--\nSELECT 'a' AS key\n";
+        let counting = "-- goal: x\n-- summary: X.\n-- subject: key\n-- population: SELECT count(*) AS n \
+             FROM replicas\n--\nSELECT 'a' AS key\n";
         let counting = Goal::parse(Path::new("x.sql"), counting, source.engine()).unwrap();
         let plan = source.plan(&counting).await.unwrap();
-        let full_scan: Vec<_> = plan.population_scans.iter().map(|scan| scan.table.as_str()).collect();
-        assert_eq!((plan.scans.len(), full_scan), (0, vec!["replicas"]), "scans in the population query must be reported");
+        let full_scan: Vec<_> =
+            plan.population_scans.iter().map(|scan| scan.table.as_str()).collect();
+        assert_eq!(
+            (plan.scans.len(), full_scan),
+            (0, vec!["replicas"]),
+            "scans in the population query must be reported"
+        );
         tables.drop().await;
     }
 }
@@ -121,19 +149,23 @@ async fn plan_reports_full_scans_in_recheck() {
         let tables = GoalTestDatabase::new(server.as_deref()).await;
         let source = tables.source();
         let scans = async |more: &str, sql: &str| {
-            let text = format!("-- goal: x\n-- summary: X.\n-- subject: repository\n{more}--\n{sql}\n");
+            let text =
+                format!("-- goal: x\n-- summary: X.\n-- subject: repository\n{more}--\n{sql}\n");
             let goal = Goal::parse(Path::new("x.sql"), &text, source.engine()).unwrap();
             let plan = source.plan(&goal).await.unwrap();
             plan.recheck_scans.into_iter().map(|scan| scan.table).collect::<Vec<_>>()
         };
         let repair = "-- repair: settle\n";
-        let plain = "SELECT id AS repository_id FROM repositories WHERE wanted < 4";
+        let plain = "SELECT id AS repository_id FROM repositories WHERE replication_factor < 4";
         assert!(scans(repair, plain).await.is_empty(), "a lookup by ID needs no scan");
-        let counted = "SELECT id + 0 AS repository_id FROM repositories WHERE wanted < 4";
+        let counted =
+            "SELECT id + 0 AS repository_id FROM repositories WHERE replication_factor < 4";
         assert_eq!(scans(repair, counted).await, ["repositories"]);
         assert!(scans("", counted).await.is_empty(), "a goal without a repair is never rechecked");
-        let custom_recheck =
-            format!("{repair}-- recheck: SELECT 1 FROM repositories WHERE id = :subject AND wanted < 4\n");
+        let custom_recheck = format!(
+            "{repair}-- recheck: SELECT 1 FROM repositories WHERE id = :subject \
+             AND replication_factor < 4\n"
+        );
         assert!(scans(&custom_recheck, counted).await.is_empty());
         let custom_recheck = custom_recheck.replace("id = :subject", "id + 0 = :subject");
         assert_eq!(scans(&custom_recheck, plain).await, ["repositories"]);
@@ -155,24 +187,5 @@ async fn builtin_goals_pass_lint() {
             assert!(errors.is_empty(), "{errors:?}");
         }
         tables.drop().await;
-    }
-}
-
-#[tokio::test]
-async fn fixtures_detect_inverted_condition() {
-    let tables = GoalTestDatabase::sqlite().await;
-    let mut scratch = FixtureDatabase::connect(&tables.url).await.unwrap();
-    let text = "[[case]]\nname = 'small'\nrepositories = [{ name = 'p', bytes = '1GiB' }]\nexpect = []\n\
-                [[case]]\nname = 'large'\nrepositories = [{ name = 'p', bytes = '2GiB' }]\nexpect = ['p']\n";
-    let cases = Fixture::parse(Path::new("x.toml"), text).unwrap().case;
-    for (sign, is_reversed) in [("<=", true), (">", false), (">=", false), ("<", false)] {
-        let text = format!(
-            "-- goal: x\n-- summary: X.\n-- subject: repository\n-- param: size = 1GiB\n--\n\
-             SELECT id AS repository_id FROM repositories WHERE bytes {sign} :size\n"
-        );
-        let goal = Goal::parse(Path::new("x.sql"), &text, SqlEngine::Sqlite).unwrap();
-        let hint = fixture::reversed(&mut scratch, &tables.source(), &goal, &cases).await.unwrap();
-        let detected = hint.as_ref().is_some_and(|hint| hint.contains("looks the wrong way round"));
-        assert_eq!(detected, is_reversed, "{sign}: {hint:?}");
     }
 }

@@ -8,10 +8,10 @@ use std::panic::AssertUnwindSafe;
 use std::path::Path;
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
-use trued_model::rng::Rng;
 use trued_model::fleet::ObjectFormat;
-use trued_router::push::commands::{self, RequestLimits};
-use trued_router::push::pktline::PktLineReader;
+use trued_model::rng::Rng;
+use trued_replication::push::commands::{self, RequestLimits};
+use trued_replication::push::pktline::PktLineReader;
 
 /// A parser that takes longer than this has hung. Parsing normally takes microseconds.
 const HANG_TIMEOUT: Duration = Duration::from_secs(10);
@@ -47,7 +47,8 @@ const DICTIONARY: [&str; 24] = [
 /// Reads every file in a directory.
 fn files(directory: &str) -> Vec<Vec<u8>> {
     let entries = std::fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(directory));
-    let mut paths: Vec<_> = entries.into_iter().flatten().flatten().map(|entry| entry.path()).collect();
+    let mut paths: Vec<_> =
+        entries.into_iter().flatten().flatten().map(|entry| entry.path()).collect();
     paths.sort();
     paths.iter().filter_map(|path| std::fs::read(path).ok()).collect()
 }
@@ -71,7 +72,9 @@ fn mutate(seeds: &[Vec<u8>], rng: &Rng) -> Vec<u8> {
                 let piece = input[at..until].to_vec();
                 input.splice(at..at, piece);
             }
-            5 => drop(input.splice(at..at, DICTIONARY[random_below(rng, DICTIONARY.len())].bytes())),
+            5 => {
+                drop(input.splice(at..at, DICTIONARY[random_below(rng, DICTIONARY.len())].bytes()));
+            }
             _ => {
                 let other = &seeds[random_below(rng, seeds.len())];
                 let from = random_below(rng, other.len() + 1);
@@ -94,7 +97,8 @@ fn fuzz(parser: &str, seed_dirs: &[&str], read: fn(&[u8]) -> bool) {
         seeds.extend(files(directory));
     }
     assert!(!seeds.is_empty(), "the corpus is empty");
-    let seconds = std::env::var("TRUED_TEST_FUZZ").ok().and_then(|text| text.parse().ok()).unwrap_or(2);
+    let seconds =
+        std::env::var("TRUED_TEST_FUZZ").ok().and_then(|text| text.parse().ok()).unwrap_or(2);
     let seed = trued_runtime::clock::now().unsigned_abs();
     let in_progress = Arc::new(Mutex::new((Vec::new(), Instant::now())));
     let (done, results) = mpsc::channel();
@@ -105,7 +109,8 @@ fn fuzz(parser: &str, seed_dirs: &[&str], read: fn(&[u8]) -> bool) {
         while !corpus.as_slice().is_empty() || started.elapsed() < Duration::from_secs(seconds) {
             let input = corpus.next().unwrap_or_else(|| mutate(&seeds, &rng));
             *current.lock().unwrap() = (input.clone(), Instant::now());
-            let Ok(is_accepted) = std::panic::catch_unwind(AssertUnwindSafe(|| read(&input))) else {
+            let Ok(is_accepted) = std::panic::catch_unwind(AssertUnwindSafe(|| read(&input)))
+            else {
                 let _ = done.send(Err(input));
                 return;
             };
@@ -117,12 +122,22 @@ fn fuzz(parser: &str, seed_dirs: &[&str], read: fn(&[u8]) -> bool) {
     loop {
         match results.recv_timeout(Duration::from_secs(1)) {
             Ok(Ok((_, 0))) => panic!("{parser} accepted no input: add a valid one to its corpus"),
-            Ok(Ok((count, accepted))) => return println!("{parser}: {count} inputs, {accepted} accepted"),
-            Ok(Err(input)) => panic!("{parser} panicked: add b\"{}\" to its corpus", input.escape_ascii()),
-            Err(mpsc::RecvTimeoutError::Disconnected) => panic!("{parser}: the fuzzing thread exited"),
+            Ok(Ok((count, accepted))) => {
+                return println!("{parser}: {count} inputs, {accepted} accepted");
+            }
+            Ok(Err(input)) => {
+                panic!("{parser} panicked: add b\"{}\" to its corpus", input.escape_ascii())
+            }
+            Err(mpsc::RecvTimeoutError::Disconnected) => {
+                panic!("{parser}: the fuzzing thread exited")
+            }
             Err(mpsc::RecvTimeoutError::Timeout) => {
                 let (input, since) = in_progress.lock().unwrap().clone();
-                assert!(since.elapsed() < HANG_TIMEOUT, "{parser} hung: add b\"{}\" to its corpus", input.escape_ascii());
+                assert!(
+                    since.elapsed() < HANG_TIMEOUT,
+                    "{parser} hung: add b\"{}\" to its corpus",
+                    input.escape_ascii()
+                );
             }
         }
     }
@@ -144,7 +159,11 @@ fn goal_files() {
 #[test]
 fn goal_fixtures() {
     fuzz("fixtures", &["goals/tests"], |input| {
-        trued_goals::fixture::Fixture::parse(Path::new("probe.toml"), &String::from_utf8_lossy(input)).is_ok()
+        trued_goals::fixture::Fixture::parse(
+            Path::new("probe.toml"),
+            &String::from_utf8_lossy(input),
+        )
+        .is_ok()
     });
 }
 
@@ -160,8 +179,11 @@ fn configuration() {
     fuzz("configuration", &["config"], |input| {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), input).unwrap();
-        let layers =
-            trued_config::ConfigLayers::load(Path::new("/nowhere"), Some(file.path()), std::iter::empty());
+        let layers = trued_config::ConfigLayers::load(
+            Path::new("/nowhere"),
+            Some(file.path()),
+            std::iter::empty(),
+        );
         layers.and_then(|layers| trued_config::Config::from_layers(&layers)).is_ok()
     });
 }
@@ -197,7 +219,8 @@ fn grants_and_receipts() {
         let payload = URL_SAFE_NO_PAD.encode(input);
         let signature = URL_SAFE_NO_PAD.encode(key.sign(payload.as_bytes()).to_bytes());
         let mut accepted = false;
-        for text in [format!("{payload}.{signature}"), String::from_utf8_lossy(input).into_owned()] {
+        for text in [format!("{payload}.{signature}"), String::from_utf8_lossy(input).into_owned()]
+        {
             accepted |= Grant::verify(&text, |_| Some(key.verifying_key())).is_ok();
             accepted |= SignedReceipt(text).verify(|_| Some(key.verifying_key())).is_ok();
         }

@@ -13,7 +13,7 @@ use trued_db::goals_role::{self, RoleStatus};
 use trued_db::scratch::ScratchDatabase;
 use trued_goals::library;
 use trued_goals::session::GoalEvaluator;
-use trued_goals::{SqlEngine, Goal};
+use trued_goals::{Goal, SqlEngine};
 
 const SECRET: [u8; 32] = [9; 32];
 
@@ -27,7 +27,8 @@ fn goal_file(sql: &str, header: &str) -> String {
 
 /// Builds a goal with the given query, bypassing file validation.
 fn unvalidated_goal(engine: SqlEngine, sql: &str) -> Goal {
-    let mut goal = Goal::parse(Path::new("goals/x.sql"), &goal_file("SELECT 'a' AS key", ""), engine).unwrap();
+    let mut goal =
+        Goal::parse(Path::new("goals/x.sql"), &goal_file("SELECT 'a' AS key", ""), engine).unwrap();
     sql.clone_into(&mut goal.query.text);
     goal
 }
@@ -43,7 +44,9 @@ async fn postgres() -> Option<(ScratchDatabase, GoalEvaluator)> {
     let role_status = goals_role::ensure(scratch.database(), &SECRET, None).await.unwrap();
     assert!(matches!(role_status, RoleStatus::Ready { .. }), "{role_status:?}");
     let login = goals_role::credentials(scratch.database()).await.unwrap().unwrap();
-    let source = GoalEvaluator::new(scratch.url()).unwrap().with_login(&login.role, &login.password.unwrap());
+    let source = GoalEvaluator::new(scratch.url())
+        .unwrap()
+        .with_login(&login.role, &login.password.unwrap());
     Some((scratch, source))
 }
 
@@ -51,34 +54,37 @@ async fn postgres() -> Option<(ScratchDatabase, GoalEvaluator)> {
 const REJECTED_QUERIES: [(&str, &str); 30] = [
     ("SELECT 'a' AS key; DELETE FROM racks", "second statement"),
     ("SELECT 'a' AS key) AS g; DELETE FROM racks; --", "second statement"),
-    ("SELECT 'a' AS key) UNION (SELECT name FROM parts", "closes nothing"),
-    ("WITH d AS (DELETE FROM racks RETURNING name) SELECT name AS key FROM d", "only reads"),
-    ("WITH d AS (SELECT 1) INSERT INTO racks (name) SELECT 'x'", "only reads"),
-    ("SELECT name AS key INTO stolen FROM racks", "only reads"),
+    ("SELECT 'a' AS key) UNION (SELECT name FROM components", "unmatched closing parenthesis"),
+    (
+        "WITH d AS (DELETE FROM racks RETURNING name) SELECT name AS key FROM d",
+        "goals are read-only",
+    ),
+    ("WITH d AS (SELECT 1) INSERT INTO racks (name) SELECT 'x'", "goals are read-only"),
+    ("SELECT name AS key INTO stolen FROM racks", "goals are read-only"),
     ("SELECT name AS key FROM racks FOR UPDATE", "take locks"),
     ("SELECT name AS key FROM racks FOR NO KEY UPDATE", "take locks"),
-    ("SELECT set_config('statement_timeout', '0', false) AS key", "only reads"),
-    ("SELECT set_config('transaction_read_only', 'off', true) AS key", "only reads"),
-    ("SET statement_timeout = 0", "one SELECT"),
-    ("CREATE TEMP TABLE t (i BIGINT)", "one SELECT"),
-    ("SELECT lo_create(0)::text AS key", "only reads"),
-    ("SELECT lo_from_bytea(0, 'x')::text AS key", "only reads"),
-    ("SELECT pg_advisory_lock(1)::text AS key", "only reads"),
-    ("SELECT pg_try_advisory_lock(1)::text AS key", "only reads"),
-    ("SELECT pg_notify('x', 'y')::text AS key", "only reads"),
-    ("NOTIFY x", "one SELECT"),
+    ("SELECT set_config('statement_timeout', '0', false) AS key", "goals are read-only"),
+    ("SELECT set_config('transaction_read_only', 'off', true) AS key", "goals are read-only"),
+    ("SET statement_timeout = 0", "one read-only SELECT"),
+    ("CREATE TEMP TABLE t (i BIGINT)", "one read-only SELECT"),
+    ("SELECT lo_create(0)::text AS key", "goals are read-only"),
+    ("SELECT lo_from_bytea(0, 'x')::text AS key", "goals are read-only"),
+    ("SELECT pg_advisory_lock(1)::text AS key", "goals are read-only"),
+    ("SELECT pg_try_advisory_lock(1)::text AS key", "goals are read-only"),
+    ("SELECT pg_notify('x', 'y')::text AS key", "goals are read-only"),
+    ("NOTIFY x", "one read-only SELECT"),
     ("SELECT pg_terminate_backend(1)::text AS key", "other sessions"),
     ("SELECT \"pg_catalog\".\"pg_cancel_backend\"(1)::text AS key", "other sessions"),
     ("SELECT query_to_xml('DELETE FROM racks', true, true, '')::text AS key", "runs text"),
     ("SELECT pg_read_file('/etc/passwd') AS key", "files"),
     ("SELECT readfile('/etc/passwd') AS key", "files"),
     ("SELECT load_extension('x') AS key", "files"),
-    ("COPY racks TO PROGRAM 'true'", "one SELECT"),
-    ("ATTACH 'x' AS y", "one SELECT"),
-    ("PRAGMA query_only = off", "one SELECT"),
-    ("SELECT name AS key FROM pragma_database_list", "tells of the engine"),
+    ("COPY racks TO PROGRAM 'true'", "one read-only SELECT"),
+    ("ATTACH 'x' AS y", "one read-only SELECT"),
+    ("PRAGMA query_only = off", "one read-only SELECT"),
+    ("SELECT name AS key FROM pragma_database_list", "internal to the database engine"),
     ("SELECT \"pg_catalog\".\"pg_sleep\"(100)::text AS key", "must not wait"),
-    ("TABLE parts", "one SELECT"),
+    ("TABLE components", "one read-only SELECT"),
 ];
 
 #[tokio::test]
@@ -90,7 +96,10 @@ async fn validation_rejects_attacks_with_location_and_reason() {
     for source in sources {
         for (sql, why) in REJECTED_QUERIES {
             let message = validate_as_file(&source, sql).await.expect_err(sql);
-            assert!(message.starts_with("goals/x.sql:6:") && message.contains(why), "{sql}: {message}");
+            assert!(
+                message.starts_with("goals/x.sql:6:") && message.contains(why),
+                "{sql}: {message}"
+            );
         }
     }
 }
@@ -105,12 +114,12 @@ async fn unpublished_tables_are_unreadable() {
     for source in sources {
         let forms = [
             "SELECT fleet_id AS key FROM fleet",
-            "SELECT id AS key FROM parts",
+            "SELECT id AS key FROM components",
             "SELECT \"password\" AS key FROM \"goals_role\"",
             "SELECT 'a' AS key WHERE EXISTS (SELECT 1 FROM goals_role)",
-            "WITH p AS (SELECT id FROM parts) SELECT id AS key FROM p",
+            "WITH p AS (SELECT id FROM components) SELECT id AS key FROM p",
             "SELECT description AS key FROM _sqlx_migrations",
-            "SELECT name AS key FROM racks UNION SELECT id FROM parts",
+            "SELECT name AS key FROM racks UNION SELECT id FROM components",
         ];
         for sql in forms {
             let message = validate_as_file(&source, sql).await;
@@ -124,7 +133,8 @@ async fn unpublished_tables_are_unreadable() {
                 );
             }
         }
-        let good = "SELECT r.name AS key FROM racks r, clock, suspects, countable_replicas, goal_states";
+        let good = "SELECT r.name AS key FROM racks r, clock, live_candidates, countable_replicas, \
+             goal_states";
         validate_as_file(&source, good).await.unwrap();
         source.collect(&unvalidated_goal(source.engine(), good), 10).await.unwrap();
     }
@@ -138,7 +148,8 @@ async fn postgres_role_blocks_attacks_without_validation() {
     let options = PgConnectOptions::from_str(scratch.url()).unwrap();
     let role = options.clone().username(&login.role).password(&login.password.unwrap());
     let mut victim = role.connect().await.unwrap();
-    let backend_pid: i32 = sqlx::query_scalar("SELECT pg_backend_pid()").fetch_one(&mut victim).await.unwrap();
+    let backend_pid: i32 =
+        sqlx::query_scalar("SELECT pg_backend_pid()").fetch_one(&mut victim).await.unwrap();
     let mut observer = PgConnection::connect(scratch.url()).await.unwrap();
     sqlx::query("INSERT INTO racks (name) VALUES ('r')").execute(&mut observer).await.unwrap();
     let program = tempfile::tempdir().unwrap();
@@ -161,8 +172,9 @@ async fn postgres_role_blocks_attacks_without_validation() {
         format!("SELECT pg_terminate_backend({backend_pid})::text AS key"),
         format!("SELECT pg_cancel_backend({backend_pid})::text AS key"),
         format!("SELECT \"pg_catalog\".\"pg_terminate_backend\"({backend_pid})::text AS key"),
-        "SELECT query_to_xml('DELETE FROM racks RETURNING 1', true, true, '')::text AS key".to_owned(),
-        "SELECT table_to_xml('parts', true, true, '')::text AS key".to_owned(),
+        "SELECT query_to_xml('DELETE FROM racks RETURNING 1', true, true, '')::text AS key"
+            .to_owned(),
+        "SELECT table_to_xml('components', true, true, '')::text AS key".to_owned(),
         "SELECT word AS key FROM ts_stat('SELECT to_tsvector(name) FROM racks')".to_owned(),
         "SELECT pg_read_file('/etc/passwd') AS key".to_owned(),
         "SELECT pg_ls_dir('/') AS key".to_owned(),
@@ -170,7 +182,7 @@ async fn postgres_role_blocks_attacks_without_validation() {
         "SELECT U&\"\\0070g_sleep\"(100)::text AS key".to_owned(),
         "SELECT \"pg_catalog\".\"pg_sleep\"(100)::text AS key".to_owned(),
         "VALUES (pg_sleep(100)::text)".to_owned(),
-        "TABLE parts".to_owned(),
+        "TABLE components".to_owned(),
         "SELECT rolpassword AS key FROM pg_authid".to_owned(),
         "SELECT passwd AS key FROM pg_shadow WHERE passwd IS NOT NULL".to_owned(),
         "SELECT nextval('racks_id_seq')::text AS key".to_owned(),
@@ -196,7 +208,8 @@ async fn postgres_role_blocks_attacks_without_validation() {
         let result = source.collect(&unvalidated_goal(SqlEngine::Postgres, sql), 10).await;
         let message = result.expect_err(sql).message;
         // Insufficient privilege, syntax error, unsupported feature or read-only transaction.
-        let refused = ["(42501)", "(42601)", "(0A000)", "(25006)"].iter().any(|code| message.contains(code));
+        let refused =
+            ["(42501)", "(42601)", "(0A000)", "(25006)"].iter().any(|code| message.contains(code));
         assert!(refused, "{sql}: {message}");
         assert!(started.elapsed() < Duration::from_secs(2), "{sql}");
     }
@@ -219,7 +232,9 @@ async fn postgres_role_blocks_attacks_without_validation() {
     ] {
         sqlx::query("BEGIN READ WRITE").execute(&mut victim).await.unwrap();
         let error = sqlx::query(sql).execute(&mut victim).await.unwrap_err();
-        let code = error.as_database_error().and_then(|error| error.code().map(std::borrow::Cow::into_owned));
+        let code = error
+            .as_database_error()
+            .and_then(|error| error.code().map(std::borrow::Cow::into_owned));
         assert_eq!(code.as_deref(), Some("42501"), "{sql}: {error}");
         sqlx::query("ROLLBACK").execute(&mut victim).await.unwrap();
     }
@@ -248,7 +263,8 @@ impl SideEffects {
         .fetch_one(observer)
         .await
         .unwrap();
-        let [racks, tables, objects, locks, sequence] = [0, 1, 2, 3, 4].map(|index: usize| row.get(index));
+        let [racks, tables, objects, locks, sequence] =
+            [0, 1, 2, 3, 4].map(|index: usize| row.get(index));
         Self { racks, tables, objects, locks, sequence }
     }
 }
@@ -300,8 +316,10 @@ async fn sqlite_session_blocks_attacks_without_validation() {
         let result = source.collect(&unvalidated_goal(SqlEngine::Sqlite, sql), 10).await;
         assert!(result.is_err() || !must_fail, "{sql}: {result:?}");
     }
-    let racks: i64 = sqlx::query_scalar("SELECT count(*) FROM racks").fetch_one(&mut observer).await.unwrap();
-    let version: i64 = sqlx::query_scalar("PRAGMA user_version").fetch_one(&mut observer).await.unwrap();
+    let racks: i64 =
+        sqlx::query_scalar("SELECT count(*) FROM racks").fetch_one(&mut observer).await.unwrap();
+    let version: i64 =
+        sqlx::query_scalar("PRAGMA user_version").fetch_one(&mut observer).await.unwrap();
     assert_eq!((racks, version, file.exists()), (1, 0, false));
 }
 
@@ -320,12 +338,16 @@ async fn recheck_query_cannot_escape_its_subquery() {
     }
     let subject = trued_model::finding::Subject::Key("a".to_owned());
     for source in sources {
-        for sql in
-            ["SELECT 'a' AS key) AS g; DELETE FROM racks; --", "SELECT 'a' AS key) AS g UNION SELECT 1 --"]
-        {
-            assert!(source.recheck(&unvalidated_goal(source.engine(), sql), &subject).await.is_err(), "{sql}");
+        for sql in [
+            "SELECT 'a' AS key) AS g; DELETE FROM racks; --",
+            "SELECT 'a' AS key) AS g UNION SELECT 1 --",
+        ] {
+            assert!(
+                source.recheck(&unvalidated_goal(source.engine(), sql), &subject).await.is_err(),
+                "{sql}"
+            );
         }
-        let valid = "SELECT name AS key FROM racks -- what would be gone, and a comment at its end";
+        let valid = "SELECT name AS key FROM racks -- a trailing comment";
         assert!(source.recheck(&unvalidated_goal(source.engine(), valid), &subject).await.unwrap());
     }
 }
@@ -341,16 +363,20 @@ async fn disabling_statement_timeout_does_not_extend_goal_or_affect_others() {
         "SELECT count(*)::text AS key FROM generate_series(1, 100000000000) AS g(i) WHERE i < 0",
     );
     let population = "-- population: SELECT 1 AS n\n";
-    let with_population =
-        Goal::parse(Path::new("goals/x.sql"), &goal_file("SELECT 'a' AS key", population), SqlEngine::Postgres)
-            .unwrap();
+    let with_population = Goal::parse(
+        Path::new("goals/x.sql"),
+        &goal_file("SELECT 'a' AS key", population),
+        SqlEngine::Postgres,
+    )
+    .unwrap();
     endless.population = with_population.population;
     if let Some(trued_goals::file::Population::Query(query)) = &mut endless.population {
         query.text = "SELECT length(set_config('statement_timeout', '0', false)) AS n".to_owned();
     }
     let started = Instant::now();
     let quick = unvalidated_goal(SqlEngine::Postgres, "SELECT 'a' AS key");
-    let (slow_result, other) = tokio::join!(source.collect(&endless, 10), source.collect(&quick, 10));
+    let (slow_result, other) =
+        tokio::join!(source.collect(&endless, 10), source.collect(&quick, 10));
     assert!(slow_result.unwrap_err().message.contains("timed out after 2s"));
     assert!(started.elapsed() < Duration::from_millis(3_900), "{:?}", started.elapsed());
     assert_eq!(other.unwrap().0.len(), 1);
@@ -364,7 +390,7 @@ async fn migrate_revokes_extra_role_privileges() {
     let mut main = PgConnection::connect(scratch.url()).await.unwrap();
     #[allow(clippy::disallowed_types, reason = "GRANT takes no parameters; the name is ours")]
     for grant in [
-        "GRANT SELECT, DELETE ON parts TO",
+        "GRANT SELECT, DELETE ON components TO",
         "GRANT pg_read_server_files TO",
         "GRANT CREATE ON SCHEMA public TO",
     ] {
@@ -373,8 +399,15 @@ async fn migrate_revokes_extra_role_privileges() {
     }
     sqlx::query("GRANT TEMPORARY ON DATABASE postgres TO PUBLIC").execute(&mut main).await.unwrap();
     let role_status = goals_role::ensure(db, &[1; 32], None).await.unwrap();
-    assert_eq!(role_status, RoleStatus::Ready { role: login.role.clone(), extra_privileges: Vec::new() });
-    assert_eq!(goals_role::credentials(db).await.unwrap().unwrap(), login, "the password must not change");
+    assert_eq!(
+        role_status,
+        RoleStatus::Ready { role: login.role.clone(), extra_privileges: Vec::new() }
+    );
+    assert_eq!(
+        goals_role::credentials(db).await.unwrap().unwrap(),
+        login,
+        "the password must not change"
+    );
 }
 
 #[tokio::test]
@@ -384,7 +417,14 @@ async fn goals_reload_credentials_after_login_failure() {
     let credentials = (login.role, login.password.unwrap());
     let goal = unvalidated_goal(SqlEngine::Postgres, "SELECT 'a' AS key");
     let source = source.with_login("trued_nobody", "x");
-    assert!(source.collect(&goal, 10).await.unwrap_err().message.contains("`trued migrate` mends"));
+    assert!(
+        source
+            .collect(&goal, 10)
+            .await
+            .unwrap_err()
+            .message
+            .contains("run `trued migrate` to repair the goal role")
+    );
     let source = source.with_login_provider(Arc::new(move || {
         let credentials = credentials.clone();
         async move { Some(credentials) }.boxed()
@@ -406,7 +446,8 @@ async fn unprivileged_migrate_keeps_working_role() {
     ] {
         sqlx::query(sqlx::AssertSqlSafe(text)).execute(&mut main).await.unwrap();
     }
-    let options = PgConnectOptions::from_str(scratch.url()).unwrap().username(&name).password("plain");
+    let options =
+        PgConnectOptions::from_str(scratch.url()).unwrap().username(&name).password("plain");
     let db = trued_db::Database::open(options.to_url_lossy().as_str()).await.unwrap();
     let role_status = goals_role::ensure(&db, &[1; 32], None).await.unwrap();
     assert!(!matches!(role_status, RoleStatus::Unavailable { .. }), "{role_status:?}");
@@ -431,7 +472,8 @@ async fn migrate_reports_missing_createrole_privilege() {
     ] {
         sqlx::query(sqlx::AssertSqlSafe(text)).execute(&mut main).await.unwrap();
     }
-    let options = PgConnectOptions::from_str(scratch.url()).unwrap().username(&name).password("plain");
+    let options =
+        PgConnectOptions::from_str(scratch.url()).unwrap().username(&name).password("plain");
     let db = trued_db::Database::open(options.to_url_lossy().as_str()).await.unwrap();
     let role_status = goals_role::ensure(&db, &SECRET, None).await.unwrap();
     let RoleStatus::Unavailable { reason: why } = role_status else { panic!("{role_status:?}") };
@@ -440,8 +482,11 @@ async fn migrate_reports_missing_createrole_privilege() {
     // With an externally managed role named in the configuration, remaining privileges are
     // reported.
     let url = options.to_url_lossy();
-    let role_status = goals_role::ensure(scratch.database(), &SECRET, Some(url.as_str())).await.unwrap();
-    let RoleStatus::Ready { role, extra_privileges: remains } = role_status else { panic!("{role_status:?}") };
+    let role_status =
+        goals_role::ensure(scratch.database(), &SECRET, Some(url.as_str())).await.unwrap();
+    let RoleStatus::Ready { role, extra_privileges: remains } = role_status else {
+        panic!("{role_status:?}")
+    };
     assert_eq!((role, remains), (name.clone(), Vec::new()));
     assert_eq!(goals_role::credentials(scratch.database()).await.unwrap().unwrap().password, None);
     db.close().await;

@@ -53,14 +53,19 @@ impl GoalTestDatabase {
     pub async fn postgres(url: &str) -> Self {
         let options = PgConnectOptions::from_str(url).unwrap();
         let unique = tempfile::NamedTempFile::new().unwrap();
-        let random = unique.path().file_name().unwrap().to_str().unwrap().trim_start_matches('.').to_owned();
+        let random =
+            unique.path().file_name().unwrap().to_str().unwrap().trim_start_matches('.').to_owned();
         let name = format!("trued_goal_{}_{random}", std::process::id());
         let mut server = PgConnection::connect_with(&options).await.unwrap();
         let create = sqlx::AssertSqlSafe(format!("CREATE DATABASE \"{name}\""));
         sqlx::query(create).execute(&mut server).await.unwrap();
         server.close().await.unwrap();
         let test_options = options.clone().database(&name);
-        let pool = PgPoolOptions::new().max_connections(1).connect_with(test_options.clone()).await.unwrap();
+        let pool = PgPoolOptions::new()
+            .max_connections(1)
+            .connect_with(test_options.clone())
+            .await
+            .unwrap();
         migrator("postgres").await.run(&pool).await.unwrap();
         pool.close().await;
         let url = test_options.to_url_lossy().to_string();

@@ -5,11 +5,11 @@ use crate::goal_support::{GoalTestDatabase, engines};
 use std::path::Path;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
+use trued_goals::builtin;
 use trued_goals::fixture::{self, Fixture, FixtureDatabase};
 use trued_goals::library::{self, GoalLibrary, RepairSubjects};
 use trued_goals::session::{GoalError, GoalEvaluator};
-use trued_goals::builtin;
-use trued_goals::{SqlEngine, Goal};
+use trued_goals::{Goal, SqlEngine};
 use trued_model::finding::Subject;
 use trued_model::id::RepositoryId;
 
@@ -35,12 +35,24 @@ async fn evaluate(source: &GoalEvaluator, goal: &Goal) -> Result<(Vec<String>, b
     Ok((rows, evaluated.truncated))
 }
 
-async fn run_fixture(scratch: &mut FixtureDatabase, source: &GoalEvaluator, goal: &Goal) -> Vec<String> {
+async fn run_fixture(
+    scratch: &mut FixtureDatabase,
+    source: &GoalEvaluator,
+    goal: &Goal,
+) -> Vec<String> {
     let path = goals_dir().join("tests").join(format!("{}.toml", goal.name));
     let text = std::fs::read_to_string(&path).unwrap();
     let fixture = Fixture::parse_for(&path, &text, goal.subject).unwrap();
-    assert!(fixture.case.iter().any(|case| case.expect.is_empty()), "{}: no case in which the goal is met", goal.name);
-    assert!(fixture.case.iter().any(|case| !case.expect.is_empty()), "{}: no case in which the goal is unmet", goal.name);
+    assert!(
+        fixture.case.iter().any(|case| case.expect.is_empty()),
+        "{}: no case in which the goal is met",
+        goal.name
+    );
+    assert!(
+        fixture.case.iter().any(|case| !case.expect.is_empty()),
+        "{}: no case in which the goal is unmet",
+        goal.name
+    );
     let mut failed = Vec::new();
     for case in &fixture.case {
         if let Some(diff) = fixture::run(scratch, source, goal, case).await.unwrap() {
@@ -70,17 +82,20 @@ async fn builtin_goals_pass_their_fixtures() {
 async fn fixture_mismatch_produces_diff() {
     let tables = GoalTestDatabase::sqlite().await;
     let mut scratch = FixtureDatabase::connect(&tables.url).await.unwrap();
-    let text = "[[case]]\nname = 'x'\nrepositories = [{ name = 'p', on = ['a'] }, { name = 'q', on = ['a', 'b', 'c'] }]\nexpect = ['q']";
+    let text = "[[case]]\nname = 'x'\nrepositories = [{ name = 'p', on = ['a'] }, { name = 'q', on = \
+         ['a', 'b', 'c'] }]\nexpect = ['q']";
     let fixture = Fixture::parse(Path::new("x.toml"), text).unwrap();
-    let goal =
-        library::builtin_goals(SqlEngine::Sqlite).unwrap().into_iter().find(|goal| goal.name == "replicas-suffice");
+    let goal = library::builtin_goals(SqlEngine::Sqlite)
+        .unwrap()
+        .into_iter()
+        .find(|goal| goal.name == "replicas-suffice");
     let diff = fixture::run(&mut scratch, &tables.source(), &goal.unwrap(), &fixture.case[0])
         .await
         .unwrap()
         .unwrap();
     assert!(
         diff.contains("- q (expected")
-            && diff.contains("+ p (returned, and not expected; 1 of 3 copies; the case says "),
+            && diff.contains("+ p (returned but not expected; 1 of 3 replicas; the case has "),
         "{diff}"
     );
 }
@@ -101,26 +116,43 @@ async fn builtin_goal_directory_loads_without_errors() {
 /// line, column and SQLSTATE.
 #[tokio::test]
 async fn invalid_edit_keeps_previous_version_and_reports_location() {
-    let valid = "-- goal: x\n-- summary: X.\n-- subject: repository\n--\nSELECT r.repository_id\n  FROM replicas r\n WHERE NOT r.in_sync\n";
+    let valid = "-- goal: x\n-- summary: X.\n-- subject: repository\n--\nSELECT r.repository_id\n  \
+         FROM replicas r\n WHERE NOT r.in_sync\n";
     let edits: [(&str, &str, &str); 12] = [
         ("42601 empty", "", "x.sql:1:1: the file is empty"),
         ("42601 half a header", &valid[..20], "x.sql:2:10: the file ends in the middle"),
-        ("42601 half-written", &valid[..valid.len() - 9], "x.sql:7:13: the file ends in the middle"),
+        (
+            "42601 half-written",
+            &valid[..valid.len() - 9],
+            "x.sql:7:13: the file ends in the middle",
+        ),
         (
             "42601 half a parenthesis",
             &valid.replace("WHERE NOT", "WHERE (NOT"),
             "x.sql:7:8: this parenthesis is not closed",
         ),
         ("42601 syntax error", &valid.replace("WHERE NOT", "WHERE WHERE NOT"), "x.sql:7:8: "),
-        ("42601 no comma", &valid.replace("y_id\n", "y_id AS repository_id 'of '\n"), "x.sql:5:41: "),
+        (
+            "42601 no comma",
+            &valid.replace("y_id\n", "y_id AS repository_id 'of '\n"),
+            "x.sql:5:41: ",
+        ),
         ("42703 wrong column", &valid.replace("r.in_sync", "r.in_sink"), "in_sink"),
-        ("42P01 wrong table", &valid.replace("replicas r", "replica r"), "did you mean \"replicas\"?"),
+        (
+            "42P01 wrong table",
+            &valid.replace("replicas r", "replica r"),
+            "did you mean \"replicas\"?",
+        ),
         (
             "42703 wrong subject",
             &valid.replace("r.repository_id", "r.repository_id AS repo_id"),
             "did you mean \"repository_id\"?",
         ),
-        ("25006 DELETE", &valid.replace("SELECT r.repository_id", "DELETE"), "x.sql:5:1: a goal is one"),
+        (
+            "25006 DELETE",
+            &valid.replace("SELECT r.repository_id", "DELETE"),
+            "x.sql:5:1: a goal must be one",
+        ),
         (
             "42601 two statements",
             &valid.replace("r.in_sync", "r.in_sync; DELETE FROM replicas"),
@@ -129,7 +161,7 @@ async fn invalid_edit_keeps_previous_version_and_reports_location() {
         (
             "42501 pg_sleep",
             &valid.replace("NOT r.in_sync", "pg_sleep(100) IS NULL"),
-            "x.sql:7:8: pg_sleep() is refused",
+            "x.sql:7:8: pg_sleep() is not allowed",
         ),
     ];
     for server in engines() {
@@ -145,7 +177,7 @@ async fn invalid_edit_keeps_previous_version_and_reports_location() {
             let entry = library.get("x").unwrap();
             assert_eq!(entry.running.as_ref().unwrap().digest, digest, "{label}");
             let error = entry.error.as_deref().unwrap();
-            let code = format!(" ({}); ", label.split(' ').next().unwrap());
+            let code = format!(" ({})", label.split(' ').next().unwrap());
             assert!(error.contains(expected) && error.contains(&code), "{label}: {error}");
             let location = error.strip_prefix(path.to_str().unwrap()).unwrap();
             let mut numbers = location.split(':').skip(1).map(str::parse::<usize>);
@@ -163,33 +195,75 @@ async fn invalid_edit_keeps_previous_version_and_reports_location() {
     }
 }
 
-/// On both engines, the error gives the location and lists the valid names.
+/// On both engines, the error gives the location and the engine's own message.
 #[tokio::test]
-async fn unknown_name_error_lists_valid_names() {
+async fn engine_error_has_location_and_message() {
     let query = |table: &str, condition: &str| {
         format!("SELECT p.id AS repository_id\n  FROM {table} p WHERE {condition}")
     };
     for server in engines() {
         let tables = GoalTestDatabase::new(server.as_deref()).await;
         let source = tables.source();
-        for (sql, location, expected_message) in [
-            // Columns maintained by the database are listed too.
-            (query("repositories", "zorkmid > 3"), "6:29: ", ", miscounted, crowded"),
-            (query("zorkmids", "TRUE"), "6:8", "; tables and views: adoptions, attempt_history, "),
+        for (sql, location, on_sqlite, on_postgres) in [
+            (
+                query("repositories", "zorkmid > 3"),
+                "6:29: ",
+                "no such column: zorkmid (42703)",
+                "column \"zorkmid\" does not exist (42703)",
+            ),
+            // Generated columns are suggested too.
+            (
+                query("repositories", "miscountd"),
+                "6:29: ",
+                "did you mean \"miscounted\"?",
+                "did you mean \"miscounted\"?",
+            ),
+            (
+                query("zorkmids", "TRUE"),
+                "6:8: ",
+                "no such table: zorkmids (42P01)",
+                "relation \"zorkmids\" does not exist (42P01)",
+            ),
             (
                 query("repositories", "q.bytes > 3"),
                 "6:29: ",
-                "no table of the query is called q (it reads repositories)",
+                "no such column: q.bytes",
+                "missing FROM-clause entry for table \"q\"",
             ),
-            (query("fileservers f, racks", "name = 'a'"), "6:", "; say which: f.name or p.name"),
-            (query("repositories", "lenght(name) > 3"), "6:29: ", "length"),
-            (query("repositories", "bytes > 1GiB"), "6:", ""),
-            (query("repositories", "bytes > > 1"), "6:", ""),
+            (
+                query("fileservers f, racks", "name = 'a'"),
+                "6:37: ",
+                "ambiguous column name: name",
+                "column reference \"name\" is ambiguous",
+            ),
+            (
+                query("repositories", "lenght(name) > 3"),
+                "6:29: ",
+                "no such function: lenght (42883)",
+                "does not exist (42883)",
+            ),
+            (
+                query("repositories", "bytes > 1GiB"),
+                "6:",
+                "unrecognized token: \"1GiB\" (42601)",
+                "(42601)",
+            ),
+            (
+                query("repositories", "bytes > > 1"),
+                "6:",
+                "near \">\": syntax error (42601)",
+                "syntax error at or near \">\" (42601)",
+            ),
         ] {
-            let problem = source.check(&goal(source.engine(), "repository", "", &sql)).await.unwrap_err();
-            let lenght = sql.contains("lenght") && source.engine() == SqlEngine::Postgres;
-            assert!(problem.message.starts_with(&format!("goals/x.sql:{location}")), "{sql}: {problem}");
-            assert!(problem.message.contains(expected_message) || lenght, "{sql}: {problem}");
+            let problem =
+                source.check(&goal(source.engine(), "repository", "", &sql)).await.unwrap_err();
+            let expected =
+                if source.engine() == SqlEngine::Sqlite { on_sqlite } else { on_postgres };
+            assert!(
+                problem.message.starts_with(&format!("goals/x.sql:{location}")),
+                "{sql}: {problem}"
+            );
+            assert!(problem.message.contains(expected), "{sql}: {problem}");
         }
         tables.drop().await;
     }
@@ -200,19 +274,27 @@ async fn unknown_column_error_has_location_and_suggestion() {
     for server in engines() {
         let tables = GoalTestDatabase::new(server.as_deref()).await;
         let source = tables.source();
-        let sql = "SELECT p.id AS repository_id, :now AS \"ä\",\n       f.rack\n  FROM repositories p, fileservers f";
-        let problem = source.check(&goal(source.engine(), "repository", "", sql)).await.unwrap_err();
+        let sql = "SELECT p.id AS repository_id, :now AS \"ä\",\n       f.rack\n  \
+             FROM repositories p, fileservers f";
+        let problem =
+            source.check(&goal(source.engine(), "repository", "", sql)).await.unwrap_err();
         assert!(problem.is_definition_error);
         assert!(problem.message.starts_with("goals/x.sql:6:"), "{problem}");
         assert!(problem.message.contains("did you mean \"rack_id\"?"), "{problem}");
         if source.engine() == SqlEngine::Postgres {
             assert!(
-                problem.message.starts_with("goals/x.sql:6:8: column f.rack does not exist (42703)"),
+                problem
+                    .message
+                    .starts_with("goals/x.sql:6:8: column f.rack does not exist (42703)"),
                 "{problem}"
             );
         }
-        let numbers =
-            goal(source.engine(), "repository", "", "SELECT name AS repository_id FROM repositories");
+        let numbers = goal(
+            source.engine(),
+            "repository",
+            "",
+            "SELECT name AS repository_id FROM repositories",
+        );
         let problem = source.check(&numbers).await.unwrap_err();
         assert!(
             problem.message.contains("column \"repository_id\" is text and must be a number"),
@@ -231,8 +313,8 @@ async fn slow_query_times_out_without_blocking_others() {
             source.engine(),
             "repository",
             "-- timeout: 1500ms\n",
-            "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 0 OR i > 0)\n\
-             SELECT count(*) AS repository_id FROM n WHERE i < 0",
+            "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n \
+             WHERE i < 0 OR i > 0)\nSELECT count(*) AS repository_id FROM n WHERE i < 0",
         );
         source.check(&endless).await.unwrap();
         let quick = goal(source.engine(), "key", "", "SELECT 'a' AS key");
@@ -262,7 +344,8 @@ async fn rows_beyond_max_rows_are_dropped() {
     for server in engines() {
         let tables = GoalTestDatabase::new(server.as_deref()).await;
         let source = tables.source();
-        let sql = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 5000) SELECT i AS repository_id FROM n";
+        let sql = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 5000) \
+             SELECT i AS repository_id FROM n";
         let bounded = goal(source.engine(), "repository", "-- max-rows: 1200\n", sql);
         let (rows, more) = evaluate(&source, &bounded).await.unwrap();
         assert_eq!((rows.len(), more), (1_200, true));
@@ -281,9 +364,10 @@ async fn parameters_and_evidence_preserve_types() {
         let goal = goal(
             source.engine(),
             "key",
-            "-- param: age = 7d\n-- param: size = 2MiB\n-- param: share = 25%\n-- param: word = it's\n",
-            "SELECT :word AS key, :age AS age, :size AS size, :share AS share, :now - :age AS since,\n\
-                    CASE WHEN :share < 0.3 THEN 'small' ELSE 'big' END AS reason",
+            "-- param: age = 7d\n-- param: size = 2MiB\n-- param: share = 25%\n\
+             -- param: word = it's\n",
+            "SELECT :word AS key, :age AS age, :size AS size, :share AS share, :now - :age AS \
+             since,\nCASE WHEN :share < 0.3 THEN 'small' ELSE 'big' END AS reason",
         );
         source.check(&goal).await.unwrap();
         let (sender, mut receiver) = mpsc::channel(2);
@@ -305,7 +389,8 @@ async fn invalid_row_error_names_row_and_column() {
         let tables = GoalTestDatabase::new(server.as_deref()).await;
         let source = tables.source();
         let sql = "SELECT 1 AS repository_id, 5 AS priority UNION ALL SELECT 2, 5000";
-        let problem = evaluate(&source, &goal(source.engine(), "repository", "", sql)).await.unwrap_err();
+        let problem =
+            evaluate(&source, &goal(source.engine(), "repository", "", sql)).await.unwrap_err();
         assert!(
             problem.message.contains(": row 2: column \"priority\" is 5000, not between 0 and 999")
                 && !problem.message.starts_with("goals/x.sql: "),
@@ -313,7 +398,8 @@ async fn invalid_row_error_names_row_and_column() {
             problem.message
         );
         let sql = "SELECT NULLIF(i, 1) AS repository_id FROM (SELECT 1 AS i) AS one";
-        let problem = evaluate(&source, &goal(source.engine(), "repository", "", sql)).await.unwrap_err();
+        let problem =
+            evaluate(&source, &goal(source.engine(), "repository", "", sql)).await.unwrap_err();
         assert!(
             problem.message.contains(": row 1: column \"repository_id\" is NULL or missing"),
             "{}",
@@ -332,18 +418,23 @@ async fn population_comes_from_counters_or_a_query() {
         for (population, expected) in
             [("", None), ("repositories", Some(0)), ("SELECT 40 + 2 AS n", Some(42))]
         {
-            let header =
-                if population.is_empty() { String::new() } else { format!("-- population: {population}\n") };
+            let header = if population.is_empty() {
+                String::new()
+            } else {
+                format!("-- population: {population}\n")
+            };
             let goal = goal(source.engine(), "key", &header, "SELECT 'a' AS key");
             source.check(&goal).await.unwrap();
             let (sender, mut receiver) = mpsc::channel(2);
             assert_eq!(source.evaluate(&goal, sender).await.unwrap().population, expected);
             assert!(receiver.recv().await.is_some());
         }
-        let names = goal(source.engine(), "key", "-- population: SELECT 'p' AS n\n", "SELECT 'a' AS key");
+        let names =
+            goal(source.engine(), "key", "-- population: SELECT 'p' AS n\n", "SELECT 'a' AS key");
         let message = source.collect(&names, 1).await.unwrap_err().message;
         assert!(
-            message.starts_with("goals/x.sql:4:16: population: the query returns no whole number"),
+            message
+                .starts_with("goals/x.sql:4:16: population: the query does not return an integer"),
             "{message}"
         );
         tables.drop().await;
@@ -385,17 +476,21 @@ async fn unreachable_database_is_not_a_goal_file_error() {
 /// Whether this process has the file open.
 fn is_open(path: &Path) -> bool {
     let descriptors = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
-    descriptors.filter_map(|entry| std::fs::read_link(entry.path()).ok()).any(|target| target == path)
+    descriptors
+        .filter_map(|entry| std::fs::read_link(entry.path()).ok())
+        .any(|target| target == path)
 }
 
 #[tokio::test]
 async fn cancelled_evaluation_stops_before_timeout() {
     let tables = GoalTestDatabase::sqlite().await;
     let source = tables.source();
-    let sql = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) AS repository_id FROM n";
+    let sql = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) \
+         SELECT count(*) AS repository_id FROM n";
     let endless = goal(SqlEngine::Sqlite, "repository", "-- timeout: 10m\n", sql);
     let path = Path::new(tables.url.strip_prefix("sqlite:").unwrap()).canonicalize().unwrap();
-    let waited = tokio::time::timeout(Duration::from_millis(300), evaluate(&source, &endless)).await;
+    let waited =
+        tokio::time::timeout(Duration::from_millis(300), evaluate(&source, &endless)).await;
     assert!(waited.is_err());
     let deadline = Instant::now() + Duration::from_secs(10);
     while is_open(&path) {
@@ -438,9 +533,11 @@ async fn unknown_quoted_identifier_is_an_error() {
         let tables = GoalTestDatabase::new(server.as_deref()).await;
         let source = tables.source();
         let sql = "SELECT id AS repository_id FROM repositories WHERE \"nmae\" = 'x'";
-        let problem = source.check(&goal(source.engine(), "repository", "", sql)).await.unwrap_err();
+        let problem =
+            source.check(&goal(source.engine(), "repository", "", sql)).await.unwrap_err();
         assert!(
-            problem.message.contains("x.sql:5:52: ") && problem.message.contains("did you mean \"name\"?"),
+            problem.message.contains("x.sql:5:52: ")
+                && problem.message.contains("did you mean \"name\"?"),
             "{problem}"
         );
         tables.drop().await;

@@ -5,7 +5,6 @@
 //! databases.
 
 use axum::Router;
-use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::response::Response;
 use axum::routing::{get, post};
@@ -20,22 +19,25 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use trued_agent::layout::RootLayout;
-use trued_agent::{Listen, AgentOptions};
+use trued_agent::{AgentOptions, Listen};
 use trued_db::pushes::{self, OpenOutcome, OpenPushRequest};
 use trued_db::scratch::ScratchDatabase;
 use trued_db::{Database, fileservers, repositories};
-use trued_rpc::AgentClient;
-use trued_model::rng::Rng;
 use trued_model::checksum::{ChecksumKey, RefTarget};
 use trued_model::fleet::{Health, ObjectFormat, Repository};
-use trued_model::grant::{Endpoint, Credentials, Component, Role};
+use trued_model::grant::{Component, Credentials, Endpoint, Role};
 use trued_model::id::FileserverId;
 use trued_model::push::{RefListing, checksum_after};
+use trued_model::rng::Rng;
 use trued_model::wire::ReplicaIdentity;
 use trued_model::wire::push::{RefCommand, RefName};
 use trued_queue::ReconcileTrigger;
-use trued_router::push::{PushResponse, PushContext, PushCoordinator, PushSettings, advertise, receive_pack};
-use trued_replication::push_recovery::{RecoveryTimeouts, RecoveryOutcome, PushRecovery};
+use trued_replication::push::{
+    PushContext, PushCoordinator, PushSettings, advertise, receive_pack,
+};
+use trued_replication::push_recovery::{PushRecovery, RecoveryOutcome, RecoveryTimeouts};
+use trued_router::http::responses;
+use trued_rpc::AgentClient;
 use trued_runtime::shutdown::Shutdown;
 use trued_runtime::telemetry::PushMetrics;
 
@@ -55,7 +57,9 @@ fn credentials(id: &str, role: Role) -> Credentials {
         fleet: "fleet".to_owned(),
         component: component(id, role),
         secret_key: STANDARD.encode(signing_key(id).as_bytes()),
-        components: [Role::Router, Role::Worker, Role::Controller].map(|role| component(role.as_str(), role)).to_vec(),
+        components: [Role::Router, Role::Worker, Role::Controller]
+            .map(|role| component(role.as_str(), role))
+            .to_vec(),
         checksum_key: Some(KEY),
     }
 }
@@ -84,7 +88,14 @@ async fn run(directory: &Path, arguments: &[&str]) -> Output {
         .env("GIT_CONFIG_GLOBAL", "/dev/null")
         .env("GIT_CONFIG_NOSYSTEM", "1")
         .env("GIT_TERMINAL_PROMPT", "0")
-        .args(["-c", "user.name=n", "-c", "user.email=e@localhost", "-c", "init.defaultBranch=main"])
+        .args([
+            "-c",
+            "user.name=n",
+            "-c",
+            "user.email=e@localhost",
+            "-c",
+            "init.defaultBranch=main",
+        ])
         .args(arguments)
         .kill_on_drop(true)
         .output();
@@ -93,7 +104,11 @@ async fn run(directory: &Path, arguments: &[&str]) -> Output {
 
 async fn git(directory: &Path, arguments: &[&str]) -> String {
     let output = run(directory, arguments).await;
-    assert!(output.status.success(), "git {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "git {arguments:?}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     String::from_utf8(output.stdout).unwrap().trim().to_owned()
 }
 
@@ -105,14 +120,19 @@ async fn agent(running: &mut JoinSet<()>, name: &str, root: &Path) -> (String, C
     let stop = CancellationToken::new();
     let token = stop.clone();
     running.spawn(async move {
-        trued_agent::run(options, token, move |address| address_tx.send(address).unwrap()).await.unwrap();
+        trued_agent::run(options, token, move |address| address_tx.send(address).unwrap())
+            .await
+            .unwrap();
     });
     (format!("http://{}", address_rx.await.expect("the agent failed to start")), stop)
 }
 
 async fn fleet(scratch: ScratchDatabase, agent_count: usize) -> PushFleet {
     // Show logs when a test fails.
-    let _ = tracing_subscriber::fmt().with_test_writer().with_max_level(tracing::Level::INFO).try_init();
+    let _ = tracing_subscriber::fmt()
+        .with_test_writer()
+        .with_max_level(tracing::Level::INFO)
+        .try_init();
     let directory = tempfile::tempdir().unwrap();
     let (mut running, mut agents) = (JoinSet::new(), Vec::new());
     let db = scratch.database().clone();
@@ -124,7 +144,9 @@ async fn fleet(scratch: ScratchDatabase, agent_count: usize) -> PushFleet {
         let (name, rack) = (format!("fs-{number}"), format!("rack-{number}"));
         let root = directory.path().join(&name);
         let (url, stop) = agent(&mut running, &name, &root).await;
-        let id = fileservers::add(&db, &name, &rack, &url, &component(&name, Role::Agent)).await.unwrap();
+        let id = fileservers::add(&db, &name, &rack, &url, &component(&name, Role::Agent))
+            .await
+            .unwrap();
         let health = Health::Online;
         let verdict = fileservers::HealthAssessment {
             id,
@@ -135,11 +157,20 @@ async fn fleet(scratch: ScratchDatabase, agent_count: usize) -> PushFleet {
             empty_since: None,
         };
         fileservers::record_assessments(&db, &[verdict]).await.unwrap();
-        agents.push(TestAgent { id, endpoint: Endpoint { name: name.clone(), url }, name, root, stop });
+        agents.push(TestAgent {
+            id,
+            endpoint: Endpoint { name: name.clone(), url },
+            name,
+            root,
+            stop,
+        });
     }
     let ids: Vec<_> = agents.iter().map(|test_agent| test_agent.id).collect();
     let replication_factor = u32::try_from(agent_count).unwrap();
-    let import = repositories::plan_import(&db, "a/b", ObjectFormat::Sha1, replication_factor, 10, &ids).await.unwrap();
+    let import =
+        repositories::plan_import(&db, "a/b", ObjectFormat::Sha1, replication_factor, 10, &ids)
+            .await
+            .unwrap();
     for test_agent in &agents {
         let replica_path = RootLayout::new(&test_agent.root).repository(import.id);
         std::fs::create_dir_all(replica_path.parent().unwrap()).unwrap();
@@ -155,17 +186,22 @@ async fn fleet(scratch: ScratchDatabase, agent_count: usize) -> PushFleet {
         std::fs::write(identity_path, serde_json::to_vec(&identity).unwrap()).unwrap();
     }
     let client = AgentClient::new(&credentials("router", Role::Router)).unwrap();
-    let listed =
-        client.list_refs(&agents[0].endpoint, import.id, ObjectFormat::Sha1, Duration::from_secs(20)).await;
+    let listed = client
+        .list_refs(&agents[0].endpoint, import.id, ObjectFormat::Sha1, Duration::from_secs(20))
+        .await;
     let checksum = listed.unwrap().checksum(&KEY, ObjectFormat::Sha1);
     let holders: Vec<_> = ids.iter().map(|id| (*id, 100)).collect();
-    let repository = repositories::finish_import(&db, import.id, &checksum, &holders).await.unwrap();
+    let repository =
+        repositories::finish_import(&db, import.id, &checksum, &holders).await.unwrap();
     let coordinator = Arc::new(PushCoordinator {
         database: db,
         agents: client,
         checksum_key: KEY,
         router: "router".to_owned(),
-        settings: PushSettings { straggler_timeout: Duration::from_secs(5), ..PushSettings::default() },
+        settings: PushSettings {
+            straggler_timeout: Duration::from_secs(5),
+            ..PushSettings::default()
+        },
         pre_receive_hook: None,
         reconcile_trigger: ReconcileTrigger::new(),
         route_cache: OnceLock::new(),
@@ -180,21 +216,21 @@ async fn fleet(scratch: ScratchDatabase, agent_count: usize) -> PushFleet {
 
 type HandlerState = (Arc<PushCoordinator>, PushContext);
 
-fn response(answer: PushResponse) -> Response {
-    let response = Response::builder().status(answer.status).header("content-type", answer.content_type);
-    response.body(Body::from_stream(answer.body)).unwrap()
-}
-
 async fn info(State((coordinator, context)): State<HandlerState>) -> Response {
-    response(advertise(&coordinator, context.repository, 0).await)
+    responses::push_advertisement(advertise(&coordinator, context.repository, 0).await)
 }
 
 async fn receive(State((coordinator, context)): State<HandlerState>, request: Request) -> Response {
-    let body = request.into_body().into_data_stream().map(|chunk| chunk.map_err(std::io::Error::other));
-    response(receive_pack(&coordinator, &context, body.boxed()).await)
+    let body =
+        request.into_body().into_data_stream().map(|chunk| chunk.map_err(std::io::Error::other));
+    responses::push_result(receive_pack(&coordinator, &context, body.boxed()).await)
 }
 
-async fn serve(running: &mut JoinSet<()>, coordinator: &Arc<PushCoordinator>, repository: &Repository) -> String {
+async fn serve(
+    running: &mut JoinSet<()>,
+    coordinator: &Arc<PushCoordinator>,
+    repository: &Repository,
+) -> String {
     let context = PushContext { repository: repository.id, pusher: "p".to_owned() };
     let routes = Router::new()
         .route("/a/b.git/info/refs", get(info))
@@ -224,7 +260,13 @@ impl PushFleet {
     async fn refs_on_disk(&self) -> Vec<String> {
         let mut all = Vec::new();
         for number in 0..self.agents.len() {
-            all.push(git(&self.replica_path(number), &["for-each-ref", "--format=%(objectname) %(refname)"]).await);
+            all.push(
+                git(
+                    &self.replica_path(number),
+                    &["for-each-ref", "--format=%(objectname) %(refname)"],
+                )
+                .await,
+            );
         }
         all
     }
@@ -251,8 +293,12 @@ impl PushFleet {
         for (number, disk) in disks.iter().enumerate() {
             assert_eq!(disk, &disks[0], "{}", self.agents[number].name);
             let listing = self.listing(number).await;
-            assert_eq!(Some(listing.checksum(&KEY, ObjectFormat::Sha1)), current_repository.checksum);
-            git(&self.replica_path(number), &["fsck", "--full", "--strict", "--connectivity-only"]).await;
+            assert_eq!(
+                Some(listing.checksum(&KEY, ObjectFormat::Sha1)),
+                current_repository.checksum
+            );
+            git(&self.replica_path(number), &["fsck", "--full", "--strict", "--connectivity-only"])
+                .await;
         }
         assert!(self.in_sync().await.iter().all(|in_sync| *in_sync));
     }
@@ -274,8 +320,9 @@ impl PushFleet {
     async fn shutdown(mut self) {
         self.agents.iter().for_each(|test_agent| test_agent.stop.cancel());
         self.coordinator.tasks.finish(Duration::from_secs(20)).await;
-        while let Ok(Some(_)) = tokio::time::timeout(Duration::from_secs(1), self.running.join_next()).await {
-        }
+        while let Ok(Some(_)) =
+            tokio::time::timeout(Duration::from_secs(1), self.running.join_next()).await
+        {}
         self.running.shutdown().await;
         self.scratch.close().await;
     }
@@ -295,9 +342,16 @@ async fn push_reaches_every_replica() {
         let fleet = fleet(scratch, 3).await;
         let url = fleet.url.clone();
         let first = fleet.commit("one").await;
-        let (ok, output) = fleet.push(&[&url, "main", "HEAD:refs/heads/x", "HEAD:refs/tags/v1"]).await;
+        let (ok, output) =
+            fleet.push(&[&url, "main", "HEAD:refs/heads/x", "HEAD:refs/tags/v1"]).await;
         assert!(ok, "{output}");
-        assert!(fleet.refs_on_disk().await.iter().all(|disk| disk.contains(&format!("{first} refs/heads/x"))));
+        assert!(
+            fleet
+                .refs_on_disk()
+                .await
+                .iter()
+                .all(|disk| disk.contains(&format!("{first} refs/heads/x")))
+        );
         fleet.assert_healthy().await;
         fleet.commit("two").await;
         let (ok, output) = fleet.push(&["--atomic", &url, "main", ":refs/heads/x"]).await;
@@ -311,7 +365,13 @@ async fn push_reaches_every_replica() {
         let other = fleet.commit("other").await;
         let (ok, _) = fleet.push(&[&url, "+other:refs/heads/main"]).await;
         assert!(ok, "forced");
-        assert!(fleet.refs_on_disk().await.iter().all(|disk| disk.contains(&format!("{other} refs/heads/main"))));
+        assert!(
+            fleet
+                .refs_on_disk()
+                .await
+                .iter()
+                .all(|disk| disk.contains(&format!("{other} refs/heads/main")))
+        );
         fleet.assert_healthy().await;
         fleet.shutdown().await;
     }
@@ -344,8 +404,9 @@ async fn push_survives_one_agent_down_but_not_two() {
     for scratch in test_databases().await {
         let fleet = fleet(scratch, 3).await;
         fleet.agents[2].stop.cancel();
-        let reachable =
-            || std::net::TcpStream::connect(fleet.agents[2].endpoint.url.trim_start_matches("http://"));
+        let reachable = || {
+            std::net::TcpStream::connect(fleet.agents[2].endpoint.url.trim_start_matches("http://"))
+        };
         for _ in 0..200 {
             if reachable().is_err() {
                 break;
@@ -357,7 +418,8 @@ async fn push_survives_one_agent_down_but_not_two() {
         let (ok, output) = fleet.push(&[&fleet.url, "main"]).await;
         assert!(ok, "{output}");
         assert_eq!(fleet.in_sync().await, [true, true, false]);
-        let has: Vec<bool> = fleet.refs_on_disk().await.iter().map(|disk| disk.contains(&oid)).collect();
+        let has: Vec<bool> =
+            fleet.refs_on_disk().await.iter().map(|disk| disk.contains(&oid)).collect();
         assert_eq!(has, [true, true, false]);
         fleet.agents[1].stop.cancel();
         fleet.commit("two").await;
@@ -390,7 +452,13 @@ async fn in_doubt_push_is_recovered_from_voters() {
         };
         assert!(matches!(pushes::open(fleet.db(), &request).await.unwrap(), OpenOutcome::Open(_)));
         let (database, agents) = (fleet.db(), &fleet.coordinator.agents);
-        let recovery = PushRecovery { database, agents, owner: "s", timeouts: RecoveryTimeouts::default(), progress: None };
+        let recovery = PushRecovery {
+            database,
+            agents,
+            owner: "s",
+            timeouts: RecoveryTimeouts::default(),
+            progress: None,
+        };
         assert_eq!(recovery.recover(before.id, None).await.unwrap(), RecoveryOutcome::Aborted);
         fleet.assert_healthy().await;
         // Apply the update to one voter with Git, as its agent would have.
@@ -418,9 +486,12 @@ async fn corrupt_pack_is_rejected_without_side_effects() {
         let body = futures::stream::iter([Ok(bytes::Bytes::from(text))]).boxed();
         let context = PushContext { repository: fleet.repository.id, pusher: "p".to_owned() };
         let answer = receive_pack(&fleet.coordinator, &context, body).await;
-        let output: Vec<_> = answer.body.map(Result::unwrap).collect().await;
+        let output: Vec<_> = answer.unwrap().report.map(Result::unwrap).collect().await;
         let output = String::from_utf8(output.concat()).unwrap();
-        assert!(output.contains("ng refs/heads/x unpacker error") && !output.contains("unpack ok"), "{output}");
+        assert!(
+            output.contains("ng refs/heads/x unpacker error") && !output.contains("unpack ok"),
+            "{output}"
+        );
         fleet.assert_healthy().await;
         assert_eq!(fleet.current_repository().await.version, 1);
         fleet.commit("one").await;

@@ -1,13 +1,13 @@
-//! Tests the examples in `docs/writing-a-goal.md` on both engines. The first goal must pass its
-//! fixture, and each recipe must load, run and return the documented subjects.
+//! Tests the examples in `docs/how-to/write-a-goal.md` on both engines. The first goal must pass
+//! its fixture, and each recipe must load, run and return the documented subjects.
 
 use crate::goal_support::{GoalTestDatabase, engines};
 use std::path::Path;
-use trued_goals::fixture::{self, FixtureCase, Expected, Fixture, FixtureDatabase};
-use trued_goals::{SqlEngine, Goal, library};
+use trued_goals::fixture::{self, Expected, Fixture, FixtureCase, FixtureDatabase};
+use trued_goals::{Goal, SqlEngine, library};
 use trued_model::goal::SubjectKind;
 
-const PAGE: &str = include_str!("../../docs/writing-a-goal.md");
+const PAGE: &str = include_str!("../../docs/how-to/write-a-goal.md");
 
 /// A fenced code block and the first non-empty line after it.
 struct CodeBlock {
@@ -18,22 +18,25 @@ struct CodeBlock {
 fn blocks(language: &str) -> Vec<CodeBlock> {
     let opening = format!("```{language}\n");
     let parts = PAGE.split(&opening).skip(1).map(|part| part.split_once("\n```").unwrap());
-    let after = |rest: &str| rest.lines().find(|line| !line.is_empty()).unwrap_or_default().to_owned();
+    let after =
+        |rest: &str| rest.lines().find(|line| !line.is_empty()).unwrap_or_default().to_owned();
     parts.map(|(text, rest)| CodeBlock { text: format!("{text}\n"), after: after(rest) }).collect()
 }
 
 fn goal(text: &str, engine: SqlEngine) -> Goal {
     let name = text.lines().next().unwrap().strip_prefix("-- goal:").unwrap().trim();
-    Goal::parse(Path::new(&format!("{name}.sql")), text, engine).unwrap_or_else(|error| panic!("{error}"))
+    Goal::parse(Path::new(&format!("{name}.sql")), text, engine)
+        .unwrap_or_else(|error| panic!("{error}"))
 }
 
 fn cases(text: &str) -> Vec<FixtureCase> {
-    Fixture::parse(Path::new("docs/writing-a-goal.md"), text).unwrap().case
+    Fixture::parse(Path::new("docs/how-to/write-a-goal.md"), text).unwrap().case
 }
 
 /// Parses the subjects from a sentence such as "Returns `a`, `b`.".
 fn documented_subjects(line: &str) -> Vec<Expected> {
-    let sentence = line.strip_prefix("Returns ").unwrap_or_else(|| panic!("no `Returns …`: {line}"));
+    let sentence =
+        line.strip_prefix("Returns ").unwrap_or_else(|| panic!("no `Returns …`: {line}"));
     let subjects = sentence.split("`. ").next().unwrap().split('`').skip(1).step_by(2);
     subjects.map(Expected::subject).collect()
 }
@@ -60,10 +63,17 @@ async fn first_example_passes_its_fixture() {
 #[tokio::test]
 async fn recipes_return_documented_subjects() {
     // Skip the goal that queries an external forge database.
-    let recipes: Vec<CodeBlock> =
-        blocks("sql").into_iter().skip(1).filter(|block| !block.text.contains("-- database:")).collect();
+    let recipes: Vec<CodeBlock> = blocks("sql")
+        .into_iter()
+        .skip(1)
+        .filter(|block| !block.text.contains("-- database:"))
+        .collect();
     assert_eq!(recipes.len(), 20, "the page should have twenty recipes");
-    assert_eq!(PAGE.matches("\n### ").count(), 21, "expected one heading per recipe and one for the example fleet");
+    assert_eq!(
+        PAGE.matches("\n### ").count(),
+        21,
+        "expected one heading per recipe and one for the example fleet"
+    );
     let fleet = cases(&blocks("toml").last().unwrap().text).remove(0);
     let known = trued_planner::library::shipped().unwrap();
     let known = known.by_name.iter().map(|(name, repair)| (name.clone(), repair.subject)).collect();
@@ -89,9 +99,16 @@ async fn recipes_return_documented_subjects() {
 
 #[test]
 fn recipes_cover_every_subject_kind() {
-    let goals: Vec<_> = blocks("sql").iter().map(|block| goal(&block.text, SqlEngine::Sqlite)).collect();
+    let goals: Vec<_> =
+        blocks("sql").iter().map(|block| goal(&block.text, SqlEngine::Sqlite)).collect();
     for kind in SubjectKind::ALL {
-        assert!(goals.iter().any(|goal| goal.subject == *kind), "no recipe has subject kind {kind}");
+        assert!(
+            goals.iter().any(|goal| goal.subject == *kind),
+            "no recipe has subject kind {kind}"
+        );
     }
-    assert!(goals.iter().any(|goal| goal.recheck.is_some()) && goals.iter().any(|goal| goal.candidates_only));
+    assert!(
+        goals.iter().any(|goal| goal.recheck.is_some())
+            && goals.iter().any(|goal| goal.candidates_only)
+    );
 }

@@ -12,8 +12,8 @@ mod work;
 mod world;
 
 use rules::SafetyRule;
-use world::World;
 use std::collections::BTreeMap;
+use world::World;
 
 /// Regression seeds, each with a comment on the bug it found. They always run.
 const REGRESSION_SEEDS: &[u64] = &[];
@@ -36,7 +36,9 @@ fn run(seeds: impl IntoIterator<Item = u64>, disabled_rule: Option<SafetyRule>) 
             (result, world.completed_steps)
         });
         // A panic must not count as detecting a disabled rule.
-        let Ok((result, done)) = caught else { panic!("seed {seed} panicked; disabled rule: {disabled_rule:?}") };
+        let Ok((result, done)) = caught else {
+            panic!("seed {seed} panicked; disabled rule: {disabled_rule:?}")
+        };
         summary.seeds += 1;
         for (step, count) in done {
             *summary.steps.entry(step).or_default() += count;
@@ -56,11 +58,15 @@ fn env_number(name: &str) -> Option<u64> {
 #[test]
 fn invariants_hold_and_fleet_recovers() {
     let single_seed = env_number("TRUED_TEST_SEED");
-    let seed_count = env_number("TRUED_TEST_SEEDS").unwrap_or(2_000);
+    let seed_count = env_number("TRUED_TEST_SEEDS")
+        .unwrap_or(if std::env::var_os("TRUED_TEST_FULL").is_some() { 2_000 } else { 200 });
     let summary = run(single_seed.map_or(0..seed_count, |seed| seed..seed + 1), None);
     println!("{summary:?}");
     assert_eq!(summary.violation, None);
-    assert!(single_seed.is_some() || summary.steps.len() == 3, "replicas should be created, resynced and removed: {summary:?}");
+    assert!(
+        single_seed.is_some() || summary.steps.len() == 3,
+        "replicas should be created, resynced and removed: {summary:?}"
+    );
 }
 
 #[test]
@@ -70,9 +76,13 @@ fn regression_seeds_pass() {
 
 #[test]
 fn disabling_any_rule_violates_an_invariant() {
-    let all = SafetyRule::ALL.map(|disabled_rule| (disabled_rule, run(0..200, Some(disabled_rule))));
+    let all =
+        SafetyRule::ALL.map(|disabled_rule| (disabled_rule, run(0..200, Some(disabled_rule))));
     println!("{all:#?}");
-    let undetected: Vec<SafetyRule> =
-        all.iter().filter(|(_, summary)| summary.violation.is_none()).map(|(rule, _)| *rule).collect();
+    let undetected: Vec<SafetyRule> = all
+        .iter()
+        .filter(|(_, summary)| summary.violation.is_none())
+        .map(|(rule, _)| *rule)
+        .collect();
     assert!(undetected.is_empty(), "no invariant detects disabling these rules: {undetected:?}");
 }

@@ -2,7 +2,7 @@
 //! routers and record the results.
 
 use super::disks::{self, QUORUM};
-use super::ledger::{PushOutcome, ChainUpdate, Register, ObservedRead, RefValue};
+use super::ledger::{ChainUpdate, ObservedRead, PushOutcome, RefValue, Register};
 use crate::support::rng::TestRng;
 use crate::support::source::{git, git_succeeds};
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,7 +44,12 @@ pub struct SharedState {
 }
 
 impl SharedState {
-    pub fn new(routers: Vec<String>, roots: Vec<PathBuf>, repositories: usize, stale_reads: bool) -> Self {
+    pub fn new(
+        routers: Vec<String>,
+        roots: Vec<PathBuf>,
+        repositories: usize,
+        stale_reads: bool,
+    ) -> Self {
         Self {
             routers,
             repositories,
@@ -91,7 +96,8 @@ impl SharedState {
         let values = below_quorum().and_then(|_| below_quorum());
         if let Some(values) = values.filter(|_| !self.is_corrupted(repository)) {
             self.report_violation(format!(
-                "r{repository} {reference} was acknowledged, but disks have {values:?}; allowed: {possible:?}"
+                "r{repository} {reference} was acknowledged, but disks have {values:?}; allowed: \
+                 {possible:?}"
             ));
         }
     }
@@ -132,8 +138,14 @@ fn parse_outcome(output: &Output, reference: &str) -> PushOutcome {
     let stdout = String::from_utf8_lossy(&output.stdout);
     let line = stdout.lines().find(|line| line.contains(&format!(":{reference}\t")));
     match line {
-        Some(line) if !line.starts_with('!') && output.status.success() => PushOutcome::Acknowledged,
-        Some(line) if line.starts_with('!') && line.contains("rejected]") && !line.contains("not known") => {
+        Some(line) if !line.starts_with('!') && output.status.success() => {
+            PushOutcome::Acknowledged
+        }
+        Some(line)
+            if line.starts_with('!')
+                && line.contains("rejected]")
+                && !line.contains("push outcome unknown") =>
+        {
             PushOutcome::Rejected
         }
         _ => PushOutcome::Unknown,
@@ -173,10 +185,15 @@ impl<'a> Client<'a> {
                 .collect();
             std::fs::write(self.store.join("noise"), noise).expect("written");
             let blob = git(&self.store, &["hash-object", "-w", "noise"]);
-            std::fs::write(self.store.join("tree"), format!("100644 blob {blob}\tnoise\n")).expect("written");
+            std::fs::write(self.store.join("tree"), format!("100644 blob {blob}\tnoise\n"))
+                .expect("written");
             let file = std::fs::File::open(self.store.join("tree")).expect("open file");
-            let output =
-                Command::new("git").arg("mktree").current_dir(&self.store).stdin(file).output().expect("git");
+            let output = Command::new("git")
+                .arg("mktree")
+                .current_dir(&self.store)
+                .stdin(file)
+                .output()
+                .expect("git");
             String::from_utf8_lossy(&output.stdout).trim().clone_into(&mut self.tree);
         }
         let message = format!("{} {}", self.number, self.commit_count);
@@ -186,14 +203,21 @@ impl<'a> Client<'a> {
         git(&self.store, &arguments)
     }
 
-    fn push(&mut self, repository: usize, reference: &str, change: (&RefValue, &RefValue)) -> (PushOutcome, usize) {
+    fn push(
+        &mut self,
+        repository: usize,
+        reference: &str,
+        change: (&RefValue, &RefValue),
+    ) -> (PushOutcome, usize) {
         let router = self.rng.index(self.state.routers.len());
-        let lease = format!("--force-with-lease={reference}:{}", change.0.as_deref().unwrap_or_default());
+        let lease =
+            format!("--force-with-lease={reference}:{}", change.0.as_deref().unwrap_or_default());
         let refspec = format!("{}:{reference}", change.1.as_deref().unwrap_or_default());
         // Occasionally simulate a client that disconnects mid-push.
         let timeout = if self.rng.below(100) < 2 { "0.2" } else { "60" };
         let url = self.state.url(router, repository);
-        let output = run_git(&self.store, &["push", "--porcelain", &lease, &url, &refspec], timeout);
+        let output =
+            run_git(&self.store, &["push", "--porcelain", &lease, &url, &refspec], timeout);
         let outcome = parse_outcome(&output, reference);
         let count = match outcome {
             PushOutcome::Acknowledged => &self.state.acknowledged,
@@ -239,7 +263,9 @@ impl<'a> Client<'a> {
 
     /// Lists refs through a random router.
     fn read(&mut self, repository: usize) -> Option<RefMap> {
-        self.read_and_check(repository, |store, url| run_git(store, &["ls-remote", "-q", url], "60"))
+        self.read_and_check(repository, |store, url| {
+            run_git(store, &["ls-remote", "-q", url], "60")
+        })
     }
 
     /// Updates a local mirror. Git only updates a ref after receiving all its objects.
@@ -257,7 +283,11 @@ impl<'a> Client<'a> {
     }
 
     /// Reads refs through a random router and checks them against the ledger.
-    fn read_and_check(&mut self, repository: usize, list_refs: impl Fn(&Path, &str) -> Output) -> Option<RefMap> {
+    fn read_and_check(
+        &mut self,
+        repository: usize,
+        list_refs: impl Fn(&Path, &str) -> Output,
+    ) -> Option<RefMap> {
         let router = self.rng.index(self.state.routers.len());
         let (corrupted, started) = (self.state.is_corrupted(repository), Instant::now());
         let output = list_refs(&self.store, &self.state.url(router, repository));
@@ -268,7 +298,8 @@ impl<'a> Client<'a> {
         }
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         let observed = text.lines().filter_map(|line| line.split_once('\t'));
-        let observed: RefMap = observed.map(|(value, name)| (name.to_owned(), value.to_owned())).collect();
+        let observed: RefMap =
+            observed.map(|(value, name)| (name.to_owned(), value.to_owned())).collect();
         if !corrupted && !self.state.is_corrupted(repository) {
             self.check_private_refs(repository, router, &observed);
             let shared = ObservedRead { value: observed.get(SHARED_REF).cloned(), started, router };
@@ -282,11 +313,13 @@ impl<'a> Client<'a> {
             self.registers.range((repository, String::new())..(repository + 1, String::new()))
         {
             let stale = self.state.stale_reads;
-            let possible = if stale { register.allowed_values_at(router) } else { register.allowed_values() };
+            let possible =
+                if stale { register.allowed_values_at(router) } else { register.allowed_values() };
             let value = observed.get(reference).cloned();
             if !possible.contains(&value) {
                 self.state.report_violation(format!(
-                    "r{repository} {reference} was read as {value:?} through router {router}; allowed: {possible:?}; {register:?}"
+                    "r{repository} {reference} was read as {value:?} through router {router}; \
+                     allowed: {possible:?}; {register:?}"
                 ));
             }
         }
@@ -301,7 +334,9 @@ impl<'a> Client<'a> {
         if !output.status.success() {
             self.state.failed_reads.fetch_add(1, Ordering::Relaxed);
         } else if !git_succeeds(&clone, &["fsck", "--full"]) {
-            self.state.report_violation(format!("clone of r{repository} through router {router} is corrupt"));
+            self.state.report_violation(format!(
+                "clone of r{repository} through router {router} is corrupt"
+            ));
         }
         let _ = std::fs::remove_dir_all(clone);
     }

@@ -5,7 +5,7 @@ use crate::support::postgres::PostgresServer;
 use crate::support::process::{Process, program, trued};
 use crate::support::proxy::DelayProxy;
 use crate::support::redis::Redis;
-use crate::support::up::{ReplicaInfo, replicas, goals_met_since};
+use crate::support::up::{ReplicaInfo, goals_met_since, replicas};
 use crate::support::{secs, wait_until};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -63,12 +63,13 @@ pub struct ChaosFleet {
 fn settings(directory: &Path, redis: &str, stale_reads: bool) -> String {
     let max_stale = if stale_reads { "60s" } else { "0s" };
     format!(
-        "[goals]\ndirectory = \"{0}/goals\"\nschedule = \"*/5 * * * * *\"\npoll = \"2s\"\n\
-         [repairs]\ndirectory = \"{0}/repairs\"\n[fleet]\ngrace = \"20s\"\nrack_grace = \"40s\"\n\
-         [observe]\nperiod = \"2s\"\n[worker]\nlease = \"9s\"\nshutdown_grace = \"5s\"\n\
-         [queue]\nredis = \"{redis}\"\n[push]\nlease = \"6s\"\nline = \"10s\"\nstall = \"3s\"\n\
-         [router]\nanonymous_reads = true\nanonymous_writes = true\nsql_away = \"{max_stale}\"\nshutdown_grace = \"5s\"\n\
-         [agent]\nsweep = \"3s\"\n",
+        "[goals]\ndirectory = \"{0}/goals\"\nschedule = \"*/5 * * * * *\"\n\
+         poll_interval = \"2s\"\n[repairs]\ndirectory = \"{0}/repairs\"\n[fleet]\n\
+         grace = \"20s\"\nrack_grace = \"40s\"\n[heartbeat]\ninterval = \"2s\"\n[worker]\n\
+         lease = \"9s\"\nshutdown_grace = \"5s\"\n[redis]\nurl = \"{redis}\"\n[push]\n\
+         lease = \"6s\"\nqueue_timeout = \"10s\"\nstall_timeout = \"3s\"\n[router]\n\
+         anonymous_reads = true\nanonymous_writes = true\nshutdown_grace = \"5s\"\n[route_cache]\n\
+         max_stale = \"{max_stale}\"\n[agent]\nscan_interval = \"3s\"\n",
         directory.display()
     )
 }
@@ -88,7 +89,9 @@ fn write_files(directory: &Path) {
     }
     let goals = directory.join("goals");
     std::fs::create_dir(&goals).expect("create directory");
-    for file in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/goals")).expect("goals").flatten() {
+    for file in
+        std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/goals")).expect("goals").flatten()
+    {
         if file.path().extension().is_some_and(|extension| extension == "sql") {
             std::fs::copy(file.path(), goals.join(file.file_name())).expect("copied");
         }
@@ -117,19 +120,23 @@ impl ChaosFleet {
             faketime,
         };
         fleet.on_database(&["migrate"]);
-        for (role, prefix, count) in
-            [("controller", "ctl", CONTROLLERS), ("worker", "wrk", WORKERS), ("router", "rt", ROUTERS)]
-        {
+        for (role, prefix, count) in [
+            ("controller", "ctl", CONTROLLERS),
+            ("worker", "wrk", WORKERS),
+            ("router", "rt", ROUTERS),
+        ] {
             for n in 1..=count {
                 let name = format!("{prefix}-{n}");
-                let credentials = fleet.on_database(&["part", "add", role, &name]);
+                let credentials = fleet.on_database(&["component", "add", role, &name]);
                 fleet.add(&name, role, &credentials);
             }
         }
         (0..CONTROLLERS).for_each(|node| fleet.start_component(node));
-        wait_until("the controller responds", secs(60), || match fleet.run(&["status"]).status.code() {
-            Some(5) => Err(fleet.components[0].logs()),
-            _ => Ok(()),
+        wait_until("the controller responds", secs(60), || {
+            match fleet.run(&["status"]).status.code() {
+                Some(5) => Err(fleet.components[0].logs()),
+                _ => Ok(()),
+            }
         });
         for n in 1..=AGENTS {
             let (name, rack) = (format!("fs-{n}"), format!("rack-{}", n % RACKS));
@@ -137,7 +144,8 @@ impl ChaosFleet {
             let node = FIRST_AGENT + n - 1;
             let address = format!("{}:7080", fleet.network.address(node));
             let url = format!("http://{}", fleet.proxied_address(node, address));
-            let credentials = fleet.run_ok(&["fileserver", "add", &name, "--rack", &rack, "--url", &url]);
+            let credentials =
+                fleet.run_ok(&["fileserver", "add", &name, "--rack", &rack, "--url", &url]);
             fleet.add(&name, "agent", &credentials);
         }
         (CONTROLLERS..COMPONENTS).for_each(|node| fleet.start_component(node));
@@ -150,7 +158,8 @@ impl ChaosFleet {
         std::fs::write(self.directory.join(format!("{name}.json")), credentials).expect("written");
         std::fs::write(self.directory.join(format!("{name}.clock")), "+0").expect("written");
         let verb = if role == "controller" { "serve" } else { role };
-        let mut line = format!("--config {directory}/trued.toml {verb} --enrolment {directory}/{name}.json");
+        let mut line =
+            format!("--config {directory}/trued.toml {verb} --credentials {directory}/{name}.json");
         let address = self.network.address(node);
         let rest = match role {
             "controller" => format!(" --listen 127.0.0.1:{}", api_port(node)),
@@ -165,7 +174,12 @@ impl ChaosFleet {
             line.extend([" --database-url ", &self.database_url().replace(&direct, &through)]);
         }
         let arguments = line.split(' ').map(ToOwned::to_owned).collect();
-        self.components.push(FleetComponent { name: name.to_owned(), arguments, process: None, past_output: String::new() });
+        self.components.push(FleetComponent {
+            name: name.to_owned(),
+            arguments,
+            process: None,
+            past_output: String::new(),
+        });
     }
 
     /// Returns the address of the node's proxy to `to`, or `to` itself if the node has no proxy.
@@ -269,7 +283,11 @@ impl ChaosFleet {
                 self.kill(node);
                 self.start_component(node);
             } else {
-                crashed.push(format!("{} exited unexpectedly: {}", component.name, log_tail(&component.logs())));
+                crashed.push(format!(
+                    "{} exited unexpectedly: {}",
+                    component.name,
+                    log_tail(&component.logs())
+                ));
             }
         }
         crashed
@@ -280,7 +298,10 @@ impl ChaosFleet {
         let mut crashed = Vec::new();
         wait_until("every component has started", secs(120), || {
             crashed = self.crashed();
-            let idle = self.components.iter().find(|component| crashed.is_empty() && !component.has_started());
+            let idle = self
+                .components
+                .iter()
+                .find(|component| crashed.is_empty() && !component.has_started());
             idle.map_or(Ok(()), |component| Err(component.logs()))
         });
         crashed
@@ -290,12 +311,14 @@ impl ChaosFleet {
     pub fn leaked_secrets(&self) -> Vec<&str> {
         let logs: String = self.components.iter().map(FleetComponent::logs).collect();
         let is_leaked = |component: &&FleetComponent| {
-            let file =
-                std::fs::read(self.directory.join(format!("{}.json", component.name))).expect("read credentials file");
+            let file = std::fs::read(self.directory.join(format!("{}.json", component.name)))
+                .expect("read credentials file");
             let credentials: Value = serde_json::from_slice(&file).expect("JSON");
             let key = credentials["secret_key"].as_str().expect("missing secret_key");
             logs.contains(key)
-                || credentials["checksum_key"]["secret"].as_str().is_some_and(|key| logs.contains(key))
+                || credentials["checksum_key"]["secret"]
+                    .as_str()
+                    .is_some_and(|key| logs.contains(key))
         };
         self.components.iter().filter(is_leaked).map(|component| component.name.as_str()).collect()
     }
@@ -304,20 +327,29 @@ impl ChaosFleet {
     pub fn write_logs(&self, into: &Path) {
         std::fs::create_dir_all(into).expect("create directory");
         for component in &self.components {
-            std::fs::write(into.join(format!("{}.log", component.name)), component.logs()).expect("written");
+            std::fs::write(into.join(format!("{}.log", component.name)), component.logs())
+                .expect("written");
         }
     }
 
     fn on_database(&self, arguments: &[&str]) -> String {
-        let output =
-            trued().args(arguments).args(["--database-url", &self.database_url()]).output().expect("runs");
-        assert!(output.status.success(), "trued {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+        let output = trued()
+            .args(arguments)
+            .args(["--database-url", &self.database_url()])
+            .output()
+            .expect("runs");
+        assert!(
+            output.status.success(),
+            "trued {arguments:?}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         String::from_utf8(output.stdout).expect("text")
     }
 
     /// Whether the database and at least one controller have no active fault.
     pub fn api_available(&self) -> bool {
-        !self.faulty_nodes.contains(&DATABASE) && (0..CONTROLLERS).any(|node| !self.faulty_nodes.contains(&node))
+        !self.faulty_nodes.contains(&DATABASE)
+            && (0..CONTROLLERS).any(|node| !self.faulty_nodes.contains(&node))
     }
 
     /// Runs a command against a healthy controller, falling back to the other if it does not
@@ -327,7 +359,9 @@ impl ChaosFleet {
             let mut command = self.network.command_on(node, OsStr::new("timeout"));
             command.arg("20").arg(program()).args(arguments);
             // Avoid `--url`, which fileserver commands also use.
-            command.env("NO_COLOR", "1").env("TRUED_URL", format!("http://127.0.0.1:{}", api_port(node)));
+            command
+                .env("NO_COLOR", "1")
+                .env("TRUED_URL", format!("http://127.0.0.1:{}", api_port(node)));
             command.output().expect("run trued")
         };
         let first = usize::from(self.faulty_nodes.contains(&0));
@@ -339,7 +373,11 @@ impl ChaosFleet {
     /// Runs a command that must succeed.
     pub fn run_ok(&self, arguments: &[&str]) -> String {
         let output = self.run(arguments);
-        assert!(output.status.success(), "trued {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+        assert!(
+            output.status.success(),
+            "trued {arguments:?}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         String::from_utf8(output.stdout).expect("text")
     }
 
@@ -359,8 +397,14 @@ impl ChaosFleet {
         wait_until("all fileservers are online and countable", secs(120), || {
             let listed = self.json(&["fileserver", "list"]).unwrap_or_default();
             let all = listed["fileservers"].as_array().cloned().unwrap_or_default();
-            let is_countable = |item: &&Value| item["health"] == "online" && item["counts"] == true;
-            if all.iter().filter(is_countable).count() == AGENTS { Ok(()) } else { Err(format!("{listed:#}")) }
+            let is_countable = |item: &&Value| {
+                item["health"] == "online" && item["counts_for_replication"] == true
+            };
+            if all.iter().filter(is_countable).count() == AGENTS {
+                Ok(())
+            } else {
+                Err(format!("{listed:#}"))
+            }
         });
     }
 
@@ -376,11 +420,17 @@ impl ChaosFleet {
 
 impl FleetComponent {
     fn logs(&self) -> String {
-        format!("{}{}", self.past_output, self.process.as_ref().map(Process::logs).unwrap_or_default())
+        format!(
+            "{}{}",
+            self.past_output,
+            self.process.as_ref().map(Process::logs).unwrap_or_default()
+        )
     }
 
     fn has_started(&self) -> bool {
-        self.process.as_ref().is_some_and(|item| item.logs().lines().any(|line| line.starts_with("ready")))
+        self.process
+            .as_ref()
+            .is_some_and(|item| item.logs().lines().any(|line| line.starts_with("ready")))
     }
 }
 
@@ -393,13 +443,19 @@ fn log_tail(logs: &str) -> String {
     lines[lines.len().saturating_sub(8)..].join("\n")
 }
 
-fn start_databases(directory: &Path, network: &Network, redis: &mut Redis) -> Option<PostgresServer> {
+fn start_databases(
+    directory: &Path,
+    network: &Network,
+    redis: &mut Redis,
+) -> Option<PostgresServer> {
     network.hub().clone_into(&mut redis.address);
     redis.start();
     let listen = format!("listen_addresses=127.0.0.1,{}", network.hub());
-    let listen = if network.is_isolated() { listen } else { "listen_addresses=127.0.0.1".to_owned() };
+    let listen =
+        if network.is_isolated() { listen } else { "listen_addresses=127.0.0.1".to_owned() };
     let server = PostgresServer::start(directory, &[&listen])?;
-    server.write("pg_hba.conf", "host all all 127.0.0.1/32 trust\nhost all all 10.0.0.0/24 trust\n");
+    server
+        .write("pg_hba.conf", "host all all 127.0.0.1/32 trust\nhost all all 10.0.0.0/24 trust\n");
     server.query("postgres", "SELECT pg_reload_conf()");
     Some(server)
 }

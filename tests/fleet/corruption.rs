@@ -2,8 +2,8 @@
 //! healthy.
 
 use super::clients::SharedState;
-use super::faults::{FaultKind, ScheduledFault, index};
 use super::components::{AGENTS, ChaosFleet};
+use super::faults::{FaultKind, ScheduledFault, index};
 use crate::support::source::{git_succeeds, try_references};
 use crate::support::up::ReplicaInfo;
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,7 +39,9 @@ impl<'a> CorruptionTracker<'a> {
             let expected = REPLICATION_FACTOR - usize::from(self.corrupted.contains(&repository));
             let replicas = count(&first, repository).max(count(&second, repository));
             if replicas < expected {
-                self.state.report_violation(format!("r{repository} has {replicas} replicas; expected at least {expected}"));
+                self.state.report_violation(format!(
+                    "r{repository} has {replicas} replicas; expected at least {expected}"
+                ));
             }
         }
         self.check_count += 1;
@@ -79,8 +81,11 @@ impl<'a> CorruptionTracker<'a> {
                 _ => std::fs::remove_file(replica.path.join("packed-refs")).is_ok(),
             },
             _ => {
-                let locks = ["packed-refs.lock", "HEAD.lock", "refs/heads/shared.lock", "config.lock"];
-                locks.map(|lock| std::fs::write(replica.path.join(lock), "").is_ok()).contains(&true)
+                let locks =
+                    ["packed-refs.lock", "HEAD.lock", "refs/heads/shared.lock", "config.lock"];
+                locks
+                    .map(|lock| std::fs::write(replica.path.join(lock), "").is_ok())
+                    .contains(&true)
             }
         }
     }
@@ -109,14 +114,19 @@ impl<'a> CorruptionTracker<'a> {
 /// pass `git fsck`.
 pub fn healthy_replicas(fleet: &ChaosFleet, repository: usize) -> Result<Vec<ReplicaInfo>, String> {
     let replicas = fleet.replicas(&format!("r{repository}"));
-    if replicas.len() < REPLICATION_FACTOR || !replicas.iter().all(|replica| replica.state == "live" && replica.in_sync) {
+    if replicas.len() < REPLICATION_FACTOR
+        || !replicas.iter().all(|replica| replica.state == "live" && replica.in_sync)
+    {
         return Err(format!("r{repository}: {replicas:#?}"));
     }
     let references: Vec<_> = replicas.iter().map(|replica| try_references(&replica.path)).collect();
     if references[0].is_none() || references.iter().any(|item| *item != references[0]) {
         return Err(format!("r{repository}: replicas differ: {references:#?}"));
     }
-    match replicas.iter().find(|replica| !git_succeeds(&replica.path, &["fsck", "--full", "--no-dangling"])) {
+    match replicas
+        .iter()
+        .find(|replica| !git_succeeds(&replica.path, &["fsck", "--full", "--no-dangling"]))
+    {
         Some(replica) => Err(format!("r{repository}: corrupt: {replica:?}")),
         None => Ok(replicas),
     }
@@ -126,13 +136,22 @@ pub fn healthy_replicas(fleet: &ChaosFleet, repository: usize) -> Result<Vec<Rep
 fn flip_a_bit(replica: &Path, random: u64) -> bool {
     let mut files: Vec<PathBuf> = Vec::new();
     let folders = std::fs::read_dir(replica.join("objects")).into_iter().flatten().flatten();
-    for folder in folders.filter(|folder| folder.path().is_dir() && !folder.path().ends_with("info")) {
-        let objects =
-            std::fs::read_dir(folder.path()).into_iter().flatten().flatten().map(|file| file.path());
-        files.extend(objects.filter(|path| path.extension().is_none_or(|extension| extension == "pack")));
+    for folder in
+        folders.filter(|folder| folder.path().is_dir() && !folder.path().ends_with("info"))
+    {
+        let objects = std::fs::read_dir(folder.path())
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|file| file.path());
+        files.extend(
+            objects.filter(|path| path.extension().is_none_or(|extension| extension == "pack")),
+        );
     }
     files.sort();
-    let Some(file) = (!files.is_empty()).then(|| &files[index(random, files.len())]) else { return false };
+    let Some(file) = (!files.is_empty()).then(|| &files[index(random, files.len())]) else {
+        return false;
+    };
     let Ok(mut bytes) = std::fs::read(file) else { return false };
     let at = (!bytes.is_empty()).then(|| index(random >> 8, bytes.len()));
     if let Some(at) = at {
@@ -157,8 +176,13 @@ pub fn replica_counts(fleet: &ChaosFleet) -> BTreeMap<String, usize> {
     let mut all = BTreeMap::new();
     for n in 1..=AGENTS {
         let root = fleet.disk(n).join("root/repositories");
-        for name in list_dir(&root).iter().flat_map(|item| list_dir(item)).flat_map(|two| list_dir(&two)) {
-            let name = name.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
+        for name in
+            list_dir(&root).iter().flat_map(|item| list_dir(item)).flat_map(|two| list_dir(&two))
+        {
+            let name = name
+                .file_name()
+                .map(|name| name.to_string_lossy().into_owned())
+                .unwrap_or_default();
             if name.strip_suffix(".git").is_some() {
                 *all.entry(name).or_default() += 1;
             }

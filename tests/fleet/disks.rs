@@ -33,14 +33,21 @@ pub fn find_leftovers(roots: &[PathBuf], faults: usize) -> Vec<String> {
     let (mut problems, mut quarantined) = (Vec::new(), BTreeMap::<String, usize>::new());
     for root in roots {
         // Partial transfers are kept for a day so that they can be resumed.
-        let is_resumable = |name: &str| name.ends_with("-copy.git") || name.ends_with("-import.git");
+        let is_resumable =
+            |name: &str| name.ends_with("-copy.git") || name.ends_with("-import.git");
         let staging = names(&root.join("staging")).into_iter().filter(|name| !is_resumable(name));
-        problems.extend(staging.map(|name| format!("abandoned staging entry: {}/staging/{name}", root.display())));
+        problems.extend(
+            staging
+                .map(|name| format!("abandoned staging entry: {}/staging/{name}", root.display())),
+        );
         let quarantine = root.join("quarantine");
         for name in names(&quarantine) {
             let Some(replica) = name.strip_suffix(".git") else { continue };
             if !quarantine.join(format!("{replica}.json")).exists() {
-                problems.push(format!("no record of why {}/{name} was quarantined", quarantine.display()));
+                problems.push(format!(
+                    "no record of why {}/{name} was quarantined",
+                    quarantine.display()
+                ));
             }
             let repository = replica.split('-').next().unwrap_or_default();
             *quarantined.entry(repository.to_owned()).or_default() += 1;
@@ -52,7 +59,10 @@ pub fn find_leftovers(roots: &[PathBuf], faults: usize) -> Vec<String> {
     // meanwhile. Each fileserver may also have had a spare.
     let limit = faults + roots.len();
     let excessive = quarantined.into_iter().filter(|(_, count)| *count > limit);
-    problems.extend(excessive.map(|(id, count)| format!("{count} replicas of repository {id} are in quarantine")));
+    problems.extend(
+        excessive
+            .map(|(id, count)| format!("{count} replicas of repository {id} are in quarantine")),
+    );
     problems
 }
 
@@ -73,8 +83,10 @@ fn names(directory: &Path) -> Vec<String> {
 fn detects_leftover_files() {
     let temp_dir = tempfile::tempdir().expect("create directory");
     let roots = [temp_dir.path().to_owned()];
-    let make = |path: &str| std::fs::create_dir_all(temp_dir.path().join(path)).expect("create directory");
-    let write = |path: &str, text: &str| std::fs::write(temp_dir.path().join(path), text).expect("written");
+    let make =
+        |path: &str| std::fs::create_dir_all(temp_dir.path().join(path)).expect("create directory");
+    let write =
+        |path: &str, text: &str| std::fs::write(temp_dir.path().join(path), text).expect("written");
     let replica = "repositories/00/07/7.git";
     make("staging/7-copy.git");
     make("quarantine/7-1.git");
@@ -86,7 +98,8 @@ fn detects_leftover_files() {
 
     make("staging/7-1-push");
     make("quarantine/7-2.git");
-    let lock = std::fs::File::open(temp_dir.path().join(replica).join("HEAD.lock")).expect("open file");
+    let lock =
+        std::fs::File::open(temp_dir.path().join(replica).join("HEAD.lock")).expect("open file");
     let written = lock.metadata().and_then(|metadata| metadata.modified()).expect("read mtime");
     lock.set_modified(written - crate::support::secs(600)).expect("set mtime");
     let problems = find_leftovers(&roots, 0).join("\n");
@@ -94,7 +107,10 @@ fn detects_leftover_files() {
         assert!(problems.contains(expected), "{expected}: {problems}");
     }
 
-    write(&format!("{replica}/packed-refs"), "# pack-refs with: peeled\naa refs/heads/a\nbb refs/heads/b\n");
+    write(
+        &format!("{replica}/packed-refs"),
+        "# pack-refs with: peeled\naa refs/heads/a\nbb refs/heads/b\n",
+    );
     write(&format!("{replica}/refs/heads/b"), "cc\n");
     let values_of = |name: &str| ref_values(&roots, 6, name);
     assert_eq!(values_of("refs/heads/a"), [Some("aa".to_owned())]);

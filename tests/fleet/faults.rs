@@ -4,9 +4,11 @@
 //! Regardless of the seed, only one fileserver's disk is corrupted at a time, and only for healthy
 //! repositories, because more could be unrecoverable.
 
+use super::components::{
+    AGENTS, COMPONENTS, ChaosFleet, DATABASE, FIRST_AGENT, PROXIED, SHARED_SERVICES, older_binary,
+};
 use super::corruption;
-use super::network::{Link, Network, throttle, drop_packets};
-use super::components::{AGENTS, DATABASE, FIRST_AGENT, ChaosFleet, COMPONENTS, PROXIED, SHARED_SERVICES, older_binary};
+use super::network::{Link, Network, drop_packets, throttle};
 use crate::support::rng::TestRng;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -87,7 +89,8 @@ impl FaultSchedule {
     /// Selects each fault kind with probability 2/3, or every kind if `all` is set.
     pub fn generate(seed: u64, all: bool, is_supported: impl Fn(FaultKind) -> bool) -> Self {
         let mut rng = TestRng::new(seed);
-        let drawn: Vec<FaultKind> = ALL_KINDS.into_iter().filter(|_| rng.below(100) < 66 || all).collect();
+        let drawn: Vec<FaultKind> =
+            ALL_KINDS.into_iter().filter(|_| rng.below(100) < 66 || all).collect();
         let (mut kinds, unavailable): (Vec<FaultKind>, Vec<FaultKind>) =
             drawn.into_iter().partition(|kind| is_supported(*kind));
         if kinds.is_empty() {
@@ -160,7 +163,12 @@ impl FaultInjector {
 
     /// Injects a fault if possible. The first fault of each kind is retried until it starts,
     /// because some need a healthy fleet.
-    pub fn inject(&mut self, fleet: &mut ChaosFleet, corruption: &mut corruption::CorruptionTracker, step: ScheduledFault) {
+    pub fn inject(
+        &mut self,
+        fleet: &mut ChaosFleet,
+        corruption: &mut corruption::CorruptionTracker,
+        step: ScheduledFault,
+    ) {
         let waiting = std::mem::take(&mut self.waiting);
         for step in waiting.into_iter().chain([step]) {
             let is_first = !self.injected.contains_key(&step.kind);
@@ -173,7 +181,12 @@ impl FaultInjector {
         }
     }
 
-    fn try_inject(&mut self, fleet: &mut ChaosFleet, corruption: &mut corruption::CorruptionTracker, step: ScheduledFault) -> bool {
+    fn try_inject(
+        &mut self,
+        fleet: &mut ChaosFleet,
+        corruption: &mut corruption::CorruptionTracker,
+        step: ScheduledFault,
+    ) -> bool {
         let injected = match step.kind {
             FaultKind::Kill
             | FaultKind::Restart
@@ -185,19 +198,29 @@ impl FaultInjector {
             | FaultKind::FullDisk
             | FaultKind::ClockSkew
             | FaultKind::OlderVersion => self.inject_on_component(fleet, step),
-            FaultKind::ReplicaRemoved | FaultKind::BitFlipped | FaultKind::RefsLost | FaultKind::StaleLocks => {
+            FaultKind::ReplicaRemoved
+            | FaultKind::BitFlipped
+            | FaultKind::RefsLost
+            | FaultKind::StaleLocks => {
                 corruption.corrupt_replica(fleet, step).then(|| (None, no_undo()))
             }
             FaultKind::RootRemoved => {
                 let n = index(step.target, AGENTS);
                 let node = FIRST_AGENT + n;
-                let free =
-                    !self.running.iter().any(|fault| fault.node.is_some_and(|node| node >= FIRST_AGENT));
-                (free && corruption.wipe_root(fleet, n + 1)).then(|| (Some(node), accept_empty(n + 1)))
+                let free = !self
+                    .running
+                    .iter()
+                    .any(|fault| fault.node.is_some_and(|node| node >= FIRST_AGENT));
+                (free && corruption.wipe_root(fleet, n + 1))
+                    .then(|| (Some(node), accept_empty(n + 1)))
             }
             // Shared services get one fault at a time.
             kind => {
-                let databases = [FaultKind::DatabaseRestarted, FaultKind::DatabaseReadOnly, FaultKind::DatabaseHangs];
+                let databases = [
+                    FaultKind::DatabaseRestarted,
+                    FaultKind::DatabaseReadOnly,
+                    FaultKind::DatabaseHangs,
+                ];
                 let node = if databases.contains(&kind) { DATABASE } else { SHARED_SERVICES };
                 let free = !self.is_busy(node);
                 free.then(|| inject_on_shared(fleet, step)).flatten().map(|undo| (Some(node), undo))
@@ -218,14 +241,20 @@ impl FaultInjector {
         true
     }
 
-    fn inject_on_component(&self, fleet: &mut ChaosFleet, step: ScheduledFault) -> Option<(Option<usize>, Undo)> {
+    fn inject_on_component(
+        &self,
+        fleet: &mut ChaosFleet,
+        step: ScheduledFault,
+    ) -> Option<(Option<usize>, Undo)> {
         let node = match step.kind {
             FaultKind::FullDisk => FIRST_AGENT + index(step.target, AGENTS),
             FaultKind::Delay => PROXIED[index(step.target, PROXIED.len())],
             _ => index(step.target, COMPONENTS),
         };
-        let faulty_agents =
-            self.running.iter().filter(|fault| fault.node.is_some_and(|at| (FIRST_AGENT..COMPONENTS).contains(&at)));
+        let faulty_agents = self
+            .running
+            .iter()
+            .filter(|fault| fault.node.is_some_and(|at| (FIRST_AGENT..COMPONENTS).contains(&at)));
         if self.is_busy(node) || (node >= FIRST_AGENT && faulty_agents.count() >= 2) {
             return None;
         }
@@ -264,10 +293,10 @@ impl FaultInjector {
                 // Never select all peers, because cutting each link takes time.
                 let random = step.target >> 20;
                 let links = links(fleet, node, random / 3 * 3 + 1 + random % 2);
-                let stop = Arc::new(AtomicBool::new(false));
-                let mut losing = Some(drop_packets(links, &stop));
+                let stopped = Arc::new(AtomicBool::new(false));
+                let mut losing = Some(drop_packets(links, &stopped));
                 Box::new(move |_| {
-                    stop.store(true, Ordering::Relaxed);
+                    stopped.store(true, Ordering::Relaxed);
                     losing.take().is_none_or(|thread| thread.join().is_ok())
                 })
             }
@@ -288,10 +317,10 @@ impl FaultInjector {
                 })
             }
             FaultKind::Throttle => {
-                let stop = Arc::new(AtomicBool::new(false));
-                throttle(fleet.process(node), &stop);
+                let stopped = Arc::new(AtomicBool::new(false));
+                throttle(fleet.process(node), &stopped);
                 Box::new(move |_| {
-                    stop.store(true, Ordering::Relaxed);
+                    stopped.store(true, Ordering::Relaxed);
                     std::thread::sleep(Duration::from_millis(250));
                     true
                 })
@@ -342,7 +371,9 @@ fn links(fleet: &ChaosFleet, node: usize, random: u64) -> Vec<Link> {
     };
     let back = |other: Option<usize>| Link { from: other, to: here.clone() };
     let others: Vec<Option<usize>> = match random % 3 {
-        0 => std::iter::once(None).chain((0..COMPONENTS).filter(|other| *other != node).map(Some)).collect(),
+        0 => std::iter::once(None)
+            .chain((0..COMPONENTS).filter(|other| *other != node).map(Some))
+            .collect(),
         1 => vec![None],
         _ => vec![Some((node + 1 + index(random >> 8, COMPONENTS - 1)) % COMPONENTS)],
     };
@@ -357,7 +388,8 @@ fn links(fleet: &ChaosFleet, node: usize, random: u64) -> Vec<Link> {
 fn accept_empty(n: usize) -> Undo {
     let name = format!("fs-{n}");
     Box::new(move |fleet| {
-        let output = fleet.run(&["fileserver", "accept-empty", &name, "--yes", "--reason", "a new disk"]);
+        let output =
+            fleet.run(&["fileserver", "accept-empty", &name, "--yes", "--reason", "a new disk"]);
         output.status.success()
     })
 }
@@ -412,7 +444,8 @@ fn inject_on_shared(fleet: &mut ChaosFleet, step: ScheduledFault) -> Option<Undo
 /// Makes a bad edit to a goal file.
 fn break_goal(fleet: &ChaosFleet, target: u64) -> Option<Undo> {
     let goals = fleet.directory.join("goals");
-    let name = ["replicas-match", "replicas-suffice", "replicas-verified", "writes-settle"][index(target, 4)];
+    let name = ["replicas-match", "replicas-suffice", "replicas-verified", "writes-settle"]
+        [index(target, 4)];
     let file = goals.join(format!("{name}.sql"));
     let original = std::fs::read_to_string(&file).ok()?;
     match (target >> 8) % 4 {
@@ -420,11 +453,13 @@ fn break_goal(fleet: &ChaosFleet, target: u64) -> Option<Undo> {
         1 => std::fs::remove_file(&file).ok()?,
         2 => std::fs::write(&file, "<<<<<<< ours\n").ok()?,
         _ => {
-            let header: Vec<&str> = original.lines().take_while(|line| line.starts_with("--")).collect();
+            let header: Vec<&str> =
+                original.lines().take_while(|line| line.starts_with("--")).collect();
             let header: Vec<&str> =
                 header.into_iter().filter(|line| !line.starts_with("-- recheck")).collect();
             let all = if original.contains("-- subject:    replica\n") {
-                "SELECT repository_id, fileserver_id, 500 AS priority, 'all' AS reason FROM replicas;"
+                "SELECT repository_id, fileserver_id, 500 AS priority, 'all' AS reason \
+                 FROM replicas;"
             } else {
                 "SELECT id AS repository_id, 500 AS priority, 'all' AS reason FROM repositories;"
             };

@@ -48,8 +48,10 @@ impl Register {
     /// acknowledgement.
     pub fn allowed_values_at(&self, router: usize) -> BTreeSet<RefValue> {
         let since = self.acknowledged.iter().rposition(|(_, by)| *by == router);
-        let mut observed: BTreeSet<RefValue> =
-            self.acknowledged[since.unwrap_or(0)..].iter().map(|(value, _)| value.clone()).collect();
+        let mut observed: BTreeSet<RefValue> = self.acknowledged[since.unwrap_or(0)..]
+            .iter()
+            .map(|(value, _)| value.clone())
+            .collect();
         if since.is_none() {
             observed.insert(None);
         }
@@ -94,10 +96,13 @@ pub struct ObservedRead {
 /// Returns the updates leading to `last`, oldest first, and the starting value if no client pushed
 /// it. Every commit is unique, so the path is unambiguous.
 fn path_to<'a>(links: &'a [ChainUpdate], last: &RefValue) -> (Vec<&'a ChainUpdate>, RefValue) {
-    let by_new: BTreeMap<&str, &'a ChainUpdate> = links.iter().map(|link| (link.new.as_str(), link)).collect();
+    let by_new: BTreeMap<&str, &'a ChainUpdate> =
+        links.iter().map(|link| (link.new.as_str(), link)).collect();
     let (mut path, mut at): (Vec<&'a ChainUpdate>, RefValue) = (Vec::new(), last.clone());
     while let Some(value) = &at {
-        let Some(link) = by_new.get(value.as_str()).filter(|_| path.len() < links.len()) else { break };
+        let Some(link) = by_new.get(value.as_str()).filter(|_| path.len() < links.len()) else {
+            break;
+        };
         path.push(*link);
         at.clone_from(&link.old);
     }
@@ -107,7 +112,12 @@ fn path_to<'a>(links: &'a [ChainUpdate], last: &RefValue) -> (Vec<&'a ChainUpdat
 
 /// Reports reads that started after a push was acknowledged but returned an earlier value. With
 /// `stale_reads`, only pushes acknowledged by the same router count.
-pub fn find_stale_reads(links: &[ChainUpdate], last: &RefValue, observed: &[ObservedRead], stale_reads: bool) -> Vec<String> {
+pub fn find_stale_reads(
+    links: &[ChainUpdate],
+    last: &RefValue,
+    observed: &[ObservedRead],
+    stale_reads: bool,
+) -> Vec<String> {
     let (path, _) = path_to(links, last);
     let positions: BTreeMap<&str, usize> =
         path.iter().enumerate().map(|(position, link)| (link.new.as_str(), position + 1)).collect();
@@ -132,13 +142,17 @@ pub fn check_chain(links: &[ChainUpdate], last: &RefValue) -> Vec<String> {
     let mut violations: Vec<String> =
         unknown_base.iter().map(|value| format!("no client pushed {value}")).collect();
     let committed: BTreeSet<&str> = path.iter().map(|link| link.new.as_str()).collect();
-    let missing = |link: &&ChainUpdate| link.outcome == PushOutcome::Acknowledged && !committed.contains(link.new.as_str());
+    let missing = |link: &&ChainUpdate| {
+        link.outcome == PushOutcome::Acknowledged && !committed.contains(link.new.as_str())
+    };
     violations.extend(links.iter().filter(missing).map(|link| format!("lost: {link:?}")));
     let rejected = path.iter().filter(|link| link.outcome == PushOutcome::Rejected);
-    violations.extend(rejected.map(|link| format!("refused but committed: {link:?}")));
+    violations.extend(rejected.map(|link| format!("rejected but committed: {link:?}")));
     let mut latest: Option<Instant> = None;
     for link in path {
-        if link.outcome == PushOutcome::Acknowledged && latest.is_some_and(|started| started > link.finished) {
+        if link.outcome == PushOutcome::Acknowledged
+            && latest.is_some_and(|started| started > link.finished)
+        {
             violations.push(format!("acknowledged before its predecessor started: {link:?}"));
         }
         latest = latest.max(Some(link.started));
@@ -167,16 +181,21 @@ fn detects_lost_reordered_and_rejected_updates() {
         outcome,
         router: 0,
     };
-    let (first, second) =
-        (link(None, "a", 0, PushOutcome::Acknowledged), link(value("a"), "b", 2, PushOutcome::Acknowledged));
+    let (first, second) = (
+        link(None, "a", 0, PushOutcome::Acknowledged),
+        link(value("a"), "b", 2, PushOutcome::Acknowledged),
+    );
     let concurrent = link(value("a"), "c", 2, PushOutcome::Acknowledged);
     assert!(check_chain(&[first.clone(), second.clone()], &value("b")).is_empty());
     assert!(check_chain(&[first.clone(), second.clone()], &value("a"))[0].starts_with("lost"));
-    assert!(check_chain(&[first.clone(), second.clone(), concurrent], &value("b"))[0].starts_with("lost"));
+    assert!(
+        check_chain(&[first.clone(), second.clone(), concurrent], &value("b"))[0]
+            .starts_with("lost")
+    );
     let late = link(None, "a", 9, PushOutcome::Acknowledged);
     assert!(check_chain(&[late, second], &value("b"))[0].starts_with("acknowledged before"));
     let rejected = link(value("a"), "b", 2, PushOutcome::Rejected);
-    assert!(check_chain(&[first, rejected], &value("b"))[0].starts_with("refused"));
+    assert!(check_chain(&[first, rejected], &value("b"))[0].starts_with("rejected"));
 }
 
 #[test]
@@ -202,6 +221,12 @@ fn detects_stale_reads() {
     };
     assert!(!is_stale(None, 0, 0, false) && is_stale(None, 1, 0, false));
     assert!(!is_stale(value("a"), 2, 0, false) && is_stale(value("a"), 3, 0, false));
-    assert!(!is_stale(value("b"), 9, 0, false) && !is_stale(value("c"), 9, 0, false), "c was never acknowledged");
-    assert!(is_stale(value("a"), 9, 0, true) && !is_stale(value("a"), 9, 1, true), "the push was acknowledged by another router");
+    assert!(
+        !is_stale(value("b"), 9, 0, false) && !is_stale(value("c"), 9, 0, false),
+        "c was never acknowledged"
+    );
+    assert!(
+        is_stale(value("a"), 9, 0, true) && !is_stale(value("a"), 9, 1, true),
+        "the push was acknowledged by another router"
+    );
 }

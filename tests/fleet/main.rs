@@ -18,21 +18,21 @@
 )]
 
 mod clients;
+mod components;
 mod corruption;
 mod disks;
 mod faults;
 mod ledger;
 mod network;
-mod components;
 #[allow(dead_code, reason = "tests/it uses the remaining items")]
 #[path = "../support/mod.rs"]
 mod support;
 
 use crate::support::{secs, wait_until};
-use clients::{Client, SharedState, SHARED_REF};
+use clients::{Client, SHARED_REF, SharedState};
+use components::{AGENTS, COMPONENTS, ChaosFleet, ROUTERS};
 use corruption::{CorruptionTracker, REPLICATION_FACTOR};
 use faults::{FaultInjector, FaultSchedule};
-use components::{AGENTS, ChaosFleet, COMPONENTS, ROUTERS};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -65,23 +65,34 @@ fn nothing_acknowledged_is_lost_whatever_fails() {
     if network::rerun_in_namespace("nothing_acknowledged_is_lost_whatever_fails") {
         return;
     }
-    let seed = env_number("TRUED_TEST_SEED").unwrap_or_else(|| trued_runtime::clock::now().unsigned_abs() % 1_000_000);
+    let seed = env_number("TRUED_TEST_SEED")
+        .unwrap_or_else(|| trued_runtime::clock::now().unsigned_abs() % 1_000_000);
     let duration = secs(env_number("TRUED_TEST_FLEET").unwrap_or(30));
     let all = std::env::var_os("TRUED_TEST_ALL_FAULTS").is_some();
     println!("TRUED_TEST_SEED={seed}");
     let directory = tempfile::tempdir().expect("create directory");
     let faketime = support::process::faketime();
-    let mut schedule =
-        FaultSchedule::generate(seed, all, |kind| faults::is_supported(kind, network::in_namespace(), faketime.is_some()));
-    println!("selected faults: {:?}; unavailable on this machine: {:?}", schedule.kinds, schedule.unavailable);
+    let mut schedule = FaultSchedule::generate(seed, all, |kind| {
+        faults::is_supported(kind, network::in_namespace(), faketime.is_some())
+    });
+    println!(
+        "selected faults: {:?}; unavailable on this machine: {:?}",
+        schedule.kinds, schedule.unavailable
+    );
     let faketime = faketime.filter(|_| schedule.kinds.contains(&faults::FaultKind::ClockSkew));
     let stale_reads = seed.is_multiple_of(2);
     let Some(mut fleet) = ChaosFleet::start(directory.path(), faketime, stale_reads) else {
-        return eprintln!("skipped: PostgreSQL or Redis is not installed");
+        return trued_runtime::testing::skip("PostgreSQL or Redis is not installed");
     };
     let repositories = if duration >= LONG_RUN { 12 } else { 8 };
     for n in 0..repositories {
-        fleet.run_ok(&["repo", "create", &format!("r{n}"), "--wanted", &REPLICATION_FACTOR.to_string()]);
+        fleet.run_ok(&[
+            "repo",
+            "create",
+            &format!("r{n}"),
+            "--replicas",
+            &REPLICATION_FACTOR.to_string(),
+        ]);
     }
     override_params(&fleet, &MAINTENANCE_OVERRIDES, true);
     override_params(&fleet, &[UNFINISHED_OVERRIDE], true);
@@ -90,12 +101,14 @@ fn nothing_acknowledged_is_lost_whatever_fails() {
     let state = SharedState::new(routers, roots, repositories, stale_reads);
     // Until all replicas are healthy, not all of them vote on pushes.
     wait_until_healthy(&fleet, &state, secs(120));
-    let client_count = usize::try_from(env_number("TRUED_TEST_CLIENTS").unwrap_or(DEFAULT_CLIENTS)).expect("few");
+    let client_count =
+        usize::try_from(env_number("TRUED_TEST_CLIENTS").unwrap_or(DEFAULT_CLIENTS)).expect("few");
     let mut clients: Vec<Client> =
         (0..client_count).map(|n| Client::new(&state, n, directory.path(), seed)).collect();
     let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
         let faults = std::thread::scope(|scope| {
-            let pushing: Vec<_> = clients.iter_mut().map(|client| scope.spawn(|| client.run())).collect();
+            let pushing: Vec<_> =
+                clients.iter_mut().map(|client| scope.spawn(|| client.run())).collect();
             let stop = StopClientsOnDrop(&state);
             let faults = run_faults(&mut fleet, &state, &mut schedule, duration);
             drop(stop);
@@ -105,9 +118,14 @@ fn nothing_acknowledged_is_lost_whatever_fails() {
             faults
         });
         // Catch the panic so that the summary is always printed.
-        let healing = std::panic::AssertUnwindSafe(|| assert_recovers(&mut fleet, &state, &clients, faults.count()));
+        let healing = std::panic::AssertUnwindSafe(|| {
+            assert_recovers(&mut fleet, &state, &clients, faults.count());
+        });
         if std::panic::catch_unwind(healing).is_err() {
-            state.report_violation(format!("the fleet did not recover: see above; {}", describe_attempts(&fleet)));
+            state.report_violation(format!(
+                "the fleet did not recover: see above; {}",
+                describe_attempts(&fleet)
+            ));
         }
         faults
     }));
@@ -115,7 +133,8 @@ fn nothing_acknowledged_is_lost_whatever_fails() {
         fleet.write_logs(std::path::Path::new(&log_dir));
     }
     let faults = result.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-    let never: Vec<_> = schedule.kinds.iter().filter(|kind| !faults.injected.contains_key(kind)).collect();
+    let never: Vec<_> =
+        schedule.kinds.iter().filter(|kind| !faults.injected.contains_key(kind)).collect();
     if duration >= LONG_RUN && !never.is_empty() {
         state.report_violation(format!("these faults were never injected: {never:?}"));
     }
@@ -134,9 +153,16 @@ fn report_summary(state: &SharedState, faults: &FaultInjector, seed: u64) {
         count(&state.unknown)
     );
     let acknowledged = count(&state.acknowledged);
-    println!("acknowledged: {acknowledged}, faults: {}, lost: {}, seed: {seed}", faults.count(), violations.len());
+    println!(
+        "acknowledged: {acknowledged}, faults: {}, lost: {}, seed: {seed}",
+        faults.count(),
+        violations.len()
+    );
     assert!(violations.is_empty(), "{violations:#?}");
-    assert!(acknowledged > 0 && faults.count() > 0, "no push was acknowledged or no fault was injected");
+    assert!(
+        acknowledged > 0 && faults.count() > 0,
+        "no push was acknowledged or no fault was injected"
+    );
 }
 
 /// Stops the clients on drop, including during a panic.
@@ -154,15 +180,22 @@ fn override_params(fleet: &ChaosFleet, goals: &[ParamOverride], is_on: bool) {
         let file = fleet.directory.join(format!("goals/{goal}.sql"));
         let text = std::fs::read_to_string(&file).expect("read goal file");
         let (from, to) = if is_on { (default, shortened) } else { (shortened, default) };
-        let changed = text.replace(&format!("{parameter} = {from}"), &format!("{parameter} = {to}"));
+        let changed =
+            text.replace(&format!("{parameter} = {from}"), &format!("{parameter} = {to}"));
         assert_ne!(changed, text, "{goal} has an unexpected value for {parameter}");
         std::fs::write(&file, changed).expect("written");
     }
 }
 
 /// Injects faults for the given duration, then reverts them all.
-fn run_faults(fleet: &mut ChaosFleet, state: &SharedState, schedule: &mut FaultSchedule, duration: Duration) -> FaultInjector {
-    let (mut faults, mut corruption, started) = (FaultInjector::default(), CorruptionTracker::new(state), Instant::now());
+fn run_faults(
+    fleet: &mut ChaosFleet,
+    state: &SharedState,
+    schedule: &mut FaultSchedule,
+    duration: Duration,
+) -> FaultInjector {
+    let (mut faults, mut corruption, started) =
+        (FaultInjector::default(), CorruptionTracker::new(state), Instant::now());
     while started.elapsed() < duration {
         let step = schedule.next();
         let next = Instant::now() + step.delay;
@@ -185,7 +218,8 @@ fn run_faults(fleet: &mut ChaosFleet, state: &SharedState, schedule: &mut FaultS
 
 fn wait_until_healthy(fleet: &ChaosFleet, state: &SharedState, timeout: Duration) {
     wait_until("every replica is healthy", timeout, || {
-        (0..state.repositories).try_for_each(|repository| corruption::healthy_replicas(fleet, repository).map(drop))
+        (0..state.repositories)
+            .try_for_each(|repository| corruption::healthy_replicas(fleet, repository).map(drop))
     });
 }
 
@@ -209,11 +243,14 @@ fn assert_recovers(fleet: &mut ChaosFleet, state: &SharedState, clients: &[Clien
     for repository in 0..state.repositories {
         check_final_refs(fleet, state, clients, repository);
     }
-    let open = "SELECT (SELECT count(*) FROM pushes WHERE state = 'open') + (SELECT count(*) FROM attempts) \
-                + (SELECT count(*) FROM repositories WHERE write_lock_until > (SELECT now FROM clock))";
-    wait_until("no push, attempt or write lock remains", secs(30), || match fleet.postgres.query("trued", open).as_str() {
-        "0" => Ok(()),
-        other => Err(other.to_owned()),
+    let open = "SELECT (SELECT count(*) FROM pushes WHERE state = 'open') + (SELECT count(*) \
+         FROM attempts) + (SELECT count(*) FROM repositories WHERE write_lock_until > (SELECT now \
+         FROM clock))";
+    wait_until("no push, attempt or write lock remains", secs(30), || {
+        match fleet.postgres.query("trued", open).as_str() {
+            "0" => Ok(()),
+            other => Err(other.to_owned()),
+        }
     });
     for node in (0..COMPONENTS).rev() {
         fleet.process(node).signal("TERM");
@@ -234,9 +271,13 @@ fn assert_recovers(fleet: &mut ChaosFleet, state: &SharedState, clients: &[Clien
     for component in fleet.leaked_secrets() {
         state.report_violation(format!("the secret key of {component} appears in a log"));
     }
-    let leftover = std::process::Command::new("pgrep").args(["-x", "git"]).output().expect("run pgrep");
+    let leftover =
+        std::process::Command::new("pgrep").args(["-x", "git"]).output().expect("run pgrep");
     if network::in_namespace() && !leftover.stdout.is_empty() {
-        state.report_violation(format!("leftover git processes: {}", String::from_utf8_lossy(&leftover.stdout)));
+        state.report_violation(format!(
+            "leftover git processes: {}",
+            String::from_utf8_lossy(&leftover.stdout)
+        ));
     }
 }
 
@@ -250,7 +291,12 @@ fn describe_attempts(fleet: &ChaosFleet) -> String {
 }
 
 /// Checks a repository's final refs against the clients' ledgers.
-fn check_final_refs(fleet: &ChaosFleet, state: &SharedState, clients: &[Client], repository: usize) {
+fn check_final_refs(
+    fleet: &ChaosFleet,
+    state: &SharedState,
+    clients: &[Client],
+    repository: usize,
+) {
     let replica = fleet.replicas(&format!("r{repository}")).remove(0);
     let text = crate::support::source::references(&replica.path);
     let final_value = |reference: &str| {
@@ -259,10 +305,14 @@ fn check_final_refs(fleet: &ChaosFleet, state: &SharedState, clients: &[Client],
         line.and_then(|line| line.split(' ').next()).map(ToOwned::to_owned)
     };
     for client in clients {
-        for ((_, reference), register) in client.registers.iter().filter(|((of, _), _)| *of == repository) {
+        for ((_, reference), register) in
+            client.registers.iter().filter(|((of, _), _)| *of == repository)
+        {
             let value = final_value(reference);
             if !register.allowed_values().contains(&value) {
-                state.report_violation(format!("r{repository} {reference} has final value {value:?}: {register:?}"));
+                state.report_violation(format!(
+                    "r{repository} {reference} has final value {value:?}: {register:?}"
+                ));
             }
         }
     }
@@ -271,7 +321,7 @@ fn check_final_refs(fleet: &ChaosFleet, state: &SharedState, clients: &[Client],
     let last = final_value(SHARED_REF);
     let mut violations = ledger::check_chain(&chain, &last);
     violations.extend(ledger::find_stale_reads(&chain, &last, &observed, state.stale_reads));
-    for violations in violations {
-        state.report_violation(format!("r{repository} {SHARED_REF}: {violations}"));
+    for violation in violations {
+        state.report_violation(format!("r{repository} {SHARED_REF}: {violation}"));
     }
 }

@@ -13,7 +13,8 @@ use std::time::Duration;
 
 /// Environment variable that is set when the test runs inside its namespaces.
 const IN_NAMESPACE_VAR: &str = "TRUED_TEST_INSIDE";
-const UNSHARE_ARGS: [&str; 6] = ["--net", "--pid", "--fork", "--kill-child", "--mount", "--mount-proc"];
+const UNSHARE_ARGS: [&str; 6] =
+    ["--net", "--pid", "--fork", "--kill-child", "--mount", "--mount-proc"];
 /// Unused MAC address. Packets sent to it are silently dropped.
 const BLACKHOLE_MAC: &str = "02:00:00:00:de:ad";
 
@@ -88,14 +89,15 @@ impl Network {
                 let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
                 std::process::exit(1);
             });
-            let hub = "ip link set lo up; ip link add br0 type bridge; ip addr add 10.0.0.1/24 dev br0; ip link set br0 up";
+            let hub = "ip link set lo up; ip link add br0 type bridge; ip addr add 10.0.0.1/24 dev br0; \
+                 ip link set br0 up";
             assert!(sh(hub), "failed to create the hub");
             for n in 0..nodes {
                 let address = 10 + n;
                 let node = format!(
-                    "ip netns add p{n}; ip link add v{n} type veth peer name eth0 netns p{n}; \
-                     ip link set v{n} master br0 up; ip -n p{n} addr add 10.0.0.{address}/24 dev eth0; \
-                     ip -n p{n} link set eth0 up; ip -n p{n} link set lo up"
+                    "ip netns add p{n}; ip link add v{n} type veth peer name eth0 netns p{n}; ip \
+                     link set v{n} master br0 up; ip -n p{n} addr add 10.0.0.{address}/24 dev \
+                     eth0; ip -n p{n} link set eth0 up; ip -n p{n} link set lo up"
                 );
                 assert!(sh(&node), "failed to create a node");
             }
@@ -132,7 +134,8 @@ impl Network {
     pub fn mount_disk(&self, path: &Path, size: &str) {
         std::fs::create_dir_all(path).expect("create directory");
         assert!(
-            !self.isolated || sh(&format!("mount -t tmpfs -o size={size} tmpfs {}", path.display())),
+            !self.isolated
+                || sh(&format!("mount -t tmpfs -o size={size} tmpfs {}", path.display())),
             "failed to mount tmpfs"
         );
     }

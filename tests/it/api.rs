@@ -14,37 +14,54 @@ use std::time::{Duration, Instant};
 
 /// Checks applied to every response: no 5xx, conformance to the API schema, and no access without a
 /// token.
-const CHECKS: &str = "not_a_server_error,status_code_conformance,content_type_conformance,\
-                      response_headers_conformance,response_schema_conformance,ignored_auth,unsupported_method";
+const CHECKS: &str = "not_a_server_error,status_code_conformance,content_type_conformance,response_headers_conformance,response_schema_conformance,ignored_auth,unsupported_method";
 
 /// Runs Schemathesis on every route with valid and invalid input. It must be on `PATH` or named by
 /// `TRUED_TEST_SCHEMATHESIS`. `TRUED_TEST_FUZZ_SECONDS` sets the duration.
 #[test]
 fn responses_conform_to_openapi_schema() {
-    let program =
-        std::env::var_os("TRUED_TEST_SCHEMATHESIS").unwrap_or_else(|| OsString::from("schemathesis"));
+    let program = std::env::var_os("TRUED_TEST_SCHEMATHESIS")
+        .unwrap_or_else(|| OsString::from("schemathesis"));
     let Ok(seconds) = std::env::var("TRUED_TEST_FUZZ_SECONDS") else {
-        return eprintln!("skipped: slow test; set TRUED_TEST_FUZZ_SECONDS to run it");
+        return trued_runtime::testing::skip("slow test; set TRUED_TEST_FUZZ_SECONDS to run it");
     };
     let dir = tempfile::tempdir().expect("create directory");
     let settings = dir.path().join("trued.toml");
     std::fs::write(&settings, "[http]\nloopback = \"token\"\n").expect("written");
     let up = LocalFleet::start(&["--config", settings.to_str().expect("text")]);
     let database = format!("sqlite:{}", up.data().join("trued.db").display());
-    let token = up.run_ok(&["token", "create", "tester", "--role", "admin", "--database-url", &database]);
+    let token =
+        up.run_ok(&["token", "create", "tester", "--role", "admin", "--database-url", &database]);
     let output = Command::new(program)
         .current_dir(dir.path())
         .args(["run", &format!("{}/api/openapi.json", url(&up))])
         .args(["--header", &format!("Authorization: Bearer {}", token.trim())])
-        .args(["--checks", CHECKS, "--phases", "coverage,fuzzing", "--max-examples", "20", "--no-shrink"])
+        .args([
+            "--checks",
+            CHECKS,
+            "--phases",
+            "coverage,fuzzing",
+            "--max-examples",
+            "20",
+            "--no-shrink",
+        ])
         // The fuzzer would revoke its own token, and /healthz correctly returns 503 after fuzzing.
-        .args(["--exclude-path-regex", "revoke|healthz", "--continue-on-failure", "--max-time", &seconds])
+        .args([
+            "--exclude-path-regex",
+            "revoke|healthz",
+            "--continue-on-failure",
+            "--max-time",
+            &seconds,
+        ])
         .output()
         .expect("run schemathesis");
     let printed = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{printed}\n{}", String::from_utf8_lossy(&output.stderr));
     println!("{printed}");
-    assert!(printed.contains("Test cases:") && !printed.contains("No tests were run"), "the time limit was too short to run any case");
+    assert!(
+        printed.contains("Test cases:") && !printed.contains("No tests were run"),
+        "the time limit was too short to run any case"
+    );
 }
 
 fn url(up: &LocalFleet) -> String {
@@ -57,11 +74,11 @@ fn url(up: &LocalFleet) -> String {
 const HOSTILE_NAME: &str = "=<!channel> <img src=x onerror=alert(1)>";
 
 /// A goal whose reasons contain markup, terminal escapes, line breaks and a megabyte of text.
-const HOSTILE_GOAL: &str = "-- goal: nasty\n-- summary: Nothing is <b>nasty</b>.\n-- subject: replica\n-- repair: verify\n\
-    -- population: replicas\n\
-    SELECT p.repository_id, p.fileserver_id, '<script>alert(2)</script>' || char(27) || '[2J' || char(10)\n\
-           || 'FORGED 1' || char(13) || replace(hex(zeroblob(524288)), '0', 'm') AS reason\n\
-      FROM replicas p JOIN repositories r ON r.id = p.repository_id WHERE r.name LIKE '%channel%'\n";
+const HOSTILE_GOAL: &str = "-- goal: nasty\n-- summary: Nothing is <b>nasty</b>.\n-- subject: replica\n\
+     -- repair: verify\n-- population: replicas\n\
+     SELECT p.repository_id, p.fileserver_id, '<script>alert(2)</script>' || char(27) || '[2J' || \
+     char(10)\n|| 'FORGED 1' || char(13) || replace(hex(zeroblob(524288)), '0', 'm') AS reason\n\
+     FROM replicas p JOIN repositories r ON r.id = p.repository_id WHERE r.name LIKE '%channel%'\n";
 
 /// A repair that prints a megabyte, then a forged log line, a script and a terminal escape.
 const NOISY_REPAIR: &str = "summary = \"Shouts.\"\nsubject = \"key\"\nexec = [\"/bin/sh\", \"-c\", '''\
@@ -81,7 +98,8 @@ fn untrusted_text_is_escaped_in_all_outputs() {
     std::fs::write(&key, "s3cret\n").expect("written");
     let settings = dir.path().join("trued.toml");
     let text = format!(
-        "[webhooks.chat]\nurl = \"http://{}/\"\nsecret_file = \"{}\"\nevents = \"finding-opened\"\n",
+        "[webhooks.chat]\nurl = \"http://{}/\"\nsecret_file = \"{}\"\n\
+         events = \"finding-opened\"\n",
         hook.local_addr().expect("read local address"),
         key.display()
     );
@@ -106,7 +124,8 @@ fn untrusted_text_is_escaped_in_all_outputs() {
             Some((number, receive_delivery(&hook, secs(5), "500 No")?))
         })
         .expect("no webhook was delivered");
-    let accepted = receive_delivery(&hook, secs(30), "204 Yes").expect("the delivery was not retried");
+    let accepted =
+        receive_delivery(&hook, secs(30), "204 Yes").expect("the delivery was not retried");
     assert_eq!(accepted.body["id"], rejected.body["id"], "the retry must carry the same event");
     let text = accepted.body["text"].as_str().expect("missing text");
     assert!(text.contains("‹!channel›") && !text.contains(['<', '\n', '\u{1b}']), "{text}");
@@ -120,14 +139,18 @@ fn untrusted_text_is_escaped_in_all_outputs() {
     assert_http_escapes(&up, &name, [&id, &loud]);
     let new_token = up.run_ok(&["token", "create", "ann", "--role", "viewer"]);
     assert_log_escapes(&up);
-    assert_no_secrets_logged(&up, ["s3cret", &hook.local_addr().expect("read local address").to_string(), new_token.trim()]);
+    assert_no_secrets_logged(
+        &up,
+        ["s3cret", &hook.local_addr().expect("read local address").to_string(), new_token.trim()],
+    );
     assert_metrics_valid(&up.metrics());
 }
 
 /// Runs the noisy repair and returns its finding's ID.
 fn run_noisy_repair(up: &LocalFleet) -> String {
     let repairs = up.data().join("repairs");
-    let limits = std::fs::read_to_string(repairs.join("verify.toml")).expect("read built-in repair");
+    let limits =
+        std::fs::read_to_string(repairs.join("verify.toml")).expect("read built-in repair");
     let (_, limits) = limits.split_once("[throttle]").expect("missing [throttle]");
     std::fs::write(repairs.join("shout.toml"), format!("{NOISY_REPAIR}{limits}")).expect("written");
     std::fs::write(up.data().join("goals/loud.sql"), NOISY_GOAL).expect("written");
@@ -135,7 +158,8 @@ fn run_noisy_repair(up: &LocalFleet) -> String {
     wait_until("the repair has run", secs(90), || {
         let backlog = up.json(&["backlog"]);
         let mut all = backlog["findings"].as_array().into_iter().flatten();
-        let tried = all.find(|finding| finding["goal"] == "loud" && finding["tries"].as_i64() > Some(0));
+        let tried =
+            all.find(|finding| finding["goal"] == "loud" && finding["tries"].as_i64() > Some(0));
         id = tried.ok_or_else(|| backlog.to_string())?["id"].to_string();
         Ok(())
     });
@@ -160,14 +184,25 @@ fn assert_cli_escapes(up: &LocalFleet, name: &str, [id, loud]: [&str; 2]) {
         let output = up.run(args);
         let printed = String::from_utf8(output.stdout).expect("text");
         let stderr = String::from_utf8_lossy(&output.stderr);
-        assert!(!printed.is_empty() && printed.len() < 100_000, "trued {args:?}: {} bytes, {stderr}", printed.len());
-        assert!(!printed.contains(|ch: char| ch.is_control() && ch != '\n'), "trued {args:?}: {printed}");
-        // CSV cells may contain line breaks.
         assert!(
-            args.contains(&"csv") || !printed.lines().any(|line| line.trim_start().starts_with("FORGED")),
+            !printed.is_empty() && printed.len() < 100_000,
+            "trued {args:?}: {} bytes, {stderr}",
+            printed.len()
+        );
+        assert!(
+            !printed.contains(|ch: char| ch.is_control() && ch != '\n'),
             "trued {args:?}: {printed}"
         );
-        assert!(args.last() != Some(&loud) || printed.contains("FORGED 2"), "the repair's output should be shown: {printed}");
+        // CSV cells may contain line breaks.
+        assert!(
+            args.contains(&"csv")
+                || !printed.lines().any(|line| line.trim_start().starts_with("FORGED")),
+            "trued {args:?}: {printed}"
+        );
+        assert!(
+            args.last() != Some(&loud) || printed.contains("FORGED 2"),
+            "the repair's output should be shown: {printed}"
+        );
     }
 }
 
@@ -180,9 +215,12 @@ fn is_safe_text(text: &str) -> bool {
 fn assert_http_escapes(up: &LocalFleet, name: &str, ids: [&str; 2]) {
     let name = utf8_percent_encode(name, NON_ALPHANUMERIC);
     let shared_paths = ["/backlog", "/goals", "/repositories"].map(str::to_owned).into_iter();
-    let shared_paths = shared_paths.chain(ids.map(|id| format!("/backlog/{id}"))).chain([format!("/repositories/{name}")]);
+    let shared_paths = shared_paths
+        .chain(ids.map(|id| format!("/backlog/{id}")))
+        .chain([format!("/repositories/{name}")]);
     let shared_paths: Vec<_> = shared_paths.collect();
-    let pages = ["/", "/fleet", "/goals/nasty", "/goals/loud", "/attempts", "/audit"].map(str::to_owned);
+    let pages =
+        ["/", "/fleet", "/goals/nasty", "/goals/loud", "/attempts", "/audit"].map(str::to_owned);
     for path in pages.iter().chain(&shared_paths) {
         let page = up.get(path);
         let (head, body) = page.split_once("\r\n\r\n").expect("missing body");
@@ -209,7 +247,10 @@ fn assert_log_escapes(up: &LocalFleet) {
         if log.contains("FORGED 2") { Ok(()) } else { Err(log) }
     });
     let log = up.logs();
-    assert!(is_safe_text(&log) && !log.lines().any(|line| line.trim_start().starts_with("FORGED")), "{log}");
+    assert!(
+        is_safe_text(&log) && !log.lines().any(|line| line.trim_start().starts_with("FORGED")),
+        "{log}"
+    );
 }
 
 /// A webhook's URL is as secret as its key.
@@ -258,9 +299,15 @@ fn receive_delivery(hook: &TcpListener, timeout: Duration, response: &str) -> Op
     }
     let mut body = vec![0; length];
     reader.read_exact(&mut body).expect("read body");
-    write!(stream, "HTTP/1.1 {response}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n").expect("answered");
-    let seconds =
-        signature.trim_start_matches("t=").split(',').next().expect("missing timestamp").parse().expect("seconds");
+    write!(stream, "HTTP/1.1 {response}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n")
+        .expect("answered");
+    let seconds = signature
+        .trim_start_matches("t=")
+        .split(',')
+        .next()
+        .expect("missing timestamp")
+        .parse()
+        .expect("seconds");
     assert_eq!(signature, trued_controller::webhook::signature(b"s3cret", seconds, &body));
     assert!(length < 100_000, "event too large: {length} bytes");
     Some(Delivery { body: serde_json::from_slice(&body).expect("JSON") })
@@ -269,10 +316,19 @@ fn receive_delivery(hook: &TcpListener, timeout: Duration, response: &str) -> Op
 /// Checks a metrics scrape, also with `promtool` if it is installed.
 fn assert_metrics_valid(scraped: &str) {
     let (_, text) = scraped.split_once("\r\n\r\n").expect("missing body");
-    assert!(text.contains("trued_goal_findings{goal=\"nasty\"}") && !text.contains("channel"), "{text}");
+    assert!(
+        text.contains("trued_goal_findings{goal=\"nasty\"}") && !text.contains("channel"),
+        "{text}"
+    );
     let mut check = Command::new("promtool");
-    check.args(["check", "metrics"]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let Ok(mut check) = check.spawn() else { return eprintln!("skipped: promtool is not installed") };
+    check
+        .args(["check", "metrics"])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
+    let Ok(mut check) = check.spawn() else {
+        return trued_runtime::testing::skip("promtool is not installed");
+    };
     check.stdin.take().expect("take stdin").write_all(text.as_bytes()).expect("written");
     let output = check.wait_with_output().expect("wait for promtool");
     let printed = String::from_utf8_lossy(&output.stderr) + String::from_utf8_lossy(&output.stdout);
@@ -289,14 +345,21 @@ fn remote_access_requires_tls_and_token() {
     let data = dir.join("data");
     let start = |settings: &Path| {
         let mut command = trued();
-        command.arg("--config").arg(settings).args(["up", "--listen", "0.0.0.0:0", "--data"]).arg(&data);
+        command
+            .arg("--config")
+            .arg(settings)
+            .args(["up", "--listen", "0.0.0.0:0", "--data"])
+            .arg(&data);
         command
     };
     let settings = dir.join("trued.toml");
     std::fs::write(&settings, "").expect("written");
     let rejected = start(&settings).output().expect("run trued");
     let printed = String::from_utf8_lossy(&rejected.stderr);
-    assert!(rejected.status.code() == Some(2) && printed.contains("needs http.certificate"), "{printed}");
+    assert!(
+        rejected.status.code() == Some(2) && printed.contains("requires http.certificate"),
+        "{printed}"
+    );
 
     let file = |name: &str| dir.join(name).display().to_string();
     let text = format!(
@@ -314,17 +377,23 @@ fn remote_access_requires_tls_and_token() {
         let printed = [output.stdout, output.stderr].concat();
         (output.status.code(), String::from_utf8_lossy(&printed).into_owned())
     };
-    assert_eq!(run(&["part", "list"], "another.pem", "").0, Some(5), "an untrusted CA must be rejected");
-    let (code, printed) = run(&["part", "list"], "ca.pem", "");
+    assert_eq!(
+        run(&["component", "list"], "another.pem", "").0,
+        Some(5),
+        "an untrusted CA must be rejected"
+    );
+    let (code, printed) = run(&["component", "list"], "ca.pem", "");
     assert_eq!(code, Some(0), "loopback clients need no token: {printed}");
-    let Some(external_address) = external_address else { return eprintln!("skipped: this machine has no external address") };
+    let Some(external_address) = external_address else {
+        return trued_runtime::testing::skip("this machine has no external address");
+    };
     let up_file = std::fs::read_to_string(data.join("up.json")).expect("read up.json");
     let known: Value = serde_json::from_str(&up_file).expect("JSON");
     let local_url = known["url"].as_str().expect("missing url in up.json").to_owned();
     let url = local_url.replace("127.0.0.1", &external_address.to_string());
-    let list = ["part", "list", "--url", &url];
+    let list = ["component", "list", "--url", &url];
     let (code, printed) = run(&list, "ca.pem", "");
-    assert!(code == Some(2) && printed.contains("nobody knows who asks"), "{printed}");
+    assert!(code == Some(2) && printed.contains("authentication required"), "{printed}");
     let (_, new_token) = run(&["token", "create", "ann", "--role", "viewer"], "ca.pem", "");
     let token = new_token.lines().next().expect("missing token").to_owned();
     let (code, printed) = run(&list, "ca.pem", &token);

@@ -26,17 +26,31 @@ struct BalanceScenario {
 fn size() -> BalanceScenario {
     if std::env::var("TRUED_TEST_BALANCE").is_ok_and(|text| text == "full") {
         let quiet = Duration::from_mins(10);
-        return BalanceScenario { fileservers: 12, small: 3_000, large: 30, capacity: 150 * MIB, timeout_secs: 7_200, quiet };
+        return BalanceScenario {
+            fileservers: 12,
+            small: 3_000,
+            large: 30,
+            capacity: 150 * MIB,
+            timeout_secs: 7_200,
+            quiet,
+        };
     }
-    BalanceScenario { fileservers: 8, small: 120, large: 3, capacity: 11 * MIB, timeout_secs: 300, quiet: secs(30) }
+    BalanceScenario {
+        fileservers: 8,
+        small: 120,
+        large: 3,
+        capacity: 11 * MIB,
+        timeout_secs: 300,
+        quiet: secs(30),
+    }
 }
 
 /// Short schedules, so that removals and the resulting disk usage show up quickly.
 const SETTINGS: &str = r#"
 [goals]
 schedule = "*/5 * * * * *"
-[observe]
-period = "2s"
+[heartbeat]
+interval = "2s"
 "#;
 
 /// Direct access to the fleet's database.
@@ -47,7 +61,10 @@ struct BalanceStats {
 
 impl BalanceStats {
     fn open(url: &str) -> Self {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("build runtime");
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .expect("build runtime");
         let pool = runtime.block_on(sqlx::SqlitePool::connect(url)).expect("connect to database");
         Self { runtime, pool }
     }
@@ -75,7 +92,8 @@ impl BalanceStats {
     /// Gap between the highest and lowest utilization, in basis points.
     fn spread(&self) -> i64 {
         self.query_scalar(
-            "SELECT max(10000 * disk_used / capacity) - min(10000 * disk_used / capacity) FROM fileservers",
+            "SELECT max(10000 * disk_used / capacity) - min(10000 * disk_used / capacity) \
+             FROM fileservers",
         )
     }
 
@@ -91,7 +109,7 @@ impl BalanceStats {
     fn met_since_the_last_move(&self) -> i64 {
         self.query_scalar(
             "SELECT count(*) FROM evaluations WHERE goal = 'disks-balance' AND error IS NULL
-                AND began_at > (SELECT max(finished_at) FROM attempt_history WHERE step IN ('move', 'remove'))
+                AND started_at > (SELECT max(finished_at) FROM attempt_history WHERE step IN ('move', 'remove'))
                 AND id > (SELECT max(id) FROM evaluations WHERE goal = 'disks-balance' AND findings > 0)",
         )
     }
@@ -117,7 +135,8 @@ fn new_fileserver_is_filled_and_rebalancing_stops() {
     let first = heavy(&sources, "s0", 48 << 10);
     std::fs::remove_dir_all(first.join(".git/hooks")).expect("remove sample hooks");
     for n in 1..size.small {
-        let copied = Command::new("cp").arg("-rl").arg(&first).arg(sources.join(format!("s{n}"))).status();
+        let copied =
+            Command::new("cp").arg("-rl").arg(&first).arg(sources.join(format!("s{n}"))).status();
         assert!(copied.expect("run cp").success());
     }
     for n in 0..size.large {
@@ -135,8 +154,10 @@ fn new_fileserver_is_filled_and_rebalancing_stops() {
     let started = Instant::now();
     wait_until("disks are within eight points", secs(size.timeout_secs), || {
         stats.assert_invariants();
-        let (spread, leaving) =
-            (stats.spread(), stats.query_scalar("SELECT count(*) FROM replicas WHERE state <> 'live'"));
+        let (spread, leaving) = (
+            stats.spread(),
+            stats.query_scalar("SELECT count(*) FROM replicas WHERE state <> 'live'"),
+        );
         let moving = stats.query_scalar("SELECT count(*) FROM attempts WHERE step = 'move'");
         let progress = format!("spread {spread} basis points, {leaving} not live, {moving} moving");
         if spread <= 800 && leaving == 0 && moving == 0 && stats.met_since_the_last_move() >= 3 {

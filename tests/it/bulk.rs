@@ -1,6 +1,6 @@
 //! Bulk retry of 10,000 findings by filter, confirmed by typing the count in a terminal.
 
-use crate::support::process::{trued_in_terminal, trued};
+use crate::support::process::{trued, trued_in_terminal};
 use crate::support::{scaled_timeout, secs};
 use serde_json::Value;
 use std::io::{Read as _, Write as _};
@@ -12,9 +12,14 @@ use trued_runtime::shutdown::Shutdown;
 
 /// Runs a command in a terminal. At the prompt, calls `meanwhile` and then types `number`. Returns
 /// the exit code and output.
-fn run_with_confirmation(args: &[&str], meanwhile: impl FnOnce(), number: &str) -> (Option<i32>, String) {
+fn run_with_confirmation(
+    args: &[&str],
+    meanwhile: impl FnOnce(),
+    number: &str,
+) -> (Option<i32>, String) {
     let mut command = trued_in_terminal(args);
-    let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("spawn command");
+    let mut process =
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("spawn command");
     let mut input = process.stdin.take().expect("take stdin");
     let mut output = process.stdout.take().expect("take stdout");
     let (mut printed, mut buffer) = (Vec::new(), [0; 4096]);
@@ -37,24 +42,48 @@ fn bulk_retry_requires_typing_the_count() {
     let tasks = Shutdown::new();
     let scratch = runtime.block_on(ScratchDatabase::sqlite()).expect("create database");
     runtime.block_on(scratch.add_failed_findings(1, 10_000)).expect("findings");
-    let url = runtime.block_on(responses::serve_api(scratch.database(), &tasks)).expect("start API");
+    let url =
+        runtime.block_on(responses::serve_api(scratch.database(), &tasks)).expect("start API");
     let run_json = |args: &[&str]| -> Value {
-        let output = trued().args(args).args(["-o", "json", "--url", &url]).output().expect("run trued");
-        serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("trued {args:?}: {output:?}"))
+        let output =
+            trued().args(args).args(["-o", "json", "--url", &url]).output().expect("run trued");
+        serde_json::from_slice(&output.stdout)
+            .unwrap_or_else(|_| panic!("trued {args:?}: {output:?}"))
     };
-    let retry = ["--url", &url, "backlog", "retry", "--goal", "copies-suffice", "--reason", "it is back"];
+    let retry = [
+        "--url",
+        &url,
+        "backlog",
+        "retry",
+        "--goal",
+        "copies-suffice",
+        "--reason",
+        "fileserver is back",
+    ];
 
     let blank = ["--url", &url, "backlog", "cancel", "--goal", "", "--reason", "t", "--yes"];
     assert_eq!(trued().args(blank).output().expect("run trued").status.code(), Some(2));
     let rejected = trued().args(retry).output().expect("run trued");
     let printed = String::from_utf8_lossy(&rejected.stderr);
-    assert!(rejected.status.code() == Some(2) && printed.contains("10,000 findings match; --yes"), "{printed}");
+    assert!(
+        rejected.status.code() == Some(2) && printed.contains("10,000 findings match; pass --yes"),
+        "{printed}"
+    );
     let (code, printed) = run_with_confirmation(&retry, || (), "9999");
-    assert!(code == Some(2) && printed.contains("not confirmed; nothing was done"), "{code:?}: {printed}");
-    assert_eq!(run_json(&["backlog", "show", "1"])["open"]["tries"], 3, "an unconfirmed retry must change nothing");
+    assert!(
+        code == Some(2) && printed.contains("not confirmed; nothing was changed"),
+        "{code:?}: {printed}"
+    );
+    assert_eq!(
+        run_json(&["backlog", "show", "1"])["open"]["tries"],
+        3,
+        "an unconfirmed retry must change nothing"
+    );
 
     let started = Instant::now();
-    let more = || runtime.block_on(scratch.add_failed_findings(10_001, 10_050)).expect("add failed findings");
+    let more = || {
+        runtime.block_on(scratch.add_failed_findings(10_001, 10_050)).expect("add failed findings");
+    };
     let (code, printed) = run_with_confirmation(&retry, more, "10000");
     let took = started.elapsed();
     assert!(code == Some(0) && printed.contains("retry: 10,000 findings"), "{code:?}: {printed}");
@@ -64,10 +93,17 @@ fn bulk_retry_requires_typing_the_count() {
         let detail = run_json(&["backlog", "show", &id.to_string()]);
         detail["open"]["tries"].as_i64()
     });
-    assert_eq!(attempts, [Some(0), Some(0), Some(3), Some(3)], "later findings must still be backing off");
+    assert_eq!(
+        attempts,
+        [Some(0), Some(0), Some(3), Some(3)],
+        "later findings must still be backing off"
+    );
     let audit = run_json(&["audit"]);
     let changes = audit["changes"].as_array().expect("expected an array");
-    assert!(changes.iter().all(|change| change["what"] == "backlog.retry" && change["reason"] == "it is back"));
+    assert!(
+        changes.iter().all(|change| change["action"] == "backlog.retry"
+            && change["reason"] == "fileserver is back")
+    );
     let counts = changes.iter().filter_map(|change| change["detail"]["count"].as_i64());
     assert_eq!(counts.sum::<i64>(), 10_000, "{audit:#}");
     runtime.block_on(async {

@@ -1,12 +1,12 @@
 //! Repairs under continuous pushes. Resync runs concurrently where possible and otherwise takes a
 //! short write lock. Also covers moves and removals while components crash.
 
-use crate::push::{wait_for_identical_refs, identical_refs, clone_with_commit};
-use crate::removal::goals_with_immediate_trim;
-use crate::router::{retry_transient, git_client, git_client_ok, output_text};
 use crate::concurrent_pushes::StopOnDrop;
-use crate::support::fault_proxy::{FaultProxy, ProxyMode};
+use crate::push::{clone_with_commit, identical_refs, wait_for_identical_refs};
+use crate::removal::goals_with_immediate_trim;
+use crate::router::{git_client, git_client_ok, output_text, retry_transient};
 use crate::support::engine::TestDatabase;
+use crate::support::fault_proxy::{FaultProxy, ProxyMode};
 use crate::support::fleet::TestFleet;
 use crate::support::source::{git, git_succeeds, heavy, small};
 use crate::support::{history, scaled_timeout, secs, wait_until};
@@ -17,14 +17,14 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-const SETTINGS: &str =
-    "[goals]\nschedule = \"*/2 * * * * *\"\n[router]\nanonymous_reads = true\nanonymous_writes = true\n";
+const SETTINGS: &str = "[goals]\nschedule = \"*/2 * * * * *\"\n[router]\nanonymous_reads = true\n\
+     anonymous_writes = true\n";
 
 /// Part of the error that a client sees while the write lock is held.
-const LOCKED: &str = "its copies are being brought to the same state";
+const LOCKED: &str = "its replicas are being resynchronized";
 
 /// Part of the message of an attempt that concurrent pushes invalidated.
-const INVALIDATED: &str = "the next evaluation looks again";
+const INVALIDATED: &str = "the next evaluation will recheck";
 
 /// A client that pushes commits continuously.
 struct PushLoop<'a> {
@@ -79,7 +79,10 @@ impl PushLoop<'_> {
                 break;
             }
             // Avoid the work tree so that each push needs only two processes.
-            tip = git(&self.work_dir, &["commit-tree", &format!("{tip}^{{tree}}"), "-p", &tip, "-m", "more"]);
+            tip = git(
+                &self.work_dir,
+                &["commit-tree", &format!("{tip}^{{tree}}"), "-p", &tip, "-m", "more"],
+            );
             let to = format!("{tip}:refs/heads/busy");
             let output = retry_transient(|| git_client(&self.work_dir, &["push", "-q", url, &to]));
             self.pushes.lock().expect("mutex poisoned").record(url, &tip, &output);
@@ -125,7 +128,8 @@ fn invalidated_attempts(fleet: &TestFleet) -> usize {
     let history = fleet.json(&["why", "thing"]);
     let attempts = history["attempts"].as_array().expect("attempts");
     let is_invalidated = |attempt: &&serde_json::Value| {
-        attempt["repair"] == "resync" && attempt["message"].as_str().is_some_and(|message| message.contains(INVALIDATED))
+        attempt["repair"] == "resync"
+            && attempt["message"].as_str().is_some_and(|message| message.contains(INVALIDATED))
     };
     attempts.iter().filter(is_invalidated).count()
 }
@@ -145,7 +149,7 @@ fn resync_under_load_falls_back_to_short_write_lock() {
     let clients_dir = directory.path().join("clients");
     std::fs::create_dir(&clients_dir).expect("create directory");
     let url = format!("http://{router}/thing.git");
-    let pusher = PushLoop {
+    let client = PushLoop {
         work_dir: clone_with_commit(&clients_dir, &url, "one"),
         urls: vec![url],
         proxy: Some(&proxy),
@@ -154,19 +158,23 @@ fn resync_under_load_falls_back_to_short_write_lock() {
         pushes: Mutex::default(),
     };
     std::thread::scope(|scope| {
-        let stop_guard = StopOnDrop(&pusher.stopped);
-        scope.spawn(|| pusher.run());
+        let stop_guard = StopOnDrop(&client.stopped);
+        scope.spawn(|| client.run());
 
         miss_a_push(&fleet, &proxy, ProxyMode::All);
-        let before = pusher.inspect(|pushes| pushes.acknowledged);
+        let before = client.inspect(|pushes| pushes.acknowledged);
         wait_until("the replica has caught up", secs(120), || {
             if is_in_sync(&fleet) { Ok(()) } else { Err(fleet.run_ok(&["why", "thing"])) }
         });
         wait_until("more pushes are acknowledged", secs(60), || {
-            let count = pusher.inspect(|pushes| pushes.acknowledged);
+            let count = client.inspect(|pushes| pushes.acknowledged);
             if count > before { Ok(()) } else { Err(format!("{count} were acknowledged")) }
         });
-        assert!(pusher.inspect(|pushes| pushes.locked.is_none()), "no write lock should be needed: {:?}", pusher.pushes);
+        assert!(
+            client.inspect(|pushes| pushes.locked.is_none()),
+            "no write lock should be needed: {:?}",
+            client.pushes
+        );
 
         // Otherwise this finding's attempts would count towards the write lock below.
         wait_until("the finding is closed", secs(60), || {
@@ -176,23 +184,28 @@ fn resync_under_load_falls_back_to_short_write_lock() {
         });
 
         // Simulate so many refs that a push lands during every checksum.
-        pusher.no_pause.store(true, Ordering::Relaxed);
+        client.no_pause.store(true, Ordering::Relaxed);
         let before = invalidated_attempts(&fleet);
         miss_a_push(&fleet, &proxy, ProxyMode::DelayChecksums);
         wait_until("pushes are rejected and then accepted again", secs(600), || {
-            let unlocked = pusher.inspect(|pushes| pushes.unlocked.is_some());
+            let unlocked = client.inspect(|pushes| pushes.unlocked.is_some());
             if unlocked { Ok(()) } else { Err(fleet.run_ok(&["why", "thing"])) }
         });
         let wasted = invalidated_attempts(&fleet) - before;
-        assert!(wasted >= 5, "the lock was taken after only {wasted} attempts\n{}", fleet.run_ok(&["why", "thing"]));
+        assert!(
+            wasted >= 5,
+            "the lock was taken after only {wasted} attempts\n{}",
+            fleet.run_ok(&["why", "thing"])
+        );
         wait_until("the replica is in sync", secs(60), || {
             if is_in_sync(&fleet) { Ok(()) } else { Err(fleet.run_ok(&["why", "thing"])) }
         });
         drop(stop_guard);
     });
     proxy.set(ProxyMode::All);
-    let pushes = pusher.pushes.into_inner().expect("mutex poisoned");
-    let (locked, unlocked) = (pushes.locked.expect("never locked"), pushes.unlocked.expect("never unlocked"));
+    let pushes = client.pushes.into_inner().expect("mutex poisoned");
+    let (locked, unlocked) =
+        (pushes.locked.expect("never locked"), pushes.unlocked.expect("never unlocked"));
     let lasted = unlocked.duration_since(locked);
     println!("{} pushes were acknowledged; locked for {lasted:?}", pushes.acknowledged);
     assert!(lasted < scaled_timeout(secs(20)), "pushes were rejected for {lasted:?}");
@@ -204,33 +217,48 @@ fn resync_under_load_falls_back_to_short_write_lock() {
     }
 }
 
-// Case 5: in another system, thousands of repositories stopped accepting pushes after such a brief
+// In another system, thousands of repositories stopped accepting pushes after such a brief
 // outage.
 #[test]
 fn brief_fileserver_outage_loses_no_push_or_replica() {
     let directory = tempfile::tempdir().expect("create directory");
     let engine = TestDatabase::sqlite(directory.path());
-    let mut fleet = TestFleet::start(directory.path(), &engine.url, 4, &SETTINGS.replace("*/2", "*/10"));
+    let mut fleet =
+        TestFleet::start(directory.path(), &engine.url, 4, &SETTINGS.replace("*/2", "*/10"));
     fleet.start_worker();
     let source = small(&directory.path().join("sources"), "thing", 2);
     fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
     let url = format!("http://{}/thing.git", fleet.add_router("rt-1", &[]).0);
     let victim = fleet.replicas("thing").remove(0).fileserver;
-    let agent = &fleet.agents[victim["fs-".len()..].parse::<usize>().expect("parse fileserver number") - 1];
+    let agent =
+        &fleet.agents[victim["fs-".len()..].parse::<usize>().expect("parse fileserver number") - 1];
     agent.signal("STOP");
     let started = Instant::now();
     for third in 1..=3 {
-        git_client_ok(&source, &["push", "-q", &url, &format!("main:refs/heads/meanwhile-{third}")]);
+        git_client_ok(
+            &source,
+            &["push", "-q", &url, &format!("main:refs/heads/meanwhile-{third}")],
+        );
         std::thread::sleep(secs(10 * third).saturating_sub(started.elapsed()));
     }
     agent.signal("CONT");
     wait_until("the fileserver is back in service", scaled_timeout(secs(10)), || {
         let shown = fleet.json(&["fileserver", "show", &victim]);
-        if shown["health"] == "online" && shown["counts"] == true { Ok(()) } else { Err(shown.to_string()) }
+        if shown["health"] == "online" && shown["counts_for_replication"] == true {
+            Ok(())
+        } else {
+            Err(shown.to_string())
+        }
     });
-    assert_eq!(wait_for_identical_refs(|| fleet.replicas("thing"), 3).matches("meanwhile").count(), 3);
+    assert_eq!(
+        wait_for_identical_refs(|| fleet.replicas("thing"), 3).matches("meanwhile").count(),
+        3
+    );
     let finished = history::attempts(&engine.url);
-    assert!(finished.iter().all(|attempt| ["resync", "verify"].contains(&attempt.repair.as_str())), "{finished:#?}");
+    assert!(
+        finished.iter().all(|attempt| ["resync", "verify"].contains(&attempt.repair.as_str())),
+        "{finished:#?}"
+    );
     assert_eq!(fleet.replicas("thing").len(), 3);
 }
 
@@ -245,7 +273,11 @@ fn live_replicas_on(fleet: &TestFleet, fileserver: &str) -> usize {
 
 /// Waits for a condition. While attempts are running, kills and restarts the worker, the
 /// destination agent and the router in turn. Returns the number of kills.
-fn wait_while_killing(fleet: &mut TestFleet, what: &str, condition: impl Fn(&TestFleet) -> bool) -> usize {
+fn wait_while_killing(
+    fleet: &mut TestFleet,
+    what: &str,
+    condition: impl Fn(&TestFleet) -> bool,
+) -> usize {
     let mut kills = 0;
     for component in 0..3 {
         let mut agent_number = None;
@@ -257,7 +289,11 @@ fn wait_while_killing(fleet: &mut TestFleet, what: &str, condition: impl Fn(&Tes
             });
             let name = running.and_then(|attempt| attempt["destination"].as_str());
             agent_number = name.and_then(|name| name.strip_prefix("fs-")?.parse::<usize>().ok());
-            if agent_number.is_some() || condition(fleet) { Ok(()) } else { Err(format!("{live:#}\n{}", fleet.logs())) }
+            if agent_number.is_some() || condition(fleet) {
+                Ok(())
+            } else {
+                Err(format!("{live:#}\n{}", fleet.logs()))
+            }
         });
         let Some(agent_number) = agent_number else { break };
         match component {
@@ -279,8 +315,8 @@ fn no_push_is_lost_during_moves_removals_and_crashes() {
     let engine = TestDatabase::sqlite(directory.path());
     let goals = goals_with_immediate_trim(directory.path());
     let goals = format!("[goals]\ndirectory = \"{}\"\n", goals.display());
-    let settings =
-        SETTINGS.replace("[goals]\n", &goals) + "[worker]\nlease = \"6s\"\n[observe]\nperiod = \"2s\"\n";
+    let settings = SETTINGS.replace("[goals]\n", &goals)
+        + "[worker]\nlease = \"6s\"\n[heartbeat]\ninterval = \"2s\"\n";
     let mut fleet = TestFleet::start(directory.path(), &engine.url, 0, &settings);
     for n in 1..=3 {
         fleet.add_agent_in(n, n, "32MiB".to_owned());
@@ -297,7 +333,7 @@ fn no_push_is_lost_during_moves_removals_and_crashes() {
         fleet.set_limit(&format!("{repair}.bytes_per_second"), "512KiB");
     }
     let (router, _) = fleet.add_router("rt-1", &[]);
-    let pusher = PushLoop {
+    let client = PushLoop {
         work_dir: small(directory.path(), "here", 1),
         urls: (0..REPOSITORY_COUNT).map(|n| format!("http://{router}/r{n}.git")).collect(),
         proxy: None,
@@ -306,17 +342,24 @@ fn no_push_is_lost_during_moves_removals_and_crashes() {
         pushes: Mutex::default(),
     };
     std::thread::scope(|scope| {
-        let stop_guard = StopOnDrop(&pusher.stopped);
-        scope.spawn(|| pusher.run());
+        let stop_guard = StopOnDrop(&client.stopped);
+        scope.spawn(|| client.run());
         fleet.add_agent_in(4, 4, "32MiB".to_owned());
-        let mut kills =
-            wait_while_killing(&mut fleet, "the new disk receives replicas", |fleet| live_replicas_on(fleet, "fs-4") > 0);
+        let mut kills = wait_while_killing(&mut fleet, "the new disk receives replicas", |fleet| {
+            live_replicas_on(fleet, "fs-4") > 0
+        });
         fleet.run_ok(&["fileserver", "evacuate", "fs-1", "--reason", "a test"]);
-        kills += wait_while_killing(&mut fleet, "the fileserver is evacuated", |fleet| live_replicas_on(fleet, "fs-1") == 0);
+        kills += wait_while_killing(&mut fleet, "the fileserver is evacuated", |fleet| {
+            live_replicas_on(fleet, "fs-1") == 0
+        });
         fleet.run_ok(&["fileserver", "serve", "fs-1", "--reason", "a test"]);
-        let replicas = |fleet: &TestFleet| fleet.replicas("r0").iter().filter(|replica| replica.state == "live").count();
+        let replicas = |fleet: &TestFleet| {
+            fleet.replicas("r0").iter().filter(|replica| replica.state == "live").count()
+        };
         fleet.run_ok(&["repo", "set-replicas", "r0", "4"]);
-        kills += wait_while_killing(&mut fleet, "a fourth replica is added", |fleet| replicas(fleet) == 4);
+        kills += wait_while_killing(&mut fleet, "a fourth replica is added", |fleet| {
+            replicas(fleet) == 4
+        });
         // A removal is too quick to observe, so use a failpoint to exit the worker after the intent
         // is recorded.
         std::fs::write(fleet.failpoints_file(), "removal.marked").expect("written");
@@ -325,22 +368,36 @@ fn no_push_is_lost_during_moves_removals_and_crashes() {
             if fleet.workers[0].has_exited() { Ok(()) } else { Err(fleet.logs()) }
         });
         fleet.restart_exited();
-        kills += wait_while_killing(&mut fleet, "the extra replica is removed", |fleet| replicas(fleet) == 3);
+        kills += wait_while_killing(&mut fleet, "the extra replica is removed", |fleet| {
+            replicas(fleet) == 3
+        });
         assert!(kills > 0, "no component was killed during an attempt");
         drop(stop_guard);
     });
-    let pushes = pusher.pushes.into_inner().expect("mutex poisoned");
+    let pushes = client.pushes.into_inner().expect("mutex poisoned");
     println!("{} pushes were acknowledged", pushes.acknowledged);
-    assert_eq!(pushes.tips.len(), REPOSITORY_COUNT, "every repository should have received a push: {:#?}", pushes.errors);
-    for (n, url) in pusher.urls.iter().enumerate() {
+    assert_eq!(
+        pushes.tips.len(),
+        REPOSITORY_COUNT,
+        "every repository should have received a push: {:#?}",
+        pushes.errors
+    );
+    for (n, url) in client.urls.iter().enumerate() {
         let mut all = String::new();
         wait_until("the replicas are identical", secs(240), || {
             all = identical_refs(&fleet.replicas(&format!("r{n}")), 3)?;
             Ok(())
         });
-        let now = all.lines().find_map(|line| line.split_once(" refs/heads/busy")).expect("missing branch").0;
+        let now = all
+            .lines()
+            .find_map(|line| line.split_once(" refs/heads/busy"))
+            .expect("missing branch")
+            .0;
         // A later push may have committed without being acknowledged.
-        let is_there = git_succeeds(&pusher.work_dir, &["merge-base", "--is-ancestor", &pushes.tips[url], now]);
+        let is_there = git_succeeds(
+            &client.work_dir,
+            &["merge-base", "--is-ancestor", &pushes.tips[url], now],
+        );
         assert!(is_there, "r{n}: acknowledged commit {} was lost: {all}", pushes.tips[url]);
     }
 }

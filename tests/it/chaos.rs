@@ -9,15 +9,15 @@
 mod drains;
 mod ledger;
 
+use crate::concurrent_pushes::StopOnDrop;
 use crate::push::identical_refs;
 use crate::router::{git_client_with, output_text};
-use crate::concurrent_pushes::StopOnDrop;
 use crate::support::fault_proxy::{FaultProxy, ProxyMode};
 use crate::support::fleet::TestFleet;
 use crate::support::postgres::PostgresServer;
 use crate::support::source::{git, git_succeeds, small};
 use crate::support::{secs, wait_until};
-use ledger::{RefChange, Ledger, RefOutcome};
+use ledger::{Ledger, RefChange, RefOutcome};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Mutex;
@@ -26,8 +26,8 @@ use std::time::{Duration, Instant};
 use trued_model::rng::Rng;
 
 /// Uses short leases so that paused routers often outlast them.
-const SETTINGS: &str = "[goals]\nschedule = \"*/5 * * * * *\"\n[push]\nlease = \"6s\"\n\
-                        [router]\nanonymous_reads = true\nanonymous_writes = true\nsql_away = \"0s\"\n";
+const SETTINGS: &str = "[goals]\nschedule = \"*/5 * * * * *\"\n[push]\nlease = \"6s\"\n[router]\n\
+     anonymous_reads = true\nanonymous_writes = true\n[route_cache]\nmax_stale = \"0s\"\n";
 const FILESERVERS: usize = 6;
 const ROUTERS: usize = 2;
 const CLIENTS: u64 = 8;
@@ -84,7 +84,10 @@ impl Fault {
     /// Identifies the affected component, which can have only one fault at a time.
     fn component(self) -> (usize, usize) {
         match self {
-            Self::AgentKilled(n) | Self::AgentStopped(n) | Self::AgentPartitioned(n) | Self::AgentResponsesDropped(n) => (0, n),
+            Self::AgentKilled(n)
+            | Self::AgentStopped(n)
+            | Self::AgentPartitioned(n)
+            | Self::AgentResponsesDropped(n) => (0, n),
             Self::RouterKilled(n) | Self::RouterStopped(n) | Self::RouterPartitioned(n) => (1, n),
             Self::DatabaseStopped => (2, 0),
         }
@@ -109,7 +112,9 @@ impl Fault {
         match self {
             Self::AgentKilled(n) => fleet.restart_agent(n + 1),
             Self::AgentStopped(n) => fleet.agents[n].signal("CONT"),
-            Self::AgentPartitioned(n) | Self::AgentResponsesDropped(n) => world.agent_proxies[n].set(ProxyMode::All),
+            Self::AgentPartitioned(n) | Self::AgentResponsesDropped(n) => {
+                world.agent_proxies[n].set(ProxyMode::All);
+            }
             Self::RouterKilled(n) => {
                 fleet.database_url = database_url_via(&world.database_proxies[n]);
                 fleet.restart_router(n + 1);
@@ -166,12 +171,18 @@ struct ClientState<'a> {
 }
 
 /// Lists a repository's refs through a random router. Returns `None` on failure.
-fn list_refs(state: &ClientState<'_>, repository: &str, rng: &Rng) -> Option<BTreeMap<String, String>> {
+fn list_refs(
+    state: &ClientState<'_>,
+    repository: &str,
+    rng: &Rng,
+) -> Option<BTreeMap<String, String>> {
     let router = &state.routers[usize::try_from(rng.next()).unwrap_or(0) % state.routers.len()];
     let url = format!("http://{router}/{repository}.git");
-    let output = git_client_with(Path::new("git"), secs(60), state.work_dir, &["ls-remote", "-q", &url]);
+    let output =
+        git_client_with(Path::new("git"), secs(60), state.work_dir, &["ls-remote", "-q", &url]);
     let text = String::from_utf8(output.stdout).expect("text");
-    let pair = |line: &str| line.split_once('\t').map(|(oid, name)| (name.to_owned(), oid.to_owned()));
+    let pair =
+        |line: &str| line.split_once('\t').map(|(oid, name)| (name.to_owned(), oid.to_owned()));
     output.status.success().then(|| text.lines().filter_map(pair).collect())
 }
 
@@ -183,8 +194,10 @@ fn run_client(state: &ClientState<'_>, client_id: u64, seed: u64) {
         let known = state.ledger.lock().expect("mutex poisoned").acknowledged(repository);
         let Some(now) = list_refs(state, repository, &rng) else { continue };
         state.ledger.lock().expect("mutex poisoned").assert_not_stale(repository, &known, &now);
-        let (own, shared) =
-            (format!("refs/heads/own/{client_id}"), format!("refs/heads/shared/{}", rng.next() % 2));
+        let (own, shared) = (
+            format!("refs/heads/own/{client_id}"),
+            format!("refs/heads/shared/{}", rng.next() % 2),
+        );
         let (names, atomic) = match rng.next() % 4 {
             0 => (vec![own], false),
             1 => (vec![shared], false),
@@ -196,9 +209,17 @@ fn run_client(state: &ClientState<'_>, client_id: u64, seed: u64) {
             .map(|name| {
                 let old = now.get(&name).unwrap_or(main).clone();
                 let message = format!("{name} by {client_id}, {}", rng.next());
-                let new =
-                    git(state.work_dir, &["commit-tree", &format!("{old}^{{tree}}"), "-p", &old, "-m", &message]);
-                RefChange { creates: !now.contains_key(&name), name, old, new, outcome: RefOutcome::Unknown }
+                let new = git(
+                    state.work_dir,
+                    &["commit-tree", &format!("{old}^{{tree}}"), "-p", &old, "-m", &message],
+                );
+                RefChange {
+                    creates: !now.contains_key(&name),
+                    name,
+                    old,
+                    new,
+                    outcome: RefOutcome::Unknown,
+                }
             })
             .collect();
         state.ledger.lock().expect("mutex poisoned").register(&changes);
@@ -220,11 +241,9 @@ fn push(
     let mut arguments = vec!["push".to_owned(), "--porcelain".to_owned()];
     arguments.extend(atomic.then(|| "--atomic".to_owned()));
     // Update only from the value that was read, never over a concurrent push.
-    arguments.extend(
-        changes
-            .iter()
-            .map(|item| format!("--force-with-lease={}:{}", item.name, if item.creates { "" } else { &item.old })),
-    );
+    arguments.extend(changes.iter().map(|item| {
+        format!("--force-with-lease={}:{}", item.name, if item.creates { "" } else { &item.old })
+    }));
     arguments.push(url);
     arguments.extend(changes.iter().map(|item| format!("{}:{}", item.new, item.name)));
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
@@ -253,11 +272,11 @@ fn recover_open_pushes(fleet: &TestFleet, work_dir: &Path) {
 /// during a pending repair count as one, so the count rises only when a repair was ineffective.
 fn evaluations(server: &PostgresServer, since: i64) -> String {
     let text = format!(
-        "SELECT a.subject, count(DISTINCT e.id) FROM attempt_history a JOIN evaluations e ON e.id = \
-           (SELECT max(id) FROM evaluations \
-             WHERE goal = a.goal AND error IS NULL AND began_at + took_ms <= a.queued_at) \
-          WHERE a.goal = 'replicas-match' AND a.outcome IN ('succeeded', 'failed') AND e.began_at > {since} \
-          GROUP BY a.subject"
+        "SELECT a.subject, count(DISTINCT e.id) FROM attempt_history a \
+         JOIN evaluations e ON e.id = (SELECT max(id) FROM evaluations WHERE goal = a.goal \
+         AND error IS NULL AND started_at + duration_ms <= a.queued_at) \
+         WHERE a.goal = 'replicas-match' AND a.outcome IN ('succeeded', 'failed') \
+         AND e.started_at > {since} GROUP BY a.subject"
     );
     server.query("trued", &text)
 }
@@ -269,9 +288,16 @@ fn world(directory: &Path, server: PostgresServer) -> ChaosEnv {
     fleet.start_worker();
     for (name, replicas) in REPOSITORIES {
         let source = small(&directory.join("sources"), name, 2);
-        fleet.run_ok(&["repo", "import", source.to_str().expect("text"), "--replicas", &replicas.to_string()]);
+        fleet.run_ok(&[
+            "repo",
+            "import",
+            source.to_str().expect("text"),
+            "--replicas",
+            &replicas.to_string(),
+        ]);
     }
-    let database_proxies: Vec<FaultProxy> = (0..ROUTERS).map(|_| FaultProxy::to(&format!("127.0.0.1:{}", server.port))).collect();
+    let database_proxies: Vec<FaultProxy> =
+        (0..ROUTERS).map(|_| FaultProxy::to(&format!("127.0.0.1:{}", server.port))).collect();
     for (n, proxy) in (1..).zip(&database_proxies) {
         fleet.database_url = database_url_via(proxy);
         fleet.add_router(&format!("rt-{n}"), &[]);
@@ -281,13 +307,15 @@ fn world(directory: &Path, server: PostgresServer) -> ChaosEnv {
 
 #[test]
 fn pushes_are_durable_and_atomic_under_faults() {
-    let (duration, seed) =
-        (env_number("TRUED_TEST_STORM", 30), env_number("TRUED_TEST_SEED", std::process::id().into()));
+    let (duration, seed) = (
+        env_number("TRUED_TEST_STORM", 30),
+        env_number("TRUED_TEST_SEED", std::process::id().into()),
+    );
     println!("TRUED_TEST_STORM={duration} TRUED_TEST_SEED={seed}");
     let directory = tempfile::tempdir().expect("create directory");
     // Use PostgreSQL: a process paused during a write would lock a SQLite file.
     let Some(server) = PostgresServer::start(directory.path(), &[]) else {
-        return eprintln!("skipped: no PostgreSQL server is installed");
+        return trued_runtime::testing::skip("no PostgreSQL server is installed");
     };
     let dir = directory.path().join("fleet");
     std::fs::create_dir(&dir).expect("create directory");
@@ -295,7 +323,12 @@ fn pushes_are_durable_and_atomic_under_faults() {
     let work_dir = dir.join("sources/three");
     git(&work_dir, &["fetch", "-q", "../four", "main:refs/heads/four"]);
     let routers = (1..=ROUTERS).map(|n| world.fleet.router_address(n).to_owned()).collect();
-    let state = ClientState { work_dir: &work_dir, routers, ledger: Mutex::default(), over: AtomicBool::new(false) };
+    let state = ClientState {
+        work_dir: &work_dir,
+        routers,
+        ledger: Mutex::default(),
+        over: AtomicBool::new(false),
+    };
     let rng = Rng::new(seed);
     let (api, is_long) = (world.fleet.url.clone(), secs(duration) >= 3 * drains::DRAIN_TIMEOUT);
     let (fault_count, faults_ended_at, drained) = std::thread::scope(|scope| {
@@ -318,22 +351,35 @@ fn pushes_are_durable_and_atomic_under_faults() {
     let found = evaluations(&world.server, faults_ended_at);
     let counts = found.lines().filter_map(|line| line.rsplit('|').next()?.parse::<u32>().ok());
     let maximum = counts.max().unwrap_or(0);
-    assert!(maximum <= 2, "replicas differed for more than two evaluations:\n{found}\n{}", fleet.logs());
+    assert!(
+        maximum <= 2,
+        "replicas differed for more than two evaluations:\n{found}\n{}",
+        fleet.logs()
+    );
     for (name, replication_factor) in REPOSITORIES {
         let replicas = fleet.replicas(name);
-        identical_refs(&replicas, replication_factor).unwrap_or_else(|why| panic!("{name}: {why}\n{}", fleet.logs()));
+        identical_refs(&replicas, replication_factor)
+            .unwrap_or_else(|why| panic!("{name}: {why}\n{}", fleet.logs()));
         for replica in replicas.iter().filter(|replica| replica.state == "live") {
-            assert!(git_succeeds(&replica.path, &["fsck", "--connectivity-only"]), "{name}: {replica:?}");
+            assert!(
+                git_succeeds(&replica.path, &["fsck", "--connectivity-only"]),
+                "{name}: {replica:?}"
+            );
         }
         let mut now = None;
         wait_until("a router responds", secs(60), || {
             now = list_refs(&state, name, &rng);
             now.as_ref().map(drop).ok_or_else(String::new)
         });
-        state.ledger.lock().expect("mutex poisoned").assert_final_state(name, &work_dir, &now.expect("no refs were listed"));
+        state.ledger.lock().expect("mutex poisoned").assert_final_state(
+            name,
+            &work_dir,
+            &now.expect("no refs were listed"),
+        );
     }
     println!(
-        "{fault_count} faults, {drained} fileservers drained, {maximum} evaluations to converge; {}",
+        "{fault_count} faults, {drained} fileservers drained, {maximum} evaluations to converge; \
+         {}",
         state.ledger.lock().expect("mutex poisoned").summary()
     );
     // A short run may by chance never have a quorum.

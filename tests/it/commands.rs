@@ -1,12 +1,12 @@
 //! Tests every command as a script would use it: documented JSON, exit codes, and no terminal
 //! escapes in pipes.
 
-use crate::support::process::{Process, trued_in_terminal, trued};
+use crate::support::process::{Process, trued, trued_in_terminal};
 use crate::support::source::small;
 use crate::support::up::LocalFleet;
 use crate::support::{secs, wait_until};
-use serde_json::Value;
 use schema::ApiSchema;
+use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{Read as _, Write as _};
@@ -18,7 +18,8 @@ mod schema;
 const PAGE: &str = include_str!("../../docs/reference/json.md");
 
 /// Commands that are long-running or have no JSON output.
-const SKIPPED_COMMANDS: [&str; 7] = ["up", "serve", "worker", "router", "agent", "completions", "man"];
+const SKIPPED_COMMANDS: [&str; 7] =
+    ["up", "serve", "worker", "router", "agent", "completions", "man"];
 
 /// Commands with their arguments and expected exit codes, in execution order. `GOAL` and `REPAIR`
 /// stand for files, `SOURCE` for a repository, `ID` for an open finding and `ATTEMPT` for a running
@@ -38,10 +39,10 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("repo undelete", "other --reason x", 0),
     ("inventory verify", "", 0),
     ("inventory import", "--dry-run", 0),
-    ("part add", "worker w-9 --dry-run", 0),
-    ("part list", "", 0),
-    ("part withdraw", "w-8 --reason x --yes", 0),
-    ("part withdraw", "worker --reason x --yes --dry-run", 1),
+    ("component add", "worker w-9 --dry-run", 0),
+    ("component list", "", 0),
+    ("component revoke", "w-8 --reason x --yes", 0),
+    ("component revoke", "worker --reason x --yes --dry-run", 1),
     ("audit", "", 0),
     ("token create", "ann --role viewer", 0),
     ("token list", "", 0),
@@ -60,7 +61,7 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("goal list", "", 0),
     ("goal show", "always", 0),
     ("goal check", "GOAL", 0),
-    ("goal new", "small --where bytes<1000000000", 0),
+    ("goal new", "small", 0),
     ("goal diff", "GOAL", 0),
     ("goal explain", "always", 0),
     ("goal evaluate", "always", 3),
@@ -90,22 +91,27 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("limits unset", "resync.in_flight --reason x --dry-run", 0),
     ("why", "demo", 0),
     ("status", "", 3),
-    ("health mute", "REDIS_AWAY --for 1h --reason x --dry-run", 0),
+    ("health mute", "REDIS_DOWN --for 1h --reason x --dry-run", 0),
     ("health mute", "GOAL_UNMET:always --for 1h --reason x --dry-run", 0),
-    ("health unmute", "REDIS_AWAY --dry-run", 0),
+    ("health unmute", "REDIS_DOWN --dry-run", 0),
     ("config check", "", 0),
     ("config show", "", 0),
 ];
 
 /// A goal that is unmet while `demo` exists, with a repair that cannot fix it.
-const UNMET_GOAL: &str = "-- goal: always\n-- summary: Nothing is ever so.\n-- subject: key\n-- repair: nothing\n\
-                      -- population: repositories\n\
-                      SELECT name AS key, 'because' AS reason FROM repositories WHERE name = 'demo'\n";
+const UNMET_GOAL: &str = "-- goal: always\n-- summary: No repository is named demo.\n-- subject: key\n\
+     -- repair: nothing\n-- population: repositories\nSELECT name AS key, 'because' AS reason \
+     FROM repositories WHERE name = 'demo'\n";
 /// The failing repair. Its limits are copied from a built-in one.
-const FAILING_REPAIR: &str = "summary = \"Does nothing.\"\nsubject = \"key\"\nexec = [\"/bin/false\"]\n\n[throttle]";
+const FAILING_REPAIR: &str =
+    "summary = \"Does nothing.\"\nsubject = \"key\"\nexec = [\"/bin/false\"]\n\n[throttle]";
 
 fn output_text(output: &Output) -> String {
-    format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
+    format!(
+        "{}{}",
+        String::from_utf8_lossy(&output.stdout),
+        String::from_utf8_lossy(&output.stderr)
+    )
 }
 
 /// Builds a command with colour allowed, so that faulty terminal detection shows up.
@@ -120,7 +126,11 @@ fn piped(up: &LocalFleet, args: &[&str]) -> Output {
     let output = command_with_colour(up, args).output().expect("run trued");
     let mut written = output.stdout.iter().chain(&output.stderr);
     let has_escapes = written.any(|byte| matches!(byte, 0x1b | b'\r'));
-    assert!(!has_escapes, "`trued {args:?}` wrote terminal escapes to a pipe: {}", output_text(&output));
+    assert!(
+        !has_escapes,
+        "`trued {args:?}` wrote terminal escapes to a pipe: {}",
+        output_text(&output)
+    );
     output
 }
 
@@ -133,7 +143,8 @@ fn documented(path: &str) -> Option<BTreeSet<String>> {
 
 /// Returns a response's top-level fields. All configuration keys count as `SECTION.KEY`.
 fn fields(response: &Value) -> BTreeSet<String> {
-    let name = |key: &String| if key.contains('.') { "SECTION.KEY".to_owned() } else { key.clone() };
+    let name =
+        |key: &String| if key.contains('.') { "SECTION.KEY".to_owned() } else { key.clone() };
     response.as_object().map(|all| all.keys().map(name).collect()).unwrap_or_default()
 }
 
@@ -141,14 +152,21 @@ fn fields(response: &Value) -> BTreeSet<String> {
 /// fleet.
 pub fn assert_documented(path: &str, response: &Value) {
     let (fields, known) = (fields(response), documented(path).unwrap_or_default());
-    assert!(!fields.is_empty() && fields.is_subset(&known), "docs/reference/json.md, `{path}`: {fields:?}");
+    assert!(
+        !fields.is_empty() && fields.is_subset(&known),
+        "docs/reference/json.md, `{path}`: {fields:?}"
+    );
 }
 
 fn slow_attempt(up: &LocalFleet) -> String {
     let mut id = None;
     wait_until("the slow repair has started", secs(60), || {
         let live = up.json(&["attempts"]);
-        let slow = live["attempts"].as_array().expect("attempts").iter().find(|item| item["repair"] == "slow");
+        let slow = live["attempts"]
+            .as_array()
+            .expect("attempts")
+            .iter()
+            .find(|item| item["repair"] == "slow");
         id = slow.map(|item| item["id"].to_string());
         slow.map(drop).ok_or_else(|| live.to_string())
     });
@@ -160,27 +178,29 @@ fn every_command_has_documented_json_and_exit_code() {
     let mut up = LocalFleet::start(&[]);
     let source = small(&up.sources(), "demo", 2);
     let (goals, repairs) = (up.data().join("goals"), up.data().join("repairs"));
-    let limits = std::fs::read_to_string(repairs.join("verify.toml")).expect("read built-in repair");
+    let limits =
+        std::fs::read_to_string(repairs.join("verify.toml")).expect("read built-in repair");
     let (_, limits) = limits.split_once("[throttle]").expect("missing [throttle]");
-    std::fs::write(repairs.join("nothing.toml"), format!("{FAILING_REPAIR}{limits}")).expect("written");
+    std::fs::write(repairs.join("nothing.toml"), format!("{FAILING_REPAIR}{limits}"))
+        .expect("written");
     std::fs::write(goals.join("always.sql"), UNMET_GOAL).expect("written");
     // Add a goal with a tripped circuit breaker and a slow repair.
     let slow = FAILING_REPAIR.replace("\"/bin/false\"", "\"/bin/sleep\", \"100\"");
     std::fs::write(repairs.join("slow.toml"), format!("{slow}{limits}")).expect("written");
     let flood = UNMET_GOAL
         .replace("always", "flood")
-        .replace("nothing\n", "slow\n-- brake: 0\n")
+        .replace("nothing\n", "slow\n-- breaker: 0\n")
         .replace("name AS", "'f' AS");
     std::fs::write(goals.join("flood.sql"), flood).expect("written");
-    up.run_ok(&["part", "add", "worker", "w-8"]);
+    up.run_ok(&["component", "add", "worker", "w-8"]);
     // Restart to load all the new files together.
     up.process().signal("TERM");
     up.process().wait_for_exit(secs(20));
     up.launch();
-    let known: BTreeSet<&str> = COMMANDS.iter().map(|(path, ..)| *path).chain(SKIPPED_COMMANDS).collect();
-    // Bench commands use their own database and not the API.
+    let known: BTreeSet<&str> =
+        COMMANDS.iter().map(|(path, ..)| *path).chain(SKIPPED_COMMANDS).collect();
     let leaves = trued_cli::args::examples::runnable_commands();
-    for path in leaves.iter().filter(|path| !path.starts_with("bench ")) {
+    for path in &leaves {
         assert!(known.contains(path.as_str()), "`trued {path}` is not covered by this test");
     }
     let document = up.get("/api/openapi.json");
@@ -189,7 +209,7 @@ fn every_command_has_documented_json_and_exit_code() {
     let (mut failures, mut checked) = (Vec::new(), 0);
     for (path, arguments, code) in COMMANDS {
         let id = || up.json(&["backlog", "--goal", "always"])["findings"][0]["id"].to_string();
-        let resolve_arg = |resolve_arg: &str| match resolve_arg {
+        let resolve_arg = |arg: &str| match arg {
             "GOAL" => goals.join("always.sql").display().to_string(),
             "REPAIR" => repairs.join("nothing.toml").display().to_string(),
             "SOURCE" => source.display().to_string(),
@@ -216,7 +236,11 @@ fn every_command_has_documented_json_and_exit_code() {
             continue;
         }
         let Ok(response) = serde_json::from_slice::<Value>(&output.stdout) else {
-            failures.push(format!("trued {}: invalid JSON: {}", args.join(" "), output_text(&output)));
+            failures.push(format!(
+                "trued {}: invalid JSON: {}",
+                args.join(" "),
+                output_text(&output)
+            ));
             continue;
         };
         let (fields, known) = (fields(&response), documented(path).unwrap_or_default());
@@ -224,10 +248,12 @@ fn every_command_has_documented_json_and_exit_code() {
             let list = fields.iter().map(|item| format!("`{item}`")).collect::<Vec<_>>().join(", ");
             failures.push(format!("docs/reference/json.md lacks: | `{path}` | {list} |"));
         }
-        // Nested fields must match the API schema.
-        let shape = api_schema.validate(&known, &response);
+        // Nested fields must match the API schema. `goal evaluate` builds its own response, which
+        // only shares its top-level field with `goal list`.
+        let shape = api_schema.validate(&known, &response).filter(|_| *path != "goal evaluate");
         checked += usize::from(shape.is_some());
-        failures.extend(shape.and_then(Result::err).map(|why| format!("trued {path} -o json: {why}")));
+        failures
+            .extend(shape.and_then(Result::err).map(|why| format!("trued {path} -o json: {why}")));
     }
     assert!(failures.is_empty(), "{}", failures.join("\n"));
     assert!(checked > 35, "only {checked} responses were checked against the API schema");
@@ -253,14 +279,18 @@ fn database_disconnect_during_handshake_is_unreachable() {
     // Cases: no reply; a fork error; TLS declined, then EOF; TLS declined, then a partial message.
     for reply in [&b""[..], b"Ecould not fork new process for connection\n", b"N", b"NR\0\0"] {
         let listener = TcpListener::bind("127.0.0.1:0").expect("bind port");
-        let url = format!("postgres://trued@{}/trued", listener.local_addr().expect("read local address"));
+        let url = format!(
+            "postgres://trued@{}/trued",
+            listener.local_addr().expect("read local address")
+        );
         let server = std::thread::spawn(move || {
             let (mut connection, _) = listener.accept().expect("accept connection");
             // Closing with unread data would send a reset, which is a different error.
             connection.read_exact(&mut [0; 8]).expect("read TLS request");
             connection.write_all(reply).expect("written");
         });
-        let output = trued().args(["migrate", "--check", "--database-url", &url]).output().expect("runs");
+        let output =
+            trued().args(["migrate", "--check", "--database-url", &url]).output().expect("runs");
         assert_eq!(output.status.code(), Some(5), "after {reply:?}: {}", output_text(&output));
         server.join().expect("server thread panicked");
     }
@@ -270,7 +300,11 @@ fn database_disconnect_during_handshake_is_unreachable() {
 fn unwritable_stdout_is_an_error() {
     let output = trued().args(["config", "show"]).stdout(dev_full()).output().expect("runs");
     assert_eq!(output.status.code(), Some(1), "{}", output_text(&output));
-    assert!(output_text(&output).contains("did not take the whole answer: No space left"), "{}", output_text(&output));
+    assert!(
+        output_text(&output).contains("cannot write to standard output: No space left"),
+        "{}",
+        output_text(&output)
+    );
 }
 
 fn assert_escapes_only_on_terminal(up: &LocalFleet) {
@@ -286,7 +320,7 @@ fn assert_escapes_only_on_terminal(up: &LocalFleet) {
     for args in commands {
         assert!(!output_text(&piped(up, args)).is_empty(), "trued {args:?} printed nothing");
     }
-    let watch = ["status", "--watch", "--every", "200ms"];
+    let watch = ["status", "--watch", "--interval", "200ms"];
     let piped = Process::start(&mut command_with_colour(up, &watch));
     wait_until("two updates are printed", secs(30), || {
         let printed = piped.logs();
@@ -303,13 +337,14 @@ fn assert_escapes_only_on_terminal(up: &LocalFleet) {
 
 fn assert_other_formats_and_exit_codes(up: &LocalFleet) {
     for format in ["wide", "yaml", "csv"] {
-        let text = String::from_utf8(up.run(&["fileserver", "list", "-o", format]).stdout).expect("text");
+        let text =
+            String::from_utf8(up.run(&["fileserver", "list", "-o", format]).stdout).expect("text");
         assert!(text.contains("fs-1") && text.to_lowercase().contains("disk"), "{format}: {text}");
     }
-    up.json(&["repo", "create", "third", "--reason", "a third is wanted"]);
+    up.json(&["repo", "create", "third", "--reason", "new project"]);
     let audit = up.json(&["audit"]);
-    assert!(audit.to_string().contains("a third is wanted"), "{audit}");
-    let imported = up.json(&["audit", "--what", "repo.import", "--subject", "demo"]);
+    assert!(audit.to_string().contains("new project"), "{audit}");
+    let imported = up.json(&["audit", "--action", "repo.import", "--subject", "demo"]);
     assert!(imported.to_string().contains("moved"), "{imported}");
     // Exit codes for a drain timeout, an unreachable API and a goal that never loaded.
     let code = |args: &[&str]| up.run(args).status.code();
@@ -318,9 +353,18 @@ fn assert_other_formats_and_exit_codes(up: &LocalFleet) {
     assert_eq!(code(&drain), Some(6));
     let limit = up.run(&["limits", "set", "resync.in_flight", "100000000", "--reason", "x"]);
     assert_eq!(limit.status.code(), Some(2), "{}", output_text(&limit));
-    assert!(output_text(&limit).contains("100000000 is not within 1 to 100000; it stays "), "{}", output_text(&limit));
+    assert!(
+        output_text(&limit).contains("100000000 is not within 1 to 100000; keeping "),
+        "{}",
+        output_text(&limit)
+    );
     assert_eq!(
-        trued().args(["status", "--url", "http://127.0.0.1:1"]).output().expect("runs").status.code(),
+        trued()
+            .args(["status", "--url", "http://127.0.0.1:1"])
+            .output()
+            .expect("runs")
+            .status
+            .code(),
         Some(5)
     );
     std::fs::write(

@@ -1,7 +1,9 @@
 //! Pushes continue while voters are added, while a rack is down, and through two routers at once.
 
-use crate::push::{wait_for_identical_refs, identical_refs, clone_with_commit};
-use crate::router::{retry_transient, git_client, git_client_with, clone_url, git_client_ok, output_text};
+use crate::push::{clone_with_commit, identical_refs, wait_for_identical_refs};
+use crate::router::{
+    clone_url, git_client, git_client_ok, git_client_with, output_text, retry_transient,
+};
 use crate::support::engine::TestDatabase;
 use crate::support::fleet::TestFleet;
 use crate::support::source::{git, many_references, references, small};
@@ -11,8 +13,8 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Allows anonymous reads and pushes.
-const SETTINGS: &str =
-    "[goals]\nschedule = \"*/5 * * * * *\"\n[router]\nanonymous_reads = true\nanonymous_writes = true\n";
+const SETTINGS: &str = "[goals]\nschedule = \"*/5 * * * * *\"\n[router]\nanonymous_reads = true\n\
+     anonymous_writes = true\n";
 
 /// Reads a test size from an environment variable, with a default.
 pub fn env_size(name: &str, default: usize) -> usize {
@@ -38,12 +40,19 @@ impl Drop for StopOnDrop<'_> {
 const PUSH_INTERVAL: std::time::Duration = std::time::Duration::from_millis(700);
 
 /// Pushes commits until stopped. Returns the number of pushes and the errors.
-fn push_until_stopped(work_dir: &Path, url: &str, branch: &str, stopped: &AtomicBool) -> (usize, Vec<String>) {
+fn push_until_stopped(
+    work_dir: &Path,
+    url: &str,
+    branch: &str,
+    stopped: &AtomicBool,
+) -> (usize, Vec<String>) {
     let (mut count, mut failed) = (0, Vec::new());
     let mut tip = git(work_dir, &["rev-parse", "HEAD"]);
     while !stopped.load(Ordering::Relaxed) {
         tip = commit(work_dir, &tip, &format!("{branch} {count}"));
-        let output = retry_transient(|| git_client(work_dir, &["push", "-q", url, &format!("{tip}:refs/heads/{branch}")]));
+        let output = retry_transient(|| {
+            git_client(work_dir, &["push", "-q", url, &format!("{tip}:refs/heads/{branch}")])
+        });
         if !output.status.success() {
             failed.push(output_text(&output));
         }
@@ -81,7 +90,7 @@ fn replicas_added_during_pushes_become_voters() {
     up.wait_until_goals_met(120);
     wait_until("there are six voters", secs(60), || {
         let shown = up.json(&["repo", "show", "thing"]);
-        if shown["seats"] == 6 { Ok(()) } else { Err(format!("{shown:#}")) }
+        if shown["voter_count"] == 6 { Ok(()) } else { Err(format!("{shown:#}")) }
     });
     let all = wait_for_identical_refs(|| up.replicas("thing"), 6);
     assert!(all.contains("refs/heads/busy"), "{all}");
@@ -96,15 +105,23 @@ fn mirror_push_with_many_refs_succeeds() {
     // Git's ref matching is quadratic: 4.5 s for 3,000 refs and about 20 minutes for 50,000.
     let timeout = secs(120 + u64::try_from(count * count).expect("count fits in u64") / 500_000);
     let url = clone_url(&up, "mirrored");
-    let output = retry_transient(|| git_client_with(Path::new("git"), timeout, &source, &["push", "-q", "--mirror", &url]));
+    let output = retry_transient(|| {
+        git_client_with(Path::new("git"), timeout, &source, &["push", "-q", "--mirror", &url])
+    });
     assert!(output.status.success(), "{}", output_text(&output));
     let all = wait_for_identical_refs(|| up.replicas("mirrored"), 3);
     assert_eq!(all.matches("refs/heads/topic/").count(), count);
     assert!(references(&source).contains("refs/heads/main"));
     let dir = up.directory.path();
-    let output = git_client_with(Path::new("git"), timeout, dir, &["clone", "-q", "--mirror", &url, "clone"]);
+    let output = git_client_with(
+        Path::new("git"),
+        timeout,
+        dir,
+        &["clone", "-q", "--mirror", &url, "clone"],
+    );
     assert!(output.status.success(), "{}", output_text(&output));
-    let list = |repository: &Path| git(repository, &["for-each-ref", "--format=%(objectname) %(refname)"]);
+    let list =
+        |repository: &Path| git(repository, &["for-each-ref", "--format=%(objectname) %(refname)"]);
     assert!(list(&dir.join("clone")) == list(&source), "the clone should have every ref");
 }
 
@@ -134,7 +151,8 @@ fn reads_and_pushes_survive_rack_outage() {
         let url = format!("http://{router}/r{n}.git");
         let work_dir = clone_with_commit(&dir, &url, &format!("c{n}"));
         git_client_ok(&work_dir, &["push", "-q", "origin", &format!("c{n}")]);
-        let listed = git_client_ok(&work_dir, &["ls-remote", "-q", "origin", &format!("refs/heads/c{n}")]);
+        let listed =
+            git_client_ok(&work_dir, &["ls-remote", "-q", "origin", &format!("refs/heads/c{n}")]);
         let tip = git(&work_dir, &["rev-parse", "HEAD"]);
         assert!(listed.starts_with(&tip), "r{n}: {listed}");
         tips.push(tip);
@@ -159,31 +177,51 @@ fn concurrent_first_pushes_create_one_repository() {
     let mut fleet = TestFleet::start(directory.path(), &engine.url, 3, SETTINGS);
     fleet.start_worker();
     let (strict, _) = fleet.add_router("rt-0", &[]);
-    fleet.environment.push(("TRUED_ROUTER__CREATES".to_owned(), "3".to_owned()));
+    fleet.environment.push(("TRUED_ROUTER__AUTO_CREATE_REPLICAS".to_owned(), "3".to_owned()));
     let routers = ["rt-1", "rt-2"].map(|name| fleet.add_router(name, &[]).0);
     let work_dir = small(&directory.path().join("sources"), "thing", 2);
-    let rejected = git_client(&work_dir, &["push", "-q", &format!("http://{strict}/team/new.git"), "main"]);
+    let rejected =
+        git_client(&work_dir, &["push", "-q", &format!("http://{strict}/team/new.git"), "main"]);
     assert!(output_text(&rejected).contains("not found"), "{}", output_text(&rejected));
-    let read = git_client(&work_dir, &["ls-remote", &format!("http://{}/team/new.git", routers[0])]);
-    assert!(output_text(&read).contains("not found"), "a read must not create the repository: {}", output_text(&read));
+    let read =
+        git_client(&work_dir, &["ls-remote", &format!("http://{}/team/new.git", routers[0])]);
+    assert!(
+        output_text(&read).contains("not found"),
+        "a read must not create the repository: {}",
+        output_text(&read)
+    );
     std::thread::scope(|scope| {
         for (n, router) in routers.iter().enumerate() {
             let (work_dir, url) = (&work_dir, format!("http://{router}/team/new.git"));
             scope.spawn(move || {
-                let output = retry_transient(|| git_client(work_dir, &["push", "-q", &url, &format!("main:refs/heads/b{n}")]));
+                let output = retry_transient(|| {
+                    git_client(work_dir, &["push", "-q", &url, &format!("main:refs/heads/b{n}")])
+                });
                 assert!(output.status.success(), "{}", output_text(&output));
             });
         }
     });
     let all = wait_for_identical_refs(|| fleet.replicas("team/new"), 3);
     assert!(all.contains("refs/heads/b0") && all.contains("refs/heads/b1"), "{all}");
-    let numeric = git_client(&work_dir, &["push", "-q", &format!("http://{}/12", routers[0]), "main"]);
-    assert!(output_text(&numeric).contains("no repository can be called"), "a numeric name must be rejected: {}", output_text(&numeric));
+    let numeric =
+        git_client(&work_dir, &["push", "-q", &format!("http://{}/12", routers[0]), "main"]);
+    assert!(
+        output_text(&numeric).contains("invalid repository name"),
+        "a numeric name must be rejected: {}",
+        output_text(&numeric)
+    );
     fleet.wait_until_goals_met(60);
     fleet.agents[0].kill();
     fleet.agents[1].kill();
-    let too_few_fileservers = git_client(&work_dir, &["push", "-q", &format!("http://{}/team/few.git", routers[0]), "main"]);
-    assert!(output_text(&too_few_fileservers).contains("copies can be made now"), "git should show the reason: {}", output_text(&too_few_fileservers));
+    let too_few_fileservers = git_client(
+        &work_dir,
+        &["push", "-q", &format!("http://{}/team/few.git", routers[0]), "main"],
+    );
+    assert!(
+        output_text(&too_few_fileservers).contains("replicas can be created"),
+        "git should show the reason: {}",
+        output_text(&too_few_fileservers)
+    );
 }
 
 // In each round, two routers concurrently push different commits to one branch. At most one may
@@ -193,7 +231,12 @@ fn at_most_one_conflicting_push_wins() {
     let rounds = env_size("TRUED_TEST_ROUNDS", 25);
     let directory = tempfile::tempdir().expect("create directory");
     let engine = TestDatabase::sqlite(directory.path());
-    let mut fleet = TestFleet::start(directory.path(), &engine.url, 3, &frequent_repack_settings(directory.path()));
+    let mut fleet = TestFleet::start(
+        directory.path(),
+        &engine.url,
+        3,
+        &frequent_repack_settings(directory.path()),
+    );
     fleet.start_worker();
     let source = small(&directory.path().join("sources"), "thing", 2);
     fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
@@ -205,29 +248,42 @@ fn at_most_one_conflicting_push_wins() {
     let (mut tip, mut neither) = (git(&work_dir, &["rev-parse", "HEAD"]), 0);
     git_client_ok(&work_dir, &["push", "-q", "origin", &format!("{tip}:refs/heads/shared")]);
     for round in 0..rounds {
-        let candidates = ["a", "b"].map(|who| commit(&work_dir, &tip, &format!("{round} by {who}")));
+        let candidates =
+            ["a", "b"].map(|who| commit(&work_dir, &tip, &format!("{round} by {who}")));
         let outcome: Vec<(bool, String)> = std::thread::scope(|scope| {
             let pushing: Vec<_> = (0..2)
                 .map(|n| {
                     let (work_dir, url, commit) = (&work_dir, &urls[n], &candidates[n]);
                     scope.spawn(move || {
-                        git_client(work_dir, &["push", "-q", url, &format!("{commit}:refs/heads/shared")])
+                        git_client(
+                            work_dir,
+                            &["push", "-q", url, &format!("{commit}:refs/heads/shared")],
+                        )
                     })
                 })
                 .collect();
-            let outputs = pushing.into_iter().map(|item| item.join().expect("client thread panicked"));
+            let outputs =
+                pushing.into_iter().map(|item| item.join().expect("client thread panicked"));
             outputs.map(|output| (output.status.success(), output_text(&output))).collect()
         });
-        let won: Vec<&String> =
-            candidates.iter().zip(&outcome).filter(|(_, item)| item.0).map(|(tip, _)| tip).collect();
+        let won: Vec<&String> = candidates
+            .iter()
+            .zip(&outcome)
+            .filter(|(_, item)| item.0)
+            .map(|(tip, _)| tip)
+            .collect();
         assert!(won.len() <= 1, "round {round}: both pushes succeeded: {outcome:?}");
-        let now = git_client_ok(&work_dir, &["ls-remote", "-q", &urls[round % 2], "refs/heads/shared"]);
+        let now =
+            git_client_ok(&work_dir, &["ls-remote", "-q", &urls[round % 2], "refs/heads/shared"]);
         if let Some(won) = won.first() {
             assert!(now.starts_with(*won), "round {round}: {now} is not {won}: {outcome:?}");
             // A quorum has the push by now, and in-sync replicas must never differ.
             let refs = identical_refs(&fleet.replicas("thing"), 2);
             let refs = refs.unwrap_or_else(|why| panic!("round {round}: {why}: {outcome:?}"));
-            assert!(refs.contains(&format!("{won} refs/heads/shared")), "round {round}: {won}: {refs}");
+            assert!(
+                refs.contains(&format!("{won} refs/heads/shared")),
+                "round {round}: {won}: {refs}"
+            );
             tip.clone_from(won);
         } else {
             neither += 1;
@@ -238,12 +294,16 @@ fn at_most_one_conflicting_push_wins() {
     println!("{rounds} rounds, {neither} without a winner");
     assert!(neither * 2 < rounds, "too many rounds had no winner");
     fleet.wait_until_goals_met(crate::takeover::CONVERGENCE_TIMEOUT_SECS);
-    let all: Vec<String> = fleet.replicas("thing").iter().map(|replica| references(&replica.path)).collect();
+    let all: Vec<String> =
+        fleet.replicas("thing").iter().map(|replica| references(&replica.path)).collect();
     assert!(all.windows(2).all(|two| two[0] == two[1]), "{all:#?}");
     assert!(all[0].contains(&format!("{tip} refs/heads/shared")), "{}", all[0]);
     let history = fleet.json(&["why", "thing"]);
     let attempts = history["attempts"].as_array().expect("attempts");
-    assert!(rounds - neither < 21 || attempts.iter().any(|item| item["repair"] == "repack"), "{history}");
+    assert!(
+        rounds - neither < 21 || attempts.iter().any(|item| item["repair"] == "repack"),
+        "{history}"
+    );
 }
 
 /// Returns settings that repack replicas frequently during the pushes.

@@ -38,10 +38,15 @@ fn router_matches_stock_receive_pack() {
         let (expected, actual) = (env.push_to_stock(&prepared), env.push_to_router(&prepared));
         println!("{number:2} {}: git {expected:?}, router {actual:?}", case.name);
         if let Err(why) = compare_reports(&prepared, &expected, &actual) {
-            failures.push(format!("{}: {why}\n  git    {expected:?}\n  router {actual:?}", case.name));
+            failures
+                .push(format!("{}: {why}\n  git    {expected:?}\n  router {actual:?}", case.name));
         }
         let (plain, routed) = (env.references(&env.stock), env.references(Path::new(&env.url)));
-        assert_eq!(plain, routed, "{}: refs differ; git {expected:?}, router {actual:?}", case.name);
+        assert_eq!(
+            plain, routed,
+            "{}: refs differ; git {expected:?}, router {actual:?}",
+            case.name
+        );
     }
     let prepared = EncodedPush::new(&env, CASES.len(), &STRICTER);
     let actual = env.push_to_router(&prepared);
@@ -53,7 +58,11 @@ fn router_matches_stock_receive_pack() {
 
 /// Checks that both reports agree on each command. An unparseable push counts as rejecting every
 /// command.
-fn compare_reports(prepared: &EncodedPush, expected: &PushReport, actual: &PushReport) -> Result<(), String> {
+fn compare_reports(
+    prepared: &EncodedPush,
+    expected: &PushReport,
+    actual: &PushReport,
+) -> Result<(), String> {
     if !prepared.case.capabilities.contains("report-status") {
         return Ok(());
     }
@@ -65,7 +74,8 @@ fn compare_reports(prepared: &EncodedPush, expected: &PushReport, actual: &PushR
                 return Err(format!("{name}: git reports {git:?}, but the router gives no reason"));
             }
             // Pack errors are reported in the unpack status, so per-command messages may differ.
-            (Some(git), Some(ours)) if git == ours || GENERIC_ERRORS.contains(&git) || expected.unpack_failed() => {}
+            (Some(git), Some(ours))
+                if git == ours || GENERIC_ERRORS.contains(&git) || expected.unpack_failed() => {}
             (git, ours) => return Err(format!("{name}: git {git:?}, router {ours:?}")),
         }
     }
@@ -93,14 +103,18 @@ impl EncodedPush {
         let bad = format!("tree {}\nauthor nobody\ncommitter nobody\n\n{number}\n", labels["tree"]);
         labels.insert("bad", env.hash(&["-t", "commit", "--literally"], bad.as_bytes()));
         for (name, label) in pairs(case.seeds, '=') {
-            let command = format!("{} {} {}", labels["0"], labels[label], full_ref_name(number, name));
+            let command =
+                format!("{} {} {}", labels["0"], labels[label], full_ref_name(number, name));
             env.seed(&command);
         }
         let mut commands = Vec::new();
         let (mut names, mut wanted) = (Vec::new(), Vec::new());
         for command in case.commands.split(';').filter(|command| !command.is_empty()) {
             let mut fields = command.splitn(3, ' ');
-            let (old, new) = (fields.next().expect("missing old value"), fields.next().expect("missing new value"));
+            let (old, new) = (
+                fields.next().expect("missing old value"),
+                fields.next().expect("missing new value"),
+            );
             let name = full_ref_name(number, fields.next().expect("missing ref name"));
             if ["N", "P", "S", "bad"].contains(&new) {
                 wanted.push(labels[new].clone());
@@ -110,13 +124,20 @@ impl EncodedPush {
         }
         let body = match case.pack {
             Pack::Raw(body) => body(&labels),
-            _ => [wire::commands(&commands, case.capabilities), env.pack(case.pack, &wanted, &labels)].concat(),
+            _ => [
+                wire::commands(&commands, case.capabilities),
+                env.pack(case.pack, &wanted, &labels),
+            ]
+            .concat(),
         };
         Self { case, names, body }
     }
 }
 
-fn pairs(text: &'static str, separator: char) -> impl Iterator<Item = (&'static str, &'static str)> {
+fn pairs(
+    text: &'static str,
+    separator: char,
+) -> impl Iterator<Item = (&'static str, &'static str)> {
     text.split(',').filter_map(move |pair| pair.split_once(separator))
 }
 
@@ -160,8 +181,11 @@ impl ConformanceEnv {
         env.url = clone_url(up, "thing");
         let (from, to) = (env.source.to_str().expect("text"), env.stock.to_str().expect("text"));
         git(&env.source, &["clone", "-q", "--bare", from, to]);
-        let settings =
-            ["receive.fsckObjects=true", "receive.advertisePushOptions=true", "receive.autogc=false"];
+        let settings = [
+            "receive.fsckObjects=true",
+            "receive.advertisePushOptions=true",
+            "receive.autogc=false",
+        ];
         for setting in settings {
             let (key, value) = setting.split_once('=').expect("expected key=value");
             git(&env.stock, &["config", key, value]);
@@ -172,7 +196,8 @@ impl ConformanceEnv {
     /// Creates a commit with a unique file.
     fn commit(&self, parent: &str, text: &str) -> String {
         let blob = self.hash(&["-t", "blob"], text.as_bytes());
-        let tree = self.git_with_input(&["mktree"], format!("100644 blob {blob}\tfile\n").as_bytes());
+        let tree =
+            self.git_with_input(&["mktree"], format!("100644 blob {blob}\tfile\n").as_bytes());
         let mut arguments = vec!["commit-tree", &tree, "-m", text];
         if !parent.is_empty() {
             arguments.extend(["-p", parent]);
@@ -198,14 +223,25 @@ impl ConformanceEnv {
         let (expected, actual) = (self.receive(&body), wire::post(&self.url, &body));
         for (server, response) in [("git", expected), ("router", actual)] {
             let report = PushReport::read(&response, false);
-            assert!(report.rejection(name).is_none() && report.unpack.is_some(), "{server}: {command}: {report:?}");
+            assert!(
+                report.rejection(name).is_none() && report.unpack.is_some(),
+                "{server}: {command}: {report:?}"
+            );
         }
     }
 
-    fn pack(&self, pack: Pack, wanted: &[String], labels: &BTreeMap<&'static str, String>) -> Vec<u8> {
+    fn pack(
+        &self,
+        pack: Pack,
+        wanted: &[String],
+        labels: &BTreeMap<&'static str, String>,
+    ) -> Vec<u8> {
         let pack_objects = |options: &[&str], input: &str| {
-            let output =
-                git_with_input(&self.source, &[&["pack-objects", "--stdout", "-q"], options].concat(), input.as_bytes());
+            let output = git_with_input(
+                &self.source,
+                &[&["pack-objects", "--stdout", "-q"], options].concat(),
+                input.as_bytes(),
+            );
             assert!(output.status.success(), "{output:?}");
             output.stdout
         };
@@ -241,11 +277,17 @@ impl ConformanceEnv {
     }
 
     fn push_to_stock(&self, prepared: &EncodedPush) -> PushReport {
-        PushReport::read(&self.receive(&prepared.body), prepared.case.capabilities.contains("side-band"))
+        PushReport::read(
+            &self.receive(&prepared.body),
+            prepared.case.capabilities.contains("side-band"),
+        )
     }
 
     fn push_to_router(&self, prepared: &EncodedPush) -> PushReport {
-        PushReport::read(&wire::post(&self.url, &prepared.body), prepared.case.capabilities.contains("side-band"))
+        PushReport::read(
+            &wire::post(&self.url, &prepared.body),
+            prepared.case.capabilities.contains("side-band"),
+        )
     }
 
     fn references(&self, from: &Path) -> String {

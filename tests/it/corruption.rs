@@ -88,9 +88,11 @@ fn corrupt(path: &Path, fault: &str) {
         "flip" => edit(path, |bytes| {
             // In metadata, the worst case is a counter that increases while the file remains valid
             // JSON.
-            let after =
-                |key: &[u8]| Some(bytes.windows(key.len()).position(|found| found == key)? + key.len());
-            let position = after(b"\"version\": ").or_else(|| after(b"\"push\":")).unwrap_or(bytes.len() / 2);
+            let after = |key: &[u8]| {
+                Some(bytes.windows(key.len()).position(|found| found == key)? + key.len())
+            };
+            let position =
+                after(b"\"version\": ").or_else(|| after(b"\"push\":")).unwrap_or(bytes.len() / 2);
             bytes[position] ^= 4;
         }),
         _ => fs::remove_file(path).expect("deleted"),
@@ -117,9 +119,9 @@ fn every_kind_of_file_heals_from_every_kind_of_corruption() {
     let directory = tempfile::tempdir().expect("create directory");
     let mut fleet = start(directory.path());
     let source = small(directory.path(), "source", 2);
-    let cases = FILES
-        .iter()
-        .flat_map(|file| FAULTS.map(|fault| (format!("{file}-{fault}").to_lowercase(), *file, fault)));
+    let cases = FILES.iter().flat_map(|file| {
+        FAULTS.map(|fault| (format!("{file}-{fault}").to_lowercase(), *file, fault))
+    });
     let cases: Vec<_> = cases.collect();
     for (name, ..) in &cases {
         git(
@@ -159,7 +161,8 @@ fn replicas_that_are_corrupt_in_different_objects_are_salvaged() {
     fleet.start_worker();
     wait_until_healthy(&fleet, "project", &references(&source));
     for replica in replicas {
-        let quarantine = replica.path.ancestors().nth(4).expect("missing agent root").join("quarantine");
+        let quarantine =
+            replica.path.ancestors().nth(4).expect("missing agent root").join("quarantine");
         assert!(fs::read_dir(quarantine).expect("read quarantine").count() > 0, "{replica:?}");
     }
 }

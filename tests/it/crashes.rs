@@ -26,17 +26,23 @@ fn dead_fileserver_is_replaced_after_grace_period() {
         let replica_count = up.replicas("r0").len();
         // A slow response may reflect the state after the grace period.
         let is_late = died.elapsed() > Duration::from_secs(18);
-        assert!(replica_count == 3 || is_late, "re-replicated within the grace period: {replica_count} replicas");
+        assert!(
+            replica_count == 3 || is_late,
+            "re-replicated within the grace period: {replica_count} replicas"
+        );
         std::thread::sleep(Duration::from_millis(500));
     }
     wait_until("every repository has three replicas on other fileservers", secs(90), || {
         let live_count = |name: &String| {
             up.replicas(name)
                 .iter()
-                .filter(|replica| replica.fileserver != victim && replica.state == "live" && replica.in_sync)
+                .filter(|replica| {
+                    replica.fileserver != victim && replica.state == "live" && replica.in_sync
+                })
                 .count()
         };
-        let under_replicated: Vec<_> = (0..6).map(|n| format!("r{n}")).filter(|name| live_count(name) < 3).collect();
+        let under_replicated: Vec<_> =
+            (0..6).map(|n| format!("r{n}")).filter(|name| live_count(name) < 3).collect();
         if under_replicated.is_empty() { Ok(()) } else { Err(format!("{under_replicated:?}")) }
     });
     let before = up.replicas("r0").len();
@@ -48,7 +54,9 @@ fn dead_fileserver_is_replaced_after_grace_period() {
     wait_until("the fileserver is countable again", secs(30), || {
         let listed = up.json(&["fileserver", "list"]);
         let all = listed["fileservers"].as_array().expect("fileservers");
-        if all.iter().any(|fileserver| fileserver["name"] == victim.as_str() && fileserver["counts"] == true) {
+        if all.iter().any(|fileserver| {
+            fileserver["name"] == victim.as_str() && fileserver["counts_for_replication"] == true
+        }) {
             Ok(())
         } else {
             Err(format!("{listed:#}"))
@@ -81,8 +89,10 @@ fn children(up: &mut LocalFleet) -> Vec<i32> {
 }
 
 fn all_exited(all: &[i32]) -> Result<(), String> {
-    let alive: Vec<_> =
-        all.iter().filter(|pid| std::path::Path::new(&format!("/proc/{pid}/exe")).exists()).collect();
+    let alive: Vec<_> = all
+        .iter()
+        .filter(|pid| std::path::Path::new(&format!("/proc/{pid}/exe")).exists())
+        .collect();
     if alive.is_empty() { Ok(()) } else { Err(format!("{alive:?}")) }
 }
 
@@ -114,7 +124,8 @@ fn wait_for_health(up: &LocalFleet, name: &str, health: &str, timeout: Duration)
     wait_until(&format!("{name} is {health}"), timeout, || {
         let listed = up.json(&["fileserver", "list"]);
         let all = listed["fileservers"].as_array().expect("fileservers");
-        if all.iter().any(|fileserver| fileserver["name"] == name && fileserver["health"] == health) {
+        if all.iter().any(|fileserver| fileserver["name"] == name && fileserver["health"] == health)
+        {
             Ok(())
         } else {
             Err(format!("{listed:#}"))

@@ -23,7 +23,10 @@ fn client_operations_match_stock_git_over_http() {
     let stock = HttpBackend::start(&up.sources());
     up.run_ok(&["repo", "create", "probe"]);
     let router = clone_url(&up, "probe");
-    compare_all(&up, &Transport { stock: &stock.url, router: router.trim_end_matches("/probe.git") });
+    compare_all(
+        &up,
+        &Transport { stock: &stock.url, router: router.trim_end_matches("/probe.git") },
+    );
 }
 
 /// Base URLs of the two servers. The stock server serves [`LocalFleet::sources`].
@@ -58,7 +61,9 @@ struct Outcome {
 
 fn parse(table: &str) -> Vec<Operation<'_>> {
     let (mut fixture, mut operations) = ("", Vec::new());
-    for (row, line) in table.lines().zip(1..).filter(|(row, _)| !row.is_empty() && !row.starts_with('#')) {
+    for (row, line) in
+        table.lines().zip(1..).filter(|(row, _)| !row.is_empty() && !row.starts_with('#'))
+    {
         if let Some(section) = row.strip_prefix('[') {
             fixture = section.trim_end_matches(']');
             continue;
@@ -108,11 +113,15 @@ fn compare(
     operation: &Operation<'_>,
 ) -> Result<(), String> {
     let writes = operation.script.contains("push");
-    let name = if writes { format!("row-{}", operation.line) } else { operation.fixture.to_owned() };
+    let name =
+        if writes { format!("row-{}", operation.line) } else { operation.fixture.to_owned() };
     let repository = up.sources().join(format!("{name}.git"));
     if !repository.exists() {
-        let copied =
-            Command::new("cp").arg("-R").arg(fixtures.join(operation.fixture)).arg(&repository).status();
+        let copied = Command::new("cp")
+            .arg("-R")
+            .arg(fixtures.join(operation.fixture))
+            .arg(&repository)
+            .status();
         assert!(copied.unwrap().success());
         up.run_ok(&["repo", "import", repository.to_str().unwrap()]);
     }
@@ -120,16 +129,22 @@ fn compare(
     let [stock, router] = [transport.stock, transport.router]
         .map(|base| run(operation.script, fixtures, &format!("{base}/{name}.git")));
     let same = stock.code == router.code && stock.stdout == router.stdout;
-    let fails_with =
-        |outcome: &Outcome, message: &str| outcome.code != Some(0) && outcome.stderr.contains(message);
+    let fails_with = |outcome: &Outcome, message: &str| {
+        outcome.code != Some(0) && outcome.stderr.contains(message)
+    };
     let as_expected = match operation.expected {
         Expected::Success => same && stock.code == Some(0),
-        Expected::Failure(message) => same && fails_with(&stock, message) && fails_with(&router, message),
+        Expected::Failure(message) => {
+            same && fails_with(&stock, message) && fails_with(&router, message)
+        }
         Expected::Same => same,
         Expected::Limit(message) => stock.code == Some(0) && fails_with(&router, message),
     };
     if !as_expected {
-        return Err(format!("expected {:?}\nstock: {stock:?}\nrouter: {router:?}", operation.expected));
+        return Err(format!(
+            "expected {:?}\nstock: {stock:?}\nrouter: {router:?}",
+            operation.expected
+        ));
     }
     if writes {
         let is_limit = matches!(operation.expected, Expected::Limit(_));
@@ -138,7 +153,9 @@ fn compare(
         if actual != expected {
             return Err(format!("expected refs:\n{expected}\nreplica refs:\n{actual}"));
         }
-        if let Some(replica) = up.replicas(&name).iter().find(|replica| replica.path.join("shallow").exists()) {
+        if let Some(replica) =
+            up.replicas(&name).iter().find(|replica| replica.path.join("shallow").exists())
+        {
             return Err(format!("the replica on {} became shallow", replica.fileserver));
         }
     }
@@ -157,12 +174,19 @@ fn run(script: &str, fixtures: &Path, url: &str) -> Outcome {
         .output()
         .expect("run bash");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).replace(url, "$URL");
-    Outcome { code: output.status.code(), stdout: text(&output.stdout), stderr: text(&output.stderr) }
+    Outcome {
+        code: output.status.code(),
+        stdout: text(&output.stdout),
+        stderr: text(&output.stderr),
+    }
 }
 
 /// Builds a command that ignores the user's locale, proxies and git configuration.
 fn isolated(program: &str) -> Command {
     let mut command = Command::new(program);
-    command.env_clear().env("PATH", std::env::var_os("PATH").unwrap()).env("GIT_CONFIG_NOSYSTEM", "1");
+    command
+        .env_clear()
+        .env("PATH", std::env::var_os("PATH").unwrap())
+        .env("GIT_CONFIG_NOSYSTEM", "1");
     command
 }

@@ -6,7 +6,7 @@ use crate::removal::evaluate_until_met;
 use crate::support::engine::{TestDatabase, postgres_server};
 use crate::support::fleet::TestFleet;
 use crate::support::source::{git, heavy, references, small};
-use crate::support::up::{LocalFleet, check_healthy, assert_healthy};
+use crate::support::up::{LocalFleet, assert_healthy, check_healthy};
 use crate::support::{secs, wait_until};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -40,7 +40,7 @@ fn inventory(fleet: &TestFleet, url: &str, arguments: &[&str]) -> (Option<i32>, 
     let output = crate::support::process::trued()
         .arg("inventory")
         .args(arguments)
-        .args(["--database-url", url, "--enrolment"])
+        .args(["--database-url", url, "--credentials"])
         .arg(credentials)
         .output()
         .expect("run trued");
@@ -51,9 +51,13 @@ fn inventory(fleet: &TestFleet, url: &str, arguments: &[&str]) -> (Option<i32>, 
 fn rows(fleet: &TestFleet, names: &[String]) -> Vec<String> {
     let rows = names.iter().map(|name| {
         let shown = fleet.json(&["repo", "show", name]);
-        let mut on: Vec<String> = fleet.replicas(name).iter().map(|replica| replica.fileserver.clone()).collect();
+        let mut on: Vec<String> =
+            fleet.replicas(name).iter().map(|replica| replica.fileserver.clone()).collect();
         on.sort();
-        format!("{} {} {} {} {on:?}", shown["id"], shown["name"], shown["checksum"], shown["version"])
+        format!(
+            "{} {} {} {} {on:?}",
+            shown["id"], shown["name"], shown["checksum"], shown["version"]
+        )
     });
     rows.collect()
 }
@@ -75,13 +79,13 @@ fn database_is_rebuilt_without_changing_disks() {
     fleet.wait_until_goals_met(90);
     let (code, printed) = inventory(&fleet, &engine.url, &["verify"]);
     assert_eq!(code, Some(0), "{printed}");
-    assert!(printed.contains("36 copies compared on 6 fileservers, 0 differ"), "{printed}");
+    assert!(printed.contains("36 replicas compared on 6 fileservers, 0 differ"), "{printed}");
     let before = rows(&fleet, &names);
 
     fleet.workers[0].kill();
     fleet.controller.as_mut().expect("running").kill();
     let snapshot = snapshot_disks(&fleet, AGENTS);
-    let rebuilt_url = format!("sqlite:{}", directory.path().join("anew.sqlite").display());
+    let rebuilt_url = format!("sqlite:{}", directory.path().join("rebuilt.sqlite").display());
     let key = directory.path().join("fs-1.json");
     let mut args = vec!["import".to_owned(), "--key-from".to_owned(), key.display().to_string()];
     for n in 1..=AGENTS {
@@ -91,15 +95,17 @@ fn database_is_rebuilt_without_changing_disks() {
     let mut args: Vec<&str> = args.iter().map(String::as_str).collect();
     args.push("--dry-run");
     let (code, printed) = inventory(&fleet, &rebuilt_url, &args);
-    assert!(code == Some(0) && printed.contains("12 would be made"), "{printed}");
+    assert!(code == Some(0) && printed.contains("12 would be restored"), "{printed}");
     args.pop();
     let (code, printed) = inventory(&fleet, &rebuilt_url, &args);
     assert!(
-        code == Some(0) && printed.contains("12 made") && printed.contains("36 made, 36 of them in sync"),
+        code == Some(0)
+            && printed.contains("12 restored")
+            && printed.contains("36 restored, 36 of them in sync"),
         "{printed}"
     );
     let (code, printed) = inventory(&fleet, &rebuilt_url, &args);
-    assert!(code == Some(0) && printed.contains("0 made, 12 known already"), "{printed}");
+    assert!(code == Some(0) && printed.contains("0 restored, 12 already known"), "{printed}");
     assert!(snapshot == snapshot_disks(&fleet, AGENTS), "the import must not change any disk");
 
     fleet.database_url = rebuilt_url.clone();
@@ -114,7 +120,11 @@ fn database_is_rebuilt_without_changing_disks() {
         }
     });
     fleet.wait_until_goals_met(90);
-    assert_eq!(rows(&fleet, &names), before, "every repository, checksum and placement should be restored");
+    assert_eq!(
+        rows(&fleet, &names),
+        before,
+        "every repository, checksum and placement should be restored"
+    );
     for name in &names {
         assert_healthy(&fleet.replicas(name), &sources.join(name), 3);
     }
@@ -123,12 +133,15 @@ fn database_is_rebuilt_without_changing_disks() {
     fleet.run_ok(&["repo", "import", more.to_str().expect("text")]);
     assert!(fleet.json(&["repo", "show", "more"])["id"].as_i64() > Some(12));
     std::fs::remove_dir_all(&fleet.replicas("r3")[0].path).expect("removed");
-    wait_until("the replica is repaired", secs(90), || check_healthy(&fleet.replicas("r3"), &sources.join("r3")));
+    wait_until("the replica is repaired", secs(90), || {
+        check_healthy(&fleet.replicas("r3"), &sources.join("r3"))
+    });
     // Stop the worker so that it cannot repair the replica before verification.
     fleet.workers[1].kill();
     let replica = fleet.replicas("r4").remove(0);
     git(&replica.path, &["update-ref", "-d", "refs/tags/v1"]);
-    let (code, printed) = inventory(&fleet, &rebuilt_url, &["verify", "--fileserver", &replica.fileserver]);
+    let (code, printed) =
+        inventory(&fleet, &rebuilt_url, &["verify", "--fileserver", &replica.fileserver]);
     assert!(code == Some(3) && printed.contains("checksum"), "{printed}");
 }
 
@@ -142,12 +155,21 @@ fn removed_repositories_stay_removed_when_the_database_is_rebuilt() {
         fleet.run_ok(&["repo", "remove", name, "--yes", "--reason", "test"]);
     }
     fleet.run_ok(&["repo", "create", "late"]);
-    let replica = fleet.replicas("late").into_iter().find(|candidate| candidate.fileserver == "fs-1").expect("no replica on fs-1");
+    let replica = fleet
+        .replicas("late")
+        .into_iter()
+        .find(|candidate| candidate.fileserver == "fs-1")
+        .expect("no replica on fs-1");
     fleet.agents[0].kill();
     fleet.run_ok(&["repo", "remove", "late", "--yes", "--reason", "test"]);
     fleet.restart_agent(1);
     wait_until("the marker reaches the fileserver that was down", secs(60), || {
-        replica.path.with_extension("removal").metadata().map(drop).map_err(|error| error.to_string())
+        replica
+            .path
+            .with_extension("removal")
+            .metadata()
+            .map(drop)
+            .map_err(|error| error.to_string())
     });
     fleet.run_ok(&["repo", "create", "dup"]);
     fleet.run_ok(&["repo", "undelete", "undeleted"]);
@@ -163,7 +185,8 @@ fn removed_repositories_stay_removed_when_the_database_is_rebuilt() {
 
     fleet.database_url = format!("sqlite:{}", directory.path().join("rebuilt.sqlite").display());
     let key = format!("--key-from={}", directory.path().join("fs-1.json").display());
-    let [a, b, c] = [1, 2, 3].map(|n| format!("--fileserver=fs-{n}=rack-{n}@http://{}", fleet.address(n)));
+    let [a, b, c] =
+        [1, 2, 3].map(|n| format!("--fileserver=fs-{n}=rack-{n}@http://{}", fleet.address(n)));
     let (code, output) = inventory(&fleet, &fleet.database_url, &["import", &key, &a, &b, &c]);
     assert!(code == Some(0) && output.contains("stays removed"), "{output}");
     fleet.start_controller();
@@ -225,9 +248,15 @@ fn scrub_finds_empty_object_and_replica_is_rebuilt() {
         }
     });
     let history = up.run_ok(&["why", "torn"]);
-    assert!(history.contains("is empty") || history.contains("damaged"), "the history should include Git's error:\n{history}");
+    assert!(
+        history.contains("is empty") || history.contains("corrupt: "),
+        "the history should include Git's error:\n{history}"
+    );
     let root = replica.path.ancestors().nth(4).expect("missing agent root");
-    assert!(std::fs::read_dir(root.join("quarantine")).expect("it").count() > 0, "the corrupt replica should be quarantined");
+    assert!(
+        std::fs::read_dir(root.join("quarantine")).expect("read quarantine").count() > 0,
+        "the corrupt replica should be quarantined"
+    );
 }
 
 #[test]
@@ -259,19 +288,23 @@ fn stale_locks_are_removed_and_replica_is_resynced() {
     evaluate_until_met(&fleet);
     let replica = fleet.replicas("locked").remove(1);
     git(&replica.path, &["update-ref", "-d", "refs/tags/v3"]);
-    let locks = ["refs/tags/v3.lock", "packed-refs.lock", "config.lock", "objects/info/commit-graph.lock"];
+    let locks =
+        ["refs/tags/v3.lock", "packed-refs.lock", "config.lock", "objects/info/commit-graph.lock"];
     for lock in locks {
         let path = replica.path.join(lock);
-        std::fs::create_dir_all(path.parent().expect("missing parent directory")).expect("create directory");
+        std::fs::create_dir_all(path.parent().expect("missing parent directory"))
+            .expect("create directory");
         std::fs::write(path, "").expect("written");
     }
-    wait_until("the replica is repaired", secs(120), || check_healthy(&fleet.replicas("locked"), &source));
+    wait_until("the replica is repaired", secs(120), || {
+        check_healthy(&fleet.replicas("locked"), &source)
+    });
     assert!(locks.iter().all(|lock| !replica.path.join(lock).exists()));
     wait_until("the removed locks appear in metrics", secs(60), || {
         let metrics = metrics(&fleet);
-        let counted = metrics
-            .lines()
-            .any(|line| line.starts_with("trued_fileserver_locks_removed{") && !line.ends_with(" 0"));
+        let counted = metrics.lines().any(|line| {
+            line.starts_with("trued_fileserver_locks_removed{") && !line.ends_with(" 0")
+        });
         if counted { Ok(()) } else { Err(metrics) }
     });
 }
@@ -294,7 +327,7 @@ fn import_retries_on_other_disks_after_running_out_of_space() {
         let rejected = fleet.run(&args);
         let stderr = String::from_utf8_lossy(&rejected.stderr);
         assert_eq!(rejected.status.code(), Some(1), "{stderr}");
-        assert!(stderr.contains("0 of 3 copies were made"), "{stderr}");
+        assert!(stderr.contains("0 of 3 replicas were created"), "{stderr}");
         for n in 4..=6 {
             fleet.add_agent_in(n, n, "100GiB".to_owned());
         }
@@ -318,12 +351,16 @@ fn partial_import_restarts_when_source_changes() {
     // Block publishing by putting a file at the first repository's path.
     let blocker = |n: usize| directory.path().join(format!("fs-{n}/repositories/00/01/1.git"));
     for n in [2, 3] {
-        std::fs::create_dir_all(blocker(n).parent().expect("missing parent directory")).expect("made");
+        std::fs::create_dir_all(blocker(n).parent().expect("missing parent directory"))
+            .expect("made");
         std::fs::write(blocker(n), "").expect("written");
     }
     let rejected = fleet.run(&args);
     let stderr = String::from_utf8_lossy(&rejected.stderr);
-    assert!(!rejected.status.success() && stderr.contains("1 of 3 copies were made"), "{stderr}");
+    assert!(
+        !rejected.status.success() && stderr.contains("1 of 3 replicas were created"),
+        "{stderr}"
+    );
     std::fs::remove_file(blocker(2)).expect("removed");
     git(&source, &["commit", "-q", "--allow-empty", "-m", "later"]);
     fleet.run_ok(&args);

@@ -5,7 +5,7 @@ use crate::commands::assert_documented;
 use crate::router::{clone_url, git_client_ok};
 use crate::support::process::{Process, signal, trued};
 use crate::support::source::{heavy, small};
-use crate::support::up::{ReplicaInfo, LocalFleet, assert_healthy};
+use crate::support::up::{LocalFleet, ReplicaInfo, assert_healthy};
 use crate::support::{scaled_timeout, secs, wait_until};
 use serde_json::Value;
 use std::io::{Read as _, Write as _};
@@ -15,7 +15,7 @@ use std::process::{Command, Output, Stdio};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
-use trued_model::grant::{Action, Endpoint, Credentials, GRANT_HEADER, Grant};
+use trued_model::grant::{Action, Credentials, Endpoint, GRANT_HEADER, Grant};
 use trued_model::id::RepositoryId;
 
 const REPOSITORIES: usize = 6;
@@ -35,19 +35,25 @@ struct DirectReader {
 }
 
 fn reader(up: &LocalFleet, name: &str, fileserver: &str) -> DirectReader {
-    let text = std::fs::read_to_string(up.data().join("keys/worker.json")).expect("read credentials file");
+    let text =
+        std::fs::read_to_string(up.data().join("keys/worker.json")).expect("read credentials file");
     let credentials: Credentials = serde_json::from_str(&text).expect("parse credentials file");
-    let ports: Value =
-        serde_json::from_str(&std::fs::read_to_string(up.data().join("ports.json")).expect("ports"))
-            .expect("JSON");
-    let port = u16::try_from(ports[fileserver].as_u64().expect("missing port")).expect("port out of range");
+    let ports: Value = serde_json::from_str(
+        &std::fs::read_to_string(up.data().join("ports.json")).expect("ports"),
+    )
+    .expect("JSON");
+    let port = u16::try_from(ports[fileserver].as_u64().expect("missing port"))
+        .expect("port out of range");
     let id = up.json(&["repo", "show", name])["id"].as_i64().expect("missing id");
     let grant = Grant {
         fleet: credentials.fleet.clone(),
         component: credentials.component.id.clone(),
         action: Action::Read,
         repository: Some(RepositoryId(id)),
-        destination: Endpoint { name: fileserver.to_owned(), url: format!("http://127.0.0.1:{port}") },
+        destination: Endpoint {
+            name: fileserver.to_owned(),
+            url: format!("http://127.0.0.1:{port}"),
+        },
         source: None,
         epoch: None,
         expires_at: trued_runtime::clock::now() + 600_000,
@@ -83,7 +89,8 @@ impl DirectReader {
         write!(
             stream,
             "POST {}/git-upload-pack HTTP/1.1\r\nhost: x\r\n{GRANT_HEADER}: {}\r\n\
-             content-type: application/x-git-upload-pack-request\r\ncontent-length: {}\r\n\r\n{body}",
+             content-type: application/x-git-upload-pack-request\r\ncontent-length: {}\r\n\r\n\
+             {body}",
             self.path,
             self.grant,
             body.len()
@@ -95,7 +102,8 @@ impl DirectReader {
         let (stop, stopped) = mpsc::channel::<()>();
         let mut buffer = vec![0; 64 << 10];
         let reading = std::thread::spawn(move || {
-            while stopped.recv_timeout(Duration::from_millis(500)) == Err(RecvTimeoutError::Timeout) {
+            while stopped.recv_timeout(Duration::from_millis(500)) == Err(RecvTimeoutError::Timeout)
+            {
                 if stream.read(&mut buffer).unwrap_or(0) == 0 {
                     break;
                 }
@@ -108,7 +116,8 @@ impl DirectReader {
 /// Connects with a small receive buffer. With default buffers, a slow reader appears stalled for
 /// many seconds.
 fn small_window(port: u16) -> TcpStream {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("build runtime");
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_all().build().expect("build runtime");
     let connected = runtime.block_on(async {
         let socket = tokio::net::TcpSocket::new_v4()?;
         socket.set_recv_buffer_size(64 << 10)?;
@@ -140,13 +149,16 @@ fn spawn_command(up: &LocalFleet, arguments: &[&str]) -> Process {
 }
 
 fn replica_count(up: &LocalFleet, fileserver: &str) -> i64 {
-    up.json(&["fileserver", "show", fileserver])["replicas"].as_i64().expect("missing replica count")
+    up.json(&["fileserver", "show", fileserver])["replicas"]
+        .as_i64()
+        .expect("missing replica count")
 }
 
 /// Lists the replica directories on a fileserver's disk, ignoring the database.
 fn replicas_on_disk(up: &LocalFleet, fileserver: &str) -> Vec<PathBuf> {
-    let list_dir =
-        |target: PathBuf| std::fs::read_dir(target).into_iter().flatten().flatten().map(|entry| entry.path());
+    let list_dir = |target: PathBuf| {
+        std::fs::read_dir(target).into_iter().flatten().flatten().map(|entry| entry.path())
+    };
     let root = up.data().join("fileservers").join(fileserver);
     let replicas = list_dir(root.join("repositories")).flat_map(list_dir).flat_map(list_dir);
     replicas.filter(|path| path.extension().is_some_and(|extension| extension == "git")).collect()
@@ -154,32 +166,44 @@ fn replicas_on_disk(up: &LocalFleet, fileserver: &str) -> Vec<PathBuf> {
 
 /// Waits for the given number of further heartbeats from a fileserver.
 fn wait_for_heartbeats(up: &LocalFleet, fileserver: &str, times: usize) {
-    let last_seen = || up.json(&["fileserver", "show", fileserver])["seen_at"].as_i64().expect("missing seen_at");
+    let last_seen = || {
+        up.json(&["fileserver", "show", fileserver])["seen_at"].as_i64().expect("missing seen_at")
+    };
     for _ in 0..times {
         let last = last_seen();
-        wait_until("another heartbeat arrives", secs(60), || if last_seen() > last { Ok(()) } else { Err(last.to_string()) });
+        wait_until("another heartbeat arrives", secs(60), || {
+            if last_seen() > last { Ok(()) } else { Err(last.to_string()) }
+        });
     }
 }
 
 fn live_elsewhere(replicas: &[ReplicaInfo], excluded: &[&str]) -> usize {
     replicas
         .iter()
-        .filter(|replica| replica.state == "live" && replica.in_sync && !excluded.contains(&replica.fileserver.as_str()))
+        .filter(|replica| {
+            replica.state == "live"
+                && replica.in_sync
+                && !excluded.contains(&replica.fileserver.as_str())
+        })
         .count()
 }
 
-// Case 7: an impossible drain is rejected immediately, with the numbers, and changes nothing.
+// An impossible drain is rejected immediately, with the numbers, and changes nothing.
 #[test]
 fn impossible_drain_is_rejected_immediately() {
     let up = LocalFleet::start(&["--fileservers", "3"]);
     import_repositories(&up);
     for extra in [&["--dry-run"][..], &["--watch"], &[]] {
         let started = Instant::now();
-        let output = up.run(&[&["fileserver", "evacuate", "fs-1", "--reason", "old"], extra].concat());
+        let output =
+            up.run(&[&["fileserver", "evacuate", "fs-1", "--reason", "old"], extra].concat());
         let took = started.elapsed();
         let printed = String::from_utf8_lossy(&output.stderr).into_owned();
         assert_eq!(output.status.code(), Some(4), "{printed}");
-        assert!(printed.contains("needs 3 others, has 2") && took < scaled_timeout(secs(2)), "{took:?}: {printed}");
+        assert!(
+            printed.contains("needs 3 other fileservers, has 2") && took < scaled_timeout(secs(2)),
+            "{took:?}: {printed}"
+        );
     }
     assert_eq!(up.json(&["fileserver", "show", "fs-1"])["intent"], "serve");
     let retire = up.run(&["fileserver", "retire", "fs-1"]);
@@ -190,7 +214,7 @@ fn impossible_drain_is_rejected_immediately() {
     assert_eq!(lost.status.code(), Some(4), "lost must fail while the fileserver responds");
 }
 
-// Cases 8 and 17: two concurrent drains during clones. Leaving replicas serve as sources, and a
+// Two concurrent drains during clones. Leaving replicas serve as sources, and a
 // drain ends only when no process remains.
 #[test]
 fn concurrent_drains_wait_for_running_clones() {
@@ -202,26 +226,39 @@ fn concurrent_drains_wait_for_running_clones() {
     let lone = small(&up.sources(), "lone", 3);
     up.run_ok(&["repo", "import", "--replicas", "1", lone.to_str().expect("text")]);
     let first = up.replicas("heavy")[0].fileserver.clone();
-    let mut others = up.replicas("lone").into_iter().chain(up.replicas("r0")).map(|replica| replica.fileserver);
+    let mut others =
+        up.replicas("lone").into_iter().chain(up.replicas("r0")).map(|replica| replica.fileserver);
     let second = others.find(|name| *name != first).expect("another");
-    assert!(!replicas_on_disk(&up, &first).is_empty() && !replicas_on_disk(&up, &second).is_empty());
+    assert!(
+        !replicas_on_disk(&up, &first).is_empty() && !replicas_on_disk(&up, &second).is_empty()
+    );
     let tip = crate::support::source::git(&source, &["rev-parse", "HEAD"]);
     let slow_clone = reader(&up, "heavy", &first).start_slow_clone(&tip);
 
-    let mut watch = spawn_command(&up, &["fileserver", "evacuate", &first, &second, "--watch", "--timeout", "180s"]);
+    let mut watch = spawn_command(
+        &up,
+        &["fileserver", "evacuate", &first, &second, "--watch", "--timeout", "180s"],
+    );
     let clones = up.directory.path().join("clones");
     let mut successful_clones = 0;
     wait_until("both fileservers are empty", secs(150), || {
         // Clone from a current replica. It may be removed between the lookup and the clone.
-        if let Some(replica) = up.replicas("r1").into_iter().find(|replica| replica.state != "creating") {
+        if let Some(replica) =
+            up.replicas("r1").into_iter().find(|replica| replica.state != "creating")
+        {
             let target = clones.join(successful_clones.to_string());
-            successful_clones += usize::from(reader(&up, "r1", &replica.fileserver).clone_to(&target).status.success());
+            successful_clones += usize::from(
+                reader(&up, "r1", &replica.fileserver).clone_to(&target).status.success(),
+            );
         }
-        let wanted = (0..REPOSITORIES).map(|n| (format!("r{n}"), 3));
-        for (name, wanted) in wanted.chain([("heavy".to_owned(), 3), ("lone".to_owned(), 1)]) {
-            let healthy =
-                up.replicas(&name).iter().filter(|replica| replica.in_sync && replica.state != "creating").count();
-            assert!(healthy >= wanted, "{name} has only {healthy} healthy replicas");
+        let factors = (0..REPOSITORIES).map(|n| (format!("r{n}"), 3));
+        for (name, factor) in factors.chain([("heavy".to_owned(), 3), ("lone".to_owned(), 1)]) {
+            let healthy = up
+                .replicas(&name)
+                .iter()
+                .filter(|replica| replica.in_sync && replica.state != "creating")
+                .count();
+            assert!(healthy >= factor, "{name} has only {healthy} healthy replicas");
         }
         let left = replica_count(&up, &first) + replica_count(&up, &second);
         if left == 0 { Ok(()) } else { Err(format!("{left} left\n{}", watch.logs())) }
@@ -234,27 +271,36 @@ fn concurrent_drains_wait_for_running_clones() {
     assert!(!watch.has_exited(), "the drain ended while git was still running: {}", watch.logs());
     drop(slow_clone);
     assert_eq!(watch.wait_for_exit(secs(60)), Some(0), "{}", watch.logs());
-    assert!(watch.logs().contains(&format!("{first}  empty, nothing runs there")), "{}", watch.logs());
+    assert!(
+        watch.logs().contains(&format!("{first}  empty, no running processes")),
+        "{}",
+        watch.logs()
+    );
     for name in (0..REPOSITORIES).map(|n| format!("r{n}")) {
         assert_eq!(live_elsewhere(&up.replicas(&name), &[&first, &second]), 3);
     }
     assert_healthy(&up.replicas("lone"), &lone, 1);
     for name in [&first, &second] {
-        assert_eq!(replicas_on_disk(&up, name), Vec::<PathBuf>::new(), "{name} should have no replicas on disk");
+        assert_eq!(
+            replicas_on_disk(&up, name),
+            Vec::<PathBuf>::new(),
+            "{name} should have no replicas on disk"
+        );
     }
     up.run_ok(&["fileserver", "retire", &first, "--reason", "sold"]);
     assert_eq!(up.json(&["fileserver", "show", &first])["intent"], "retire");
 }
 
-// Cases 9, 17 and 18: each blocked repository is reported and does not block the others. The
+// Each blocked repository is reported and does not block the others. The
 // timeout is honoured and the drain can be cancelled.
 #[test]
 fn blocked_drain_reports_cause_and_can_be_cancelled() {
     let mut up = LocalFleet::start(&["--fileservers", "4", "--no-respawn", "--grace", "1h"]);
     import_repositories(&up);
-    let mut holders: Vec<String> = up.replicas("r0").into_iter().map(|replica| replica.fileserver).collect();
+    let mut holders: Vec<String> =
+        up.replicas("r0").into_iter().map(|replica| replica.fileserver).collect();
     // Unlike r0, this repository has other possible destinations.
-    up.run_ok(&["repo", "create", "pair", "--wanted", "2"]);
+    up.run_ok(&["repo", "create", "pair", "--replicas", "2"]);
     let has_replicas = |up: &LocalFleet, excluded: &[&str]| {
         let replicas = up.replicas("pair");
         if live_elsewhere(&replicas, excluded) == 2 { Ok(()) } else { Err(format!("{replicas:?}")) }
@@ -262,8 +308,10 @@ fn blocked_drain_reports_cause_and_can_be_cancelled() {
     wait_until("the repository has its replicas", secs(60), || has_replicas(&up, &[]));
     let pair = up.replicas("pair");
     holders.sort_by_key(|name| pair.iter().all(|replica| replica.fileserver != *name));
-    let target =
-        (1..=4).map(|n| format!("fs-{n}")).find(|name| !holders.contains(name)).expect("every fileserver has r0");
+    let target = (1..=4)
+        .map(|n| format!("fs-{n}"))
+        .find(|name| !holders.contains(name))
+        .expect("every fileserver has r0");
     let stopped = agent(up.process().pid(), &target);
     // Pass the feasibility check while r0's only possible destination is stopped but still
     // considered online.
@@ -279,14 +327,19 @@ fn blocked_drain_reports_cause_and_can_be_cancelled() {
     });
     let started = Instant::now();
     let output = up.run(&["fileserver", "evacuate", &holders[0], "--watch", "--timeout", "40s"]);
-    let printed =
-        String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
+    let printed = String::from_utf8_lossy(&output.stdout).into_owned()
+        + &String::from_utf8_lossy(&output.stderr);
     let rejected_again = output.status.code() == Some(4);
     assert!(!rejected_again, "a running drain must not be rechecked: {printed}");
     assert_eq!(output.status.code(), Some(6), "{printed}");
     assert!(started.elapsed() < scaled_timeout(secs(60)));
-    assert!(printed.contains("in the way: repository r0: no fileserver may take the copy"), "{printed}");
-    wait_until("the unblocked repository is moved", secs(120), || has_replicas(&up, &[&holders[0]]));
+    assert!(
+        printed.contains("blocked by repository r0: no fileserver is eligible for the replica"),
+        "{printed}"
+    );
+    wait_until("the unblocked repository is moved", secs(120), || {
+        has_replicas(&up, &[&holders[0]])
+    });
     up.run_ok(&["fileserver", "serve", &holders[0], "--reason", "changed my mind"]);
     signal(stopped, "CONT");
     up.wait_until_goals_met(120);
@@ -311,7 +364,8 @@ fn agent(up: i32, name: &str) -> i32 {
 fn wait_until_reads_need_no_failover(up: &LocalFleet) {
     let failovers = || {
         let metrics = up.metrics();
-        let count = metrics.lines().find(|line| line.starts_with("trued_router_reads_saved_total"));
+        let count =
+            metrics.lines().find(|line| line.starts_with("trued_router_read_failovers_total"));
         count.expect("missing metric").to_owned()
     };
     let urls: Vec<String> = (0..REPOSITORIES).map(|n| clone_url(up, &format!("r{n}"))).collect();
@@ -324,7 +378,7 @@ fn wait_until_reads_need_no_failover(up: &LocalFleet) {
     });
 }
 
-// Case 2: after a disk replacement, reads go elsewhere. Replicas are rebuilt only after an operator
+// After a disk replacement, reads go elsewhere. Replicas are rebuilt only after an operator
 // confirms it.
 #[test]
 fn empty_disk_is_rebuilt_only_after_confirmation() {
@@ -344,22 +398,30 @@ fn empty_disk_is_rebuilt_only_after_confirmation() {
     wait_until("the empty disk is detected", secs(60), || {
         let status = up.json(&["status"]);
         let codes = status["health"]["codes"].as_array().expect("codes");
-        if codes.iter().any(|code| code == "FILESERVER_EMPTY") { Ok(()) } else { Err(format!("{codes:?}")) }
+        if codes.iter().any(|code| code == "FILESERVER_EMPTY") {
+            Ok(())
+        } else {
+            Err(format!("{codes:?}"))
+        }
     });
     wait_until_reads_need_no_failover(&up);
     assert_eq!(replica_count(&up, &victim), before, "replica rows must be kept");
-    assert!(replicas_on_disk(&up, &victim).is_empty(), "nothing may be rebuilt before confirmation");
+    assert!(
+        replicas_on_disk(&up, &victim).is_empty(),
+        "nothing may be rebuilt before confirmation"
+    );
     let unconfirmed = up.run(&["fileserver", "accept-empty", &victim]);
     assert_eq!(unconfirmed.status.code(), Some(2), "accept-empty must require confirmation");
-    let accepted = up.json(&["fileserver", "accept-empty", &victim, "--yes", "--reason", "a new disk"]);
+    let accepted =
+        up.json(&["fileserver", "accept-empty", &victim, "--yes", "--reason", "a new disk"]);
     assert_documented("fileserver accept-empty", &accepted);
     wait_until("every replica is on the new disk", secs(120), || {
         let missing: Vec<_> = (0..REPOSITORIES)
             .map(|n| format!("r{n}"))
             .filter(|name| {
-                up.replicas(name)
-                    .iter()
-                    .any(|replica| replica.fileserver == victim && (!replica.in_sync || !replica.path.exists()))
+                up.replicas(name).iter().any(|replica| {
+                    replica.fileserver == victim && (!replica.in_sync || !replica.path.exists())
+                })
             })
             .collect();
         if missing.is_empty() { Ok(()) } else { Err(format!("{missing:?}")) }
@@ -378,9 +440,21 @@ fn lost_fileserver_is_replaced_and_can_be_retired() {
         let health = up.json(&["fileserver", "show", &victim])["health"].clone();
         if health == "offline" { Ok(()) } else { Err(health.to_string()) }
     });
-    assert_documented("fileserver lost", &up.json(&["fileserver", "lost", &victim, "--yes", "--dry-run"]));
-    let output =
-        up.run(&["fileserver", "lost", &victim, "--yes", "--reason", "fire", "--watch", "--timeout", "150s"]);
+    assert_documented(
+        "fileserver lost",
+        &up.json(&["fileserver", "lost", &victim, "--yes", "--dry-run"]),
+    );
+    let output = up.run(&[
+        "fileserver",
+        "lost",
+        &victim,
+        "--yes",
+        "--reason",
+        "fire",
+        "--watch",
+        "--timeout",
+        "150s",
+    ]);
     assert_eq!(output.status.code(), Some(0), "{}", String::from_utf8_lossy(&output.stdout));
     assert_eq!(replica_count(&up, &victim), 0);
     for n in 0..REPOSITORIES {
@@ -393,12 +467,13 @@ fn lost_fileserver_is_replaced_and_can_be_retired() {
 fn ok_to_stop_protects_quorum_and_quiesce_waits() {
     let up = LocalFleet::start(&["--fileservers", "4"]);
     import_repositories(&up);
-    let holders: Vec<String> = up.replicas("r0").into_iter().map(|replica| replica.fileserver).collect();
+    let holders: Vec<String> =
+        up.replicas("r0").into_iter().map(|replica| replica.fileserver).collect();
     up.run_ok(&["fileserver", "ok-to-stop", &holders[0], "--reason", "a reboot"]);
     let second = up.run(&["fileserver", "ok-to-stop", &holders[1]]);
     let printed = String::from_utf8_lossy(&second.stdout).into_owned();
     assert_eq!(second.status.code(), Some(4), "{printed}");
-    assert!(printed.contains("would fall below quorum"), "{printed}");
+    assert!(printed.contains("would lose quorum"), "{printed}");
     let started = Instant::now();
     up.run_ok(&["fileserver", "quiesce", &holders[0], "--wait", "--timeout", "60s"]);
     assert!(started.elapsed() < scaled_timeout(secs(45)));

@@ -1,9 +1,9 @@
 //! Clones, fetches and pushes through a router with Dulwich, an independent Git client.
 //! `script/test` installs it if pip and a network are available; otherwise the test is skipped.
 
+use crate::concurrent_pushes::env_size;
 use crate::push::wait_for_identical_refs;
 use crate::router::clone_url;
-use crate::concurrent_pushes::env_size;
 use crate::support::source::{git, many_references, small};
 use crate::support::up::LocalFleet;
 use std::process::Command;
@@ -12,11 +12,11 @@ const PROGRAM: &str = include_str!("dulwich/client.py");
 
 #[test]
 fn dulwich_clones_fetches_and_pushes() {
-    let probe =
-        "import inspect; from dulwich import porcelain as p; inspect.signature(p.push).parameters['atomic']";
+    let probe = "import inspect; from dulwich import porcelain as p; \
+         inspect.signature(p.push).parameters['atomic']";
     let found = Command::new("python3").args(["-c", probe]).output();
     if !found.is_ok_and(|found| found.status.success()) {
-        return eprintln!("skipped: dulwich with atomic push support is not installed");
+        return trued_runtime::testing::skip("dulwich with atomic push support is not installed");
     }
     let up = &LocalFleet::start(&["--fileservers", "3"]);
     let (sources, references) = (up.sources(), env_size("TRUED_TEST_REFERENCES", 400));
@@ -29,7 +29,8 @@ fn dulwich_clones_fetches_and_pushes() {
     std::fs::create_dir(&clients_dir).expect("create directory");
     let mut python = Command::new("python3");
     python.args(["-c", PROGRAM]).args(["thing", "sha256", "many"].map(|name| clone_url(up, name)));
-    let output = python.arg(references.to_string()).current_dir(&clients_dir).output().expect("run python");
+    let output =
+        python.arg(references.to_string()).current_dir(&clients_dir).output().expect("run python");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let tip = String::from_utf8_lossy(&output.stdout).trim().to_owned();
     let all = wait_for_identical_refs(|| up.replicas("thing"), 3);

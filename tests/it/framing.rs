@@ -22,8 +22,8 @@ fn send_raw(address: &str, idle_timeout: Duration, request: &str) -> String {
 }
 
 /// A second request, which gets its own response if the server parses it.
-const SMUGGLED: &str =
-    "GET /thing.git/info/refs?service=git-upload-pack HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
+const SMUGGLED: &str = "GET /thing.git/info/refs?service=git-upload-pack HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\
+     \r\n";
 
 /// Sends an empty chunked body with the given framing headers, then the smuggled request. Returns
 /// the response count and the raw output.
@@ -36,14 +36,16 @@ fn count_responses(address: &str, idle_timeout: Duration, framing: &str) -> (usi
 #[test]
 fn ambiguous_request_framing_is_rejected() {
     let up = LocalFleet::start(&["--fileservers", "1"]);
-    up.run_ok(&["repo", "create", "thing", "--wanted", "1"]);
+    up.run_ok(&["repo", "create", "thing", "--replicas", "1"]);
     let router = clone_url(&up, "thing");
     let listed = up.json(&["fileserver", "list"]);
     let name = listed["fileservers"][0]["name"].as_str().expect("missing name").to_owned();
-    let agent = up.json(&["fileserver", "show", &name])["url"].as_str().expect("missing url").to_owned();
+    let agent =
+        up.json(&["fileserver", "show", &name])["url"].as_str().expect("missing url").to_owned();
     for url in [&router, &agent] {
         let address = url.trim_start_matches("http://").split('/').next().expect("missing host");
-        let (plain, received) = count_responses(address, secs(30), "Transfer-Encoding: chunked\r\n");
+        let (plain, received) =
+            count_responses(address, secs(30), "Transfer-Encoding: chunked\r\n");
         assert_eq!(plain, 2, "unambiguous pipelined requests should both be served: {received}");
         for ambiguous in [
             "Content-Length: 0\r\nContent-Length: 4\r\n",
@@ -71,13 +73,14 @@ fn ambiguous_request_framing_is_rejected() {
 #[test]
 fn expect_100_continue_is_honoured() {
     let up = LocalFleet::start(&["--fileservers", "1"]);
-    up.run_ok(&["repo", "create", "thing", "--wanted", "1"]);
+    up.run_ok(&["repo", "create", "thing", "--replicas", "1"]);
     let router = clone_url(&up, "thing");
     let address = router.trim_start_matches("http://").split('/').next().expect("missing host");
     let mut stream = TcpStream::connect(address).expect("connect");
     stream.set_read_timeout(Some(secs(30))).expect("set");
-    let head = "POST /thing.git/git-receive-pack HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\nContent-Length: 4\r\n\
-                Content-Type: application/x-git-receive-pack-request\r\nConnection: close\r\n\r\n";
+    let head = "POST /thing.git/git-receive-pack HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\n\
+         Content-Length: 4\r\nContent-Type: application/x-git-receive-pack-request\r\n\
+         Connection: close\r\n\r\n";
     stream.write_all(head.as_bytes()).expect("sent");
     let mut received = [0; 25];
     stream.read_exact(&mut received).expect("read 100 Continue");

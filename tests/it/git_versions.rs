@@ -1,7 +1,7 @@
 //! Runs every installed Git version as a client. Agents use the first one on `PATH`.
 
 use crate::push::wait_for_identical_refs;
-use crate::router::{retry_transient, git_client_with, clone_url};
+use crate::router::{clone_url, git_client_with, retry_transient};
 use crate::support::secs;
 use crate::support::source::{git, small};
 use crate::support::up::LocalFleet;
@@ -12,12 +12,16 @@ use std::process::{Command, Output};
 /// Maps each installed Git version to its path.
 fn installed_gits() -> BTreeMap<String, PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let directories = std::env::split_paths(&path).chain(["/usr/bin".into(), "/usr/local/bin".into()]);
+    let directories =
+        std::env::split_paths(&path).chain(["/usr/bin".into(), "/usr/local/bin".into()]);
     let version = |program: &Path| {
         let output = Command::new(program).arg("--version").output().ok()?;
         output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
     };
-    directories.map(|dir| dir.join("git")).filter_map(|program| Some((version(&program)?, program))).collect()
+    directories
+        .map(|dir| dir.join("git"))
+        .filter_map(|program| Some((version(&program)?, program)))
+        .collect()
 }
 
 /// A Git binary and a working directory.
@@ -57,7 +61,15 @@ fn every_installed_git_can_read_and_push() {
         let outside = GitClient { program, work_dir: dir.clone() };
         for protocol in ["0", "1", "2"] {
             let option = format!("protocol.version={protocol}");
-            outside.run_ok(&["-c", &option, "clone", "-q", "--mirror", &url, &format!("v{protocol}")]);
+            outside.run_ok(&[
+                "-c",
+                &option,
+                "clone",
+                "-q",
+                "--mirror",
+                &url,
+                &format!("v{protocol}"),
+            ]);
         }
         outside.run_ok(&["clone", "-q", "--depth", "2", &url, "shallow"]);
         let shallow = GitClient { program, work_dir: dir.join("shallow") };
@@ -75,8 +87,15 @@ fn every_installed_git_can_read_and_push() {
         client.run_ok(&["commit", "-q", "--amend", "--allow-empty", "-m", "another"]);
         client.assert_fails(&["push", "-q", "origin", &format!("HEAD:{}", name("one"))]);
         client.run_ok(&["fetch", "-q"]);
-        client.run_ok(&["push", "-q", "--force-with-lease", "origin", &format!("HEAD:{}", name("one"))]);
-        let many: Vec<String> = (0..300).map(|n| format!("HEAD:{}", name(&format!("many/{n}")))).collect();
+        client.run_ok(&[
+            "push",
+            "-q",
+            "--force-with-lease",
+            "origin",
+            &format!("HEAD:{}", name("one")),
+        ]);
+        let many: Vec<String> =
+            (0..300).map(|n| format!("HEAD:{}", name(&format!("many/{n}")))).collect();
         let mut push = vec!["push", "-q", "--atomic", "origin"];
         push.extend(many.iter().map(String::as_str));
         client.run_ok(&push);

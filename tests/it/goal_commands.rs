@@ -9,25 +9,31 @@ use sqlx::{Connection as _, PgConnection, SqliteConnection};
 use tokio::runtime::Runtime;
 use trued_db::scratch::ScratchDatabase;
 
-const LOW_SEVERITY_GOAL: &str = "-- goal: probe\n-- summary: Nothing is wrong.\n-- subject: key\n-- severity: low\n--\nSELECT 'a' AS key, 'r' AS reason WHERE 1 > 0 UNION ALL SELECT 'b', 'r' WHERE 1 > 0\n";
+const LOW_SEVERITY_GOAL: &str = "-- goal: probe\n-- summary: Nothing is wrong.\n-- subject: key\n-- severity: low\n--\n\
+     SELECT 'a' AS key, 'r' AS reason WHERE 1 > 0 UNION ALL SELECT 'b', 'r' WHERE 1 > 0\n";
 
 /// A query error is neither success nor a finding.
 #[test]
 fn goal_check_fails_on_missing_table() {
     let directory = tempfile::tempdir().expect("create directory");
     let file = directory.path().join("probe.sql");
-    std::fs::write(&file, LOW_SEVERITY_GOAL.replace("WHERE 1 > 0 UNION", "FROM nowhere UNION")).expect("written");
+    std::fs::write(&file, LOW_SEVERITY_GOAL.replace("WHERE 1 > 0 UNION", "FROM nowhere UNION"))
+        .expect("written");
     let mut engines = vec![TestDatabase::sqlite(directory.path())];
     engines.extend(postgres_server().map(|server| TestDatabase::postgres(&server, "trials")));
     for engine in &engines {
-        let migrated = trued().args(["migrate", "--database-url", &engine.url]).output().expect("runs");
+        let migrated =
+            trued().args(["migrate", "--database-url", &engine.url]).output().expect("runs");
         assert!(migrated.status.success(), "{}", String::from_utf8_lossy(&migrated.stderr));
-        let check =
-            trued().args(["goal", "check", "--database-url", &engine.url]).arg(&file).output().expect("runs");
+        let check = trued()
+            .args(["goal", "check", "--database-url", &engine.url])
+            .arg(&file)
+            .output()
+            .expect("runs");
         let printed = String::from_utf8_lossy(&check.stderr).into_owned();
         assert_eq!(check.status.code(), Some(1), "{printed}");
         assert!(printed.contains("probe.sql:6:39: ") && printed.contains("nowhere"), "{printed}");
-        assert!(printed.contains("(42P01); "), "{printed}");
+        assert!(printed.contains("(42P01)"), "{printed}");
     }
 }
 
@@ -39,7 +45,7 @@ fn goal_check_uses_current_engines_files() {
     std::fs::create_dir(&goals).expect("made");
     let write = |name: &str, file: &str, condition: &str| {
         let text = format!(
-            "-- goal: {name}\n-- summary: No rack is called so.\n-- subject: key\n--\n\
+            "-- goal: {name}\n-- summary: No rack has this name.\n-- subject: key\n--\n\
              SELECT name AS key FROM racks WHERE {condition}\n"
         );
         std::fs::write(goals.join(file), text).expect("written");
@@ -48,14 +54,19 @@ fn goal_check_uses_current_engines_files() {
     write("other", "other.sqlite.sql", "name GLOB 'a*'");
     write("other", "other.postgres.sql", "name = 'a'::text");
     let mut engines = vec![("sqlite", "postgres", TestDatabase::sqlite(directory.path()))];
-    engines
-        .extend(postgres_server().map(|server| ("postgres", "sqlite", TestDatabase::postgres(&server, "checks"))));
+    engines.extend(
+        postgres_server()
+            .map(|server| ("postgres", "sqlite", TestDatabase::postgres(&server, "checks"))),
+    );
     for (this_engine, other_engine, engine) in &engines {
-        let migrated = trued().args(["migrate", "--database-url", &engine.url]).output().expect("runs");
+        let migrated =
+            trued().args(["migrate", "--database-url", &engine.url]).output().expect("runs");
         assert!(migrated.status.success(), "{}", String::from_utf8_lossy(&migrated.stderr));
         let check = |files: &[std::path::PathBuf]| {
             let mut command = trued();
-            command.args(["goal", "check", "--database-url", &engine.url, "--data"]).arg(directory.path());
+            command
+                .args(["goal", "check", "--database-url", &engine.url, "--data"])
+                .arg(directory.path());
             let output = command.args(files).output().expect("runs");
             let printed = [output.stdout, output.stderr].concat();
             (output.status.code(), String::from_utf8_lossy(&printed).into_owned())
@@ -63,12 +74,17 @@ fn goal_check_uses_current_engines_files() {
         let (code, printed) = check(&[]);
         assert_eq!(code, Some(0), "{printed}");
         assert!(
-            printed.contains("common.sql: good") && printed.contains(&format!("other.{this_engine}.sql: good")),
+            printed.contains("common.sql: ok")
+                && printed.contains(&format!("other.{this_engine}.sql: ok")),
             "{printed}"
         );
-        assert!(printed.contains(&format!("other.{other_engine}.sql: not checked, on {this_engine} another")), "{printed}");
+        assert!(
+            printed
+                .contains(&format!("other.{other_engine}.sql: {this_engine} uses another variant")),
+            "{printed}"
+        );
         let (code, printed) = check(&[goals.join(format!("other.{other_engine}.sql"))]);
-        assert!(code == Some(1) && printed.contains("no goal was checked"), "{printed}");
+        assert!(code == Some(1) && printed.contains("no goals were checked"), "{printed}");
     }
 }
 
@@ -80,7 +96,8 @@ fn low_severity_goal_can_be_run_paused_and_overridden() {
     std::fs::write(&file, LOW_SEVERITY_GOAL).expect("written");
     wait_until("the goal has two findings", secs(45), || {
         let status = up.json(&["status"]);
-        let found = status["goals"].as_array().expect("goals").iter().find(|goal| goal["name"] == "probe");
+        let found =
+            status["goals"].as_array().expect("goals").iter().find(|goal| goal["name"] == "probe");
         match found {
             Some(goal) if goal["findings"] == 2 && goal["state"] == "unmet" => Ok(()),
             other => Err(format!("{other:?}")),
@@ -93,18 +110,26 @@ fn low_severity_goal_can_be_run_paused_and_overridden() {
     });
     assert_eq!(up.json(&["goal", "show", "probe"])["severity"], "low");
     // The API loads goal files independently and may lag briefly.
-    wait_until("the goal returns rows", secs(30), || match up.run(&["goal", "run", "probe"]).status.code() {
-        Some(3) => Ok(()),
-        other => Err(format!("{other:?}")),
+    wait_until("the goal returns rows", secs(30), || {
+        match up.run(&["goal", "run", "probe"]).status.code() {
+            Some(3) => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
     });
     let history = up.json(&["goal", "history", "probe"]);
     assert_eq!(history["evaluations"][0]["findings"], 2);
     let met = up.run(&["goal", "run", "copies-exist"]);
     let printed = String::from_utf8_lossy(&met.stderr);
-    assert!(printed.contains("copies-exist returns no exceptions, in ") && met.stdout.is_empty(), "{met:?}");
+    assert!(
+        printed.contains("copies-exist returned no violations in ") && met.stdout.is_empty(),
+        "{met:?}"
+    );
     let approved = up.run(&["goal", "approve", "probe"]);
     let printed = String::from_utf8_lossy(&approved.stderr);
-    assert!(printed.contains("write: trued ") && printed.contains(" --reason 'why'"), "{printed}");
+    assert!(
+        printed.contains("hint: add --reason 'TEXT'; it is recorded in the audit log\n"),
+        "{printed}"
+    );
     let edit = up.data().join("probe.sql");
     std::fs::write(&edit, LOW_SEVERITY_GOAL.replace("'b', 'r'", "'c', 'r'")).expect("written");
     let diff = up.json(&["goal", "diff", edit.to_str().expect("text")]);
@@ -114,7 +139,10 @@ fn low_severity_goal_can_be_run_paused_and_overridden() {
     assert_eq!(up.run(&["goal", "pause", "probe", "--reason", "night"]).status.code(), Some(2));
     let paused = up.run(&["goal", "pause", "probe", "--for", "2h", "--reason", "night"]);
     let printed = String::from_utf8_lossy(&paused.stderr);
-    assert!(paused.status.success() && printed.contains(" goal resume probe` ends it sooner\n"), "{printed}");
+    assert!(
+        paused.status.success() && printed.contains(" goal resume probe` ends the pause early\n"),
+        "{printed}"
+    );
     let shown = up.json(&["goal", "show", "probe"]);
     assert_eq!(shown["paused"]["reason"], "night");
     assert!(up.run(&["goal", "resume", "probe"]).status.success());
@@ -124,7 +152,7 @@ fn low_severity_goal_can_be_run_paused_and_overridden() {
     assert!(shown["settings"][0]["origin"].as_str().expect("text").contains("soon"), "{shown}");
     let evaluated = up.run(&["goal", "evaluate", "probe"]);
     let printed = String::from_utf8_lossy(&evaluated.stderr);
-    assert!(printed.contains("probe: with schedule = */2 * * * * * over its file (set by "), "{printed}");
+    assert!(printed.contains("probe: override: schedule = */2 * * * * * (set by "), "{printed}");
     assert!(printed.contains(" goal run probe` shows its findings\n"), "{printed}");
     assert!(up.run(&["goal", "explain", "probe"]).status.success());
 }
@@ -153,29 +181,40 @@ fn external_database_outage_affects_only_its_goals() {
         (Runtime::new().expect("build runtime"), tempfile::tempdir().expect("create directory"));
     let forges = runtime.block_on(forges());
     let settings = directory.path().join("trued.toml");
-    let section =
-        |(name, forge): &(&str, ScratchDatabase)| format!("[databases.{name}]\nurl = \"{}\"\n", forge.url());
-    std::fs::write(&settings, forges.iter().map(section).collect::<Vec<_>>().concat()).expect("written");
+    let section = |(name, forge): &(&str, ScratchDatabase)| {
+        format!("[databases.{name}]\nurl = \"{}\"\n", forge.url())
+    };
+    std::fs::write(&settings, forges.iter().map(section).collect::<Vec<_>>().concat())
+        .expect("written");
     let up = LocalFleet::start(&["--config", settings.to_str().expect("text")]);
     for (name, _) in &forges {
         let text = format!(
             "-- goal: {name}-is-empty\n-- summary: The forge has no projects.\n-- subject: key\n\
              -- mode: observe\n-- database: {name}\n--\nSELECT name AS key FROM projects\n"
         );
-        std::fs::write(up.data().join(format!("goals/{name}-is-empty.sql")), text).expect("written");
+        std::fs::write(up.data().join(format!("goals/{name}-is-empty.sql")), text)
+            .expect("written");
     }
     for (name, _) in &forges {
         let goal = format!("{name}-is-empty");
         wait_until("the finding is counted", secs(45), || {
             let status = up.json(&["status"]);
-            let found = status["goals"].as_array().expect("goals").iter().find(|entry| entry["name"] == goal);
+            let found = status["goals"]
+                .as_array()
+                .expect("goals")
+                .iter()
+                .find(|entry| entry["name"] == goal);
             match found {
                 Some(entry) if entry["findings"] == 1 && entry["state"] == "unmet" => Ok(()),
                 other => Err(format!("{other:?}")),
             }
         });
         let run = up.json(&["goal", "run", &goal]);
-        assert_eq!((&run["total"], &run["rows"][0]["subject"]["key"]), (&json!(1), &json!("a/one")), "{run}");
+        assert_eq!(
+            (&run["total"], &run["rows"][0]["subject"]["key"]),
+            (&json!(1), &json!("a/one")),
+            "{run}"
+        );
     }
     let mut unreachable = Vec::new();
     for (name, forge) in forges {
@@ -185,10 +224,15 @@ fn external_database_outage_affects_only_its_goals() {
         wait_until("only goals with an unreachable database are unknown", secs(90), || {
             let status = up.json(&["status"]);
             let goals = status["goals"].as_array().expect("goals");
-            let is_evaluated = |entry: &Value| entry["evaluated_at"].as_i64().is_some_and(|at| at > since);
+            let is_evaluated =
+                |entry: &Value| entry["evaluated_at"].as_i64().is_some_and(|at| at > since);
             let unknown = goals.iter().filter(|entry| entry["state"] == "unknown");
             let unknown: Vec<_> = unknown.filter_map(|entry| entry["name"].as_str()).collect();
-            if unknown == unreachable && goals.iter().all(is_evaluated) { Ok(()) } else { Err(format!("{status:#}")) }
+            if unknown == unreachable && goals.iter().all(is_evaluated) {
+                Ok(())
+            } else {
+                Err(format!("{status:#}"))
+            }
         });
     }
 }
@@ -198,22 +242,35 @@ fn goal_test_prints_diff_for_failing_case() {
     let directory = tempfile::tempdir().expect("create directory");
     std::fs::create_dir(directory.path().join("tests")).expect("made");
     let file = directory.path().join("few.sql");
-    let goal = "-- goal: few\n-- summary: No repository wants fewer than four copies.\n-- subject: repository\n--\nSELECT id AS repository_id FROM repositories WHERE wanted < 4\n";
+    let goal = "-- goal: few\n-- summary: Every replication factor is at least 4.\n\
+         -- subject: repository\n--\nSELECT id AS repository_id FROM repositories \
+         WHERE replication_factor < 4\n";
     std::fs::write(&file, goal).expect("written");
     let run = || {
         let output = trued().args(["goal", "test"]).arg(&file).output().expect("runs");
-        let printed =
-            format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+        let printed = format!(
+            "{}{}",
+            String::from_utf8_lossy(&output.stdout),
+            String::from_utf8_lossy(&output.stderr)
+        );
         (output.status.code(), printed)
     };
     let (code, printed) = run();
-    assert!(code == Some(1) && printed.contains("there is no fixture") && printed.contains("[[case]]"), "{printed}");
+    assert!(
+        code == Some(1)
+            && printed.contains("missing fixture ")
+            && printed.contains("tests/few.toml; see "),
+        "{printed}"
+    );
     let fixture = directory.path().join("tests/few.toml");
-    let cases = "[[case]]\nname = \"four\"\nrepositories = [{ name = \"p\", wanted = 4 }]\nexpect = []\n[[case]]\nname = \"three\"\nrepositories = [{ name = \"q\", wanted = 3 }]\nexpect = [\"q\"]\n";
+    let cases = "[[case]]\nname = \"four\"\nrepositories = [{ name = \"p\", replication_factor = 4 }]\n\
+         expect = []\n[[case]]\nname = \"three\"\n\
+         repositories = [{ name = \"q\", replication_factor = 3 }]\nexpect = [\"q\"]\n";
     std::fs::write(&fixture, cases).expect("written");
     let (code, printed) = run();
     assert_eq!(code, Some(0), "{printed}");
-    std::fs::write(&fixture, cases.replace("wanted = 3", "wanted = 5")).expect("written");
+    std::fs::write(&fixture, cases.replace("replication_factor = 3", "replication_factor = 5"))
+        .expect("written");
     let (code, printed) = run();
     assert!(code == Some(1) && printed.contains("- q (expected"), "{printed}");
     assert!(printed.ends_with(&format!(" failed: see {}\n", fixture.display())), "{printed}");

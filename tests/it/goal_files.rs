@@ -7,10 +7,11 @@ use crate::support::{is_long, secs, wait_until};
 use std::io::{Read as _, Write as _};
 use std::path::Path;
 
-const SETTINGS: &str = "schedule = \"*/2 * * * * *\"\npoll = \"2s\"\n";
+const SETTINGS: &str = "schedule = \"*/2 * * * * *\"\npoll_interval = \"2s\"\n";
 
 /// Always has exactly one finding, which shows that it is still running.
-const VALID_GOAL: &str = "-- goal: probe\n-- summary: The clock stands still.\n-- subject: key\n--\nSELECT 'a' AS key, 'r' AS reason\n  FROM clock WHERE now > 0\n";
+const VALID_GOAL: &str = "-- goal: probe\n-- summary: The clock stands still.\n-- subject: key\n--\n\
+     SELECT 'a' AS key, 'r' AS reason\n  FROM clock WHERE now > 0\n";
 
 /// A file change and, if it is invalid, the expected error fragments on SQLite and PostgreSQL.
 struct FileEdit {
@@ -24,16 +25,16 @@ const EDITS: [FileEdit; 8] = [
         name: "half a file",
         apply: |goals| write(goals, &VALID_GOAL[..VALID_GOAL.len() - 3]),
         errors: Some([
-            &["probe.sql:6:25: ", "it may be half-written (42601); end it with"],
-            &["probe.sql:6:25: ", "it may be half-written (42601); end it with"],
+            &["probe.sql:6:25: ", "and may be truncated (42601); end it with"],
+            &["probe.sql:6:25: ", "and may be truncated (42601); end it with"],
         ]),
     },
     FileEdit {
         name: "half a query",
         apply: |goals| write(goals, &VALID_GOAL.replace("> 0", ">")),
         errors: Some([
-            &["probe.sql:", "incomplete input (42601); "],
-            &["probe.sql:", "syntax error", "(42601); "],
+            &["probe.sql:", "incomplete input (42601)"],
+            &["probe.sql:", "syntax error at end of input (42601)"],
         ]),
     },
     FileEdit {
@@ -45,7 +46,8 @@ const EDITS: [FileEdit; 8] = [
         name: "a link swapped",
         apply: |goals| {
             let other = goals.with_file_name("other.sql");
-            std::fs::write(&other, VALID_GOAL.replace("FROM clock", "FROM clocks")).expect("written");
+            std::fs::write(&other, VALID_GOAL.replace("FROM clock", "FROM clocks"))
+                .expect("written");
             let link = goals.with_file_name("link");
             let _ = std::fs::remove_file(&link);
             std::os::unix::fs::symlink(&other, &link).expect("linked");
@@ -53,7 +55,10 @@ const EDITS: [FileEdit; 8] = [
         },
         errors: Some([
             &["probe.sql:6:8: no such table: clocks (42P01)", "did you mean \"clock\"?"],
-            &["probe.sql:6:8: relation \"clocks\" does not exist (42P01)", "did you mean \"clock\"?"],
+            &[
+                "probe.sql:6:8: relation \"clocks\" does not exist (42P01)",
+                "did you mean \"clock\"?",
+            ],
         ]),
     },
     FileEdit {
@@ -63,24 +68,31 @@ const EDITS: [FileEdit; 8] = [
             std::os::unix::fs::symlink(goals.with_file_name("nowhere.sql"), &link).expect("linked");
             std::fs::rename(link, goals.join("probe.sql")).expect("swapped");
         },
-        errors: Some([&["probe.sql:1:1: No such file", "(58P01); see where a link leads"]; 2]),
+        errors: Some([&["probe.sql:1:1: No such file", "(58P01); check any symlink target"]; 2]),
     },
     FileEdit {
         name: "deleted",
         apply: |goals| std::fs::remove_file(goals.join("probe.sql")).expect("removed"),
-        errors: Some([&["probe.sql:1:1: the file is gone (58P01); the goal"]; 2]),
+        errors: Some([&["probe.sql:1:1: the file is missing (58P01); the goal"]; 2]),
     },
     FileEdit {
         name: "renamed",
-        apply: |goals| std::fs::rename(goals.join("probe.sql"), goals.join("probes.sql")).expect("renamed"),
-        errors: Some([&["probe.sql:1:1: the file is gone (58P01); the goal"]; 2]),
+        apply: |goals| {
+            std::fs::rename(goals.join("probe.sql"), goals.join("probes.sql")).expect("renamed");
+        },
+        errors: Some([&["probe.sql:1:1: the file is missing (58P01); the goal"]; 2]),
     },
     FileEdit {
         name: "an editor's backup files",
         apply: |goals| {
-            for name in
-                ["probe.sql~", ".probe.sql.swp", "#probe.sql#", ".#probe.sql", "probe.sql.bak", "4913"]
-            {
+            for name in [
+                "probe.sql~",
+                ".probe.sql.swp",
+                "#probe.sql#",
+                ".#probe.sql",
+                "probe.sql.bak",
+                "4913",
+            ] {
                 std::fs::write(goals.join(name), "not SQL").expect("written");
             }
         },
@@ -113,7 +125,9 @@ fn broken_goal_file_keeps_running_and_is_reported() {
             (edit.apply)(&goals);
             match edit.errors {
                 Some(messages) => wait_until_reported(&fleet, edit.name, messages[n], earlier),
-                None => wait_until("two more evaluations have run", secs(30), || evaluated_after(&fleet, evaluated + 4_000)),
+                None => wait_until("two more evaluations have run", secs(30), || {
+                    evaluated_after(&fleet, evaluated + 4_000)
+                }),
             }
             assert_still_evaluated(&fleet, edit.name);
             for leftover in ["probe.sql", "probes.sql"] {
@@ -132,7 +146,11 @@ fn broken_goal_file_keeps_running_and_is_reported() {
             if edit.name == "renamed" {
                 wait_until("removal of the renamed goal is logged", secs(30), || {
                     let messages = fleet.logs();
-                    if messages.contains("goal probes went with its file") { Ok(()) } else { Err(messages) }
+                    if messages.contains("the file of goal probes was removed") {
+                        Ok(())
+                    } else {
+                        Err(messages)
+                    }
                 });
             }
         }
@@ -173,7 +191,8 @@ fn assert_still_evaluated(fleet: &TestFleet, name: &str) {
     wait_until("the last valid version is evaluated", secs(30), || {
         let status = fleet.json(&["status"]);
         let goals = status["goals"].as_array().expect("goals");
-        let probe = goals.iter().find(|goal| goal["name"] == "probe").ok_or("the goal is missing")?;
+        let probe =
+            goals.iter().find(|goal| goal["name"] == "probe").ok_or("the goal is missing")?;
         let is_unmet = probe["state"] == "unmet" && probe["findings"] == 1;
         if is_unmet && probe["evaluated_at"].as_i64().is_some_and(|at| at > now) {
             return Ok(());
@@ -194,7 +213,8 @@ fn evaluated_after(fleet: &TestFleet, timestamp: i64) -> Result<(), String> {
 pub fn metrics(fleet: &TestFleet) -> String {
     let host = fleet.url.strip_prefix("http://").expect("plain");
     let mut stream = std::net::TcpStream::connect(host).expect("connect to the API");
-    write!(stream, "GET /metrics HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n").expect("asked");
+    write!(stream, "GET /metrics HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n")
+        .expect("asked");
     let mut response = String::new();
     stream.read_to_string(&mut response).expect("answered");
     response

@@ -3,7 +3,7 @@
 
 use crate::support::corruption::{CORRUPTIONS, truncate_pack};
 use crate::support::source::{git, heavy, many_references, references, small};
-use crate::support::up::{LocalFleet, check_healthy, assert_healthy};
+use crate::support::up::{LocalFleet, assert_healthy, check_healthy};
 use crate::support::{secs, wait_until};
 
 #[test]
@@ -21,13 +21,18 @@ fn every_kind_of_corruption_is_repaired() {
     }
     // The database is accurate only after the corruption is detected, so check the disks.
     wait_until("every replica is healthy again", secs(120), || {
-        CORRUPTIONS.iter().try_for_each(|(name, _)| check_healthy(&up.replicas(name), &up.sources().join(name)))
+        CORRUPTIONS
+            .iter()
+            .try_for_each(|(name, _)| check_healthy(&up.replicas(name), &up.sources().join(name)))
     });
     up.wait_until_goals_met(60);
     for (name, _) in CORRUPTIONS {
         assert_healthy(&up.replicas(name), &up.sources().join(name), 3);
         let history = up.run_ok(&["why", name]);
-        assert!(history.contains("succeeded"), "{name}: the history should show the repair:\n{history}");
+        assert!(
+            history.contains("succeeded"),
+            "{name}: the history should show the repair:\n{history}"
+        );
     }
 }
 
@@ -41,7 +46,7 @@ fn repository_with_many_refs_is_imported_and_replicated() {
     up.run_ok(&["repo", "set-replicas", "many", "4"]);
     up.wait_until_goals_met(90);
     assert_healthy(&up.replicas("many"), &source, 4);
-    assert_eq!(up.json(&["repo", "show", "many"])["seats"], 4);
+    assert_eq!(up.json(&["repo", "show", "many"])["voter_count"], 4);
 }
 
 #[test]
@@ -80,7 +85,10 @@ fn shallow_and_corrupt_sources_are_rejected() {
     let origin = small(&up.sources(), "origin", 6);
     let shallow = up.directory.path().join("shallow");
     let url = format!("file://{}", origin.display());
-    git(up.directory.path(), &["clone", "-q", "--depth", "2", &url, shallow.to_str().expect("text")]);
+    git(
+        up.directory.path(),
+        &["clone", "-q", "--depth", "2", &url, shallow.to_str().expect("text")],
+    );
     let broken = small(up.directory.path(), "broken", 6);
     assert!(truncate_pack(&broken.join(".git")));
     for (source, expected) in [(&shallow, "shallow"), (&broken, "broken")] {
@@ -100,16 +108,21 @@ fn directory_import_reports_skipped_paths() {
         small(&sources.join(inner), name, 2);
     }
     small(up.directory.path(), "linked", 2);
-    std::os::unix::fs::symlink(up.directory.path().join("linked"), sources.join("link")).expect("linked");
+    std::os::unix::fs::symlink(up.directory.path().join("linked"), sources.join("link"))
+        .expect("linked");
     let output = up.run(&["repo", "import", sources.to_str().expect("text")]);
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(1), "{stderr}");
     for skipped in ["a/same.git", "b/same", "link"] {
         let path = sources.join(skipped);
-        assert!(stderr.contains(&format!("refused {}: ", path.display())), "{stderr}");
+        assert!(stderr.contains(&format!("rejected {}: ", path.display())), "{stderr}");
     }
     let listed = up.json(&["repo", "list"]);
-    let names: Vec<_> =
-        listed["repositories"].as_array().expect("expected an array").iter().map(|repository| &repository["name"]).collect();
+    let names: Vec<_> = listed["repositories"]
+        .as_array()
+        .expect("expected an array")
+        .iter()
+        .map(|repository| &repository["name"])
+        .collect();
     assert_eq!(names, ["other"]);
 }

@@ -10,14 +10,15 @@ use crate::support::source::{git, heavy, small};
 use std::path::Path;
 use std::time::Instant;
 
-const SETTINGS: &str =
-    "[goals]\nschedule = \"0 0 0 1 1 *\"\n[router]\nanonymous_reads = true\nanonymous_writes = true\n";
+const SETTINGS: &str = "[goals]\nschedule = \"0 0 0 1 1 *\"\n[router]\nanonymous_reads = true\n\
+     anonymous_writes = true\n";
 /// Allowed memory growth per process, in MiB, for buffers and allocator overhead.
 const MAX_GROWTH_MIB: u64 = 48;
 
 /// Returns a process's peak RSS since the last reset, in MiB.
 fn peak(process: &Process) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", process.pid())).expect("read process status");
+    let status = std::fs::read_to_string(format!("/proc/{}/status", process.pid()))
+        .expect("read process status");
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("missing VmHWM");
     let kib: u64 = line.trim().trim_end_matches(" kB").parse().expect("parse VmHWM");
     kib / 1024
@@ -49,9 +50,11 @@ fn large_push_and_clone_use_bounded_memory() {
         let output = git_client_with(Path::new("git"), secs(1_200), work_dir, arguments);
         assert!(output.status.success(), "{}", output_text(&output));
         let took = started.elapsed();
-        let growth: Vec<u64> = all.iter().zip(before).map(|(one, before)| peak(one) - before).collect();
+        let growth: Vec<u64> =
+            all.iter().zip(before).map(|(one, before)| peak(one) - before).collect();
         println!(
-            "{what} of {mebibytes} MiB took {took:.1?}; router and agent memory grew by {growth:?} MiB"
+            "{what} of {mebibytes} MiB took {took:.1?}; router and agent memory grew by \
+             {growth:?} MiB"
         );
         assert!(growth.iter().all(|growth| *growth < MAX_GROWTH_MIB), "{growth:?}");
     };

@@ -1,16 +1,16 @@
 //! Two controllers, three workers and six agents under random kills, corruption, pauses beyond the
 //! lease and clock jumps.
 
-use crate::takeover::CONVERGENCE_TIMEOUT_SECS;
-use crate::support::rng::TestRng;
 use crate::support::corruption::CORRUPTIONS;
 use crate::support::engine::{TestDatabase, postgres_server};
 use crate::support::fleet::TestFleet;
 use crate::support::history;
 use crate::support::process::faketime;
+use crate::support::rng::TestRng;
 use crate::support::source::{heavy, small};
-use crate::support::up::{check_healthy, assert_healthy};
+use crate::support::up::{assert_healthy, check_healthy};
 use crate::support::{is_long, secs, wait_until};
+use crate::takeover::CONVERGENCE_TIMEOUT_SECS;
 use std::path::Path;
 use std::time::Instant;
 
@@ -55,7 +55,7 @@ fn fleet(directory: &Path, engine: &TestDatabase) -> TestFleet {
 #[test]
 fn fleet_converges_after_random_kills_and_corruption() {
     let Some(server) = postgres_server() else {
-        return eprintln!("skipped: TRUED_TEST_POSTGRES_URL is not set");
+        return trued_runtime::testing::skip("TRUED_TEST_POSTGRES_URL is not set");
     };
     let directory = tempfile::tempdir().expect("create directory");
     let engine = TestDatabase::postgres(&server, "many");
@@ -96,7 +96,10 @@ fn fleet_converges_after_random_kills_and_corruption() {
         fleet.workers[n].signal("CONT");
     }
     println!("{killed} components killed, {corrupted} replicas corrupted");
-    assert!(killed >= 5 && corrupted >= 2, "too few faults: {killed} kills, {corrupted} corruptions");
+    assert!(
+        killed >= 5 && corrupted >= 2,
+        "too few faults: {killed} kills, {corrupted} corruptions"
+    );
     wait_until("every replica is healthy again", secs(240), || {
         let mut names = (0..REPOSITORIES).map(|n| format!("r{n}"));
         names.try_for_each(|name| {
@@ -119,14 +122,16 @@ fn fleet_converges_after_random_kills_and_corruption() {
 
 // One controller and worker jump an hour ahead and another pair an hour behind, then back, then
 // (with `TRUED_TEST_LONG`) the other way. Each jump happens during a transfer that outlasts a
-// lease. Leases and schedules use the database's clock. Case 11: in another system, a 47-minute job
+// lease. Leases and schedules use the database's clock. In another system, a 47-minute job
 // was "rescued" after 6 minutes and ran three times.
 #[test]
 fn clock_skew_causes_no_early_takeover_or_duplicate_evaluation() {
     let Some(server) = postgres_server() else {
-        return eprintln!("skipped: TRUED_TEST_POSTGRES_URL is not set");
+        return trued_runtime::testing::skip("TRUED_TEST_POSTGRES_URL is not set");
     };
-    let Some(library) = faketime() else { return eprintln!("skipped: libfaketime is not installed") };
+    let Some(library) = faketime() else {
+        return trued_runtime::testing::skip("libfaketime is not installed");
+    };
     let directory = tempfile::tempdir().expect("create directory");
     let engine = TestDatabase::postgres(&server, "clocks");
     let mut fleet = fleet(directory.path(), &engine);
@@ -160,16 +165,27 @@ fn clock_skew_causes_no_early_takeover_or_duplicate_evaluation() {
             std::fs::write(shift, by).expect("written");
         }
         std::fs::remove_dir_all(&fleet.replicas(&name)[0].path).expect("removed");
-        wait_until(&format!("the replica is repaired after a jump to {jump:?} s"), secs(90), || {
-            check_healthy(&fleet.replicas(&name), &sources.join(&name))
-        });
-        wait_until(&format!("the long transfer finishes after a jump to {jump:?} s"), secs(CONVERGENCE_TIMEOUT_SECS), || {
-            let replicas = fleet.replicas("heavy");
-            if replicas.len() == replication_factor { check_healthy(&replicas, &source) } else { Err(format!("{replicas:?}")) }
-        });
+        wait_until(
+            &format!("the replica is repaired after a jump to {jump:?} s"),
+            secs(90),
+            || check_healthy(&fleet.replicas(&name), &sources.join(&name)),
+        );
+        wait_until(
+            &format!("the long transfer finishes after a jump to {jump:?} s"),
+            secs(CONVERGENCE_TIMEOUT_SECS),
+            || {
+                let replicas = fleet.replicas("heavy");
+                if replicas.len() == replication_factor {
+                    check_healthy(&replicas, &source)
+                } else {
+                    Err(format!("{replicas:?}"))
+                }
+            },
+        );
     }
     let replicas = fleet.replicas("heavy");
-    let heavy = replicas[0].path.file_stem().and_then(|stem| stem.to_str()).expect("missing file name");
+    let heavy =
+        replicas[0].path.file_stem().and_then(|stem| stem.to_str()).expect("missing file name");
     let heavy: i64 = heavy.parse().expect("parse repository ID");
     let mut finished = Vec::new();
     wait_until("the last attempt is recorded", secs(20), || {
@@ -177,16 +193,30 @@ fn clock_skew_causes_no_early_takeover_or_duplicate_evaluation() {
         // Ignore attempts that were legitimately lost when workers were restarted before the first
         // jump.
         finished.retain(|attempt| attempt.queued_at >= started);
-        let completed = finished.iter().filter(|attempt| attempt.repository == heavy && attempt.repair == "re-replicate");
+        let completed = finished
+            .iter()
+            .filter(|attempt| attempt.repository == heavy && attempt.repair == "re-replicate");
         if completed.count() >= jumps.len() { Ok(()) } else { Err(format!("{finished:#?}")) }
     });
     history::assert_no_overlapping_attempts(&finished);
-    assert!(finished.iter().all(|attempt| attempt.outcome != "lost"), "an attempt was taken over early: {finished:#?}");
-    let completed: Vec<_> =
-        finished.iter().filter(|attempt| attempt.repository == heavy && attempt.outcome == "succeeded").collect();
+    assert!(
+        finished.iter().all(|attempt| attempt.outcome != "lost"),
+        "an attempt was taken over early: {finished:#?}"
+    );
+    let completed: Vec<_> = finished
+        .iter()
+        .filter(|attempt| attempt.repository == heavy && attempt.outcome == "succeeded")
+        .collect();
     let replications = completed.iter().filter(|attempt| attempt.repair == "re-replicate");
-    assert_eq!(replications.count(), jumps.len(), "each replica should be created once: {completed:#?}");
-    let longest = completed.iter().filter_map(|attempt| Some(attempt.finished_at - attempt.started_at?)).max();
+    assert_eq!(
+        replications.count(),
+        jumps.len(),
+        "each replica should be created once: {completed:#?}"
+    );
+    let longest = completed
+        .iter()
+        .filter_map(|attempt| Some(attempt.finished_at - attempt.started_at?))
+        .max();
     assert!(longest > Some(LEASE_MS), "no attempt outlasted a lease: {completed:#?}");
     history::assert_no_duplicate_evaluations(&engine.url, SCHEDULE);
 }

@@ -24,18 +24,19 @@ const RESUME_TIMEOUT: Duration = secs(10);
 /// Further time limit for a repair: evaluation, dispatch, worker reconnection and the transfer.
 const REPAIR_TIMEOUT: Duration = secs(20);
 
-// Case 22: in another system, the service kept read-only sessions after a failover while reporting
+// In another system, the service kept read-only sessions after a failover while reporting
 // healthy.
 #[test]
 fn database_outages_are_reported_and_work_resumes() {
     let directory = tempfile::tempdir().expect("create directory");
     let Some(mut primary) = PostgresServer::start(directory.path(), &[]) else {
-        return eprintln!("skipped: no PostgreSQL server is installed");
+        return trued_runtime::testing::skip("no PostgreSQL server is installed");
     };
     let mut standby = primary.standby(directory.path(), &["hot_standby=on"]);
     let dir = directory.path().join("fleet");
     std::fs::create_dir(&dir).expect("create directory");
-    let url = format!("postgres://postgres@127.0.0.1:{},127.0.0.1:{}/trued", primary.port, standby.port);
+    let url =
+        format!("postgres://postgres@127.0.0.1:{},127.0.0.1:{}/trued", primary.port, standby.port);
     let mut fleet = TestFleet::start(&dir, &url, 4, SETTINGS);
     fleet.start_worker();
     let sources = dir.join("sources");
@@ -78,7 +79,7 @@ fn database_outages_are_reported_and_work_resumes() {
     standby.promote();
     assert_work_resumes(&fleet, "failed over", 4);
     standby.stop();
-    wait_for_database_health(&fleet, Some("does not answer"));
+    wait_for_database_health(&fleet, Some("the database is unreachable"));
     standby.launch();
     assert_work_resumes(&fleet, "promoted standby restarted", 5);
 
@@ -92,7 +93,7 @@ fn database_outages_are_reported_and_work_resumes() {
 fn missing_synchronous_standby_is_reported_and_recovers() {
     let directory = tempfile::tempdir().expect("create directory");
     let Some(server) = PostgresServer::start(directory.path(), &[]) else {
-        return eprintln!("skipped: no PostgreSQL server is installed");
+        return trued_runtime::testing::skip("no PostgreSQL server is installed");
     };
     let dir = directory.path().join("fleet");
     std::fs::create_dir(&dir).expect("create directory");
@@ -118,26 +119,31 @@ fn assert_pushes_rejected(router: &str, source: &Path) {
     wait_until("a push is rejected with the reason", scaled_timeout(DETECTION_TIMEOUT), || {
         let output = git_client(source, &["push", "-q", &url, "main:refs/heads/new"]);
         let message = output_text(&output);
-        if message.contains("the database takes no writes") { Ok(()) } else { Err(message) }
+        if message.contains("the database is not writable") { Ok(()) } else { Err(message) }
     });
 }
 
 fn assert_warns_of_async_replication(fleet: &TestFleet) {
     wait_until("status warns that a failover may lose pushes", secs(30), || {
-        let reported = fleet.run_unchecked(&["status"]).split_whitespace().collect::<Vec<_>>().join(" ");
-        let ok = reported.contains("CAN BE LOST") && reported.contains("synchronous_standby_names is empty");
+        let reported =
+            fleet.run_unchecked(&["status"]).split_whitespace().collect::<Vec<_>>().join(" ");
+        let ok = reported.contains("CAN BE LOST")
+            && reported.contains("synchronous_standby_names is empty");
         if ok { Ok(()) } else { Err(reported) }
     });
 }
 
-/// Waits until `SQL_AWAY` is raised with this text in its message, or until it clears if `None`.
+/// Waits until `DATABASE_DOWN` is raised with this text in its message, or until it clears if
+/// `None`.
 fn wait_for_database_health(fleet: &TestFleet, fragment: Option<&str>) {
     let started = Instant::now();
     wait_until(&format!("health reports {fragment:?}"), scaled_timeout(DETECTION_TIMEOUT), || {
         let status = fleet.json(&["status"]);
         let details = status["health"]["details"].as_array().expect("details");
-        let reported =
-            details.iter().find(|detail| detail["code"] == "SQL_AWAY").and_then(|detail| detail["sentence"].as_str());
+        let reported = details
+            .iter()
+            .find(|detail| detail["code"] == "DATABASE_DOWN")
+            .and_then(|detail| detail["message"].as_str());
         let ok = match (fragment, reported) {
             (Some(fragment), Some(reported)) => reported.contains(fragment),
             (None, None) => true,
@@ -151,28 +157,39 @@ fn wait_for_database_health(fleet: &TestFleet, fragment: Option<&str>) {
 /// Asserts that health recovers, a goal is evaluated and a repair completes.
 fn assert_work_resumes(fleet: &TestFleet, after: &str, repository: usize) {
     let (returned, since) = (Instant::now(), trued_runtime::clock::now());
-    wait_until(&format!("{after}: goals are evaluated again"), scaled_timeout(RESUME_TIMEOUT), || {
-        let status = fleet.json(&["status"]);
-        let goals = status["goals"].as_array().expect("goals").iter();
-        let latest = goals
-            .filter(|goal| goal["state"] != "unknown")
-            .filter_map(|goal| goal["evaluated_at"].as_i64())
-            .max();
-        if latest.is_some_and(|at| at > since) {
-            Ok(())
-        } else {
-            Err(format!("{status:#}\n{}", fleet.logs()))
-        }
-    });
+    wait_until(
+        &format!("{after}: goals are evaluated again"),
+        scaled_timeout(RESUME_TIMEOUT),
+        || {
+            let status = fleet.json(&["status"]);
+            let goals = status["goals"].as_array().expect("goals").iter();
+            let latest = goals
+                .filter(|goal| goal["state"] != "unknown")
+                .filter_map(|goal| goal["evaluated_at"].as_i64())
+                .max();
+            if latest.is_some_and(|at| at > since) {
+                Ok(())
+            } else {
+                Err(format!("{status:#}\n{}", fleet.logs()))
+            }
+        },
+    );
     eprintln!("{after}: a goal was evaluated after {:?}", returned.elapsed());
     wait_for_database_health(fleet, None);
     let name = format!("r{repository}");
     fleet.run_ok(&["repo", "set-replicas", &name, "4"]);
-    wait_until(&format!("{after}: {name} has four replicas"), scaled_timeout(REPAIR_TIMEOUT), || {
-        let replicas = fleet.replicas(&name);
-        let ok = replicas.iter().filter(|replica| replica.state == "live" && replica.in_sync).count();
-        if ok == 4 { Ok(()) } else { Err(format!("{replicas:?}\n{}", fleet.logs())) }
-    });
+    wait_until(
+        &format!("{after}: {name} has four replicas"),
+        scaled_timeout(REPAIR_TIMEOUT),
+        || {
+            let replicas = fleet.replicas(&name);
+            let ok = replicas
+                .iter()
+                .filter(|replica| replica.state == "live" && replica.in_sync)
+                .count();
+            if ok == 4 { Ok(()) } else { Err(format!("{replicas:?}\n{}", fleet.logs())) }
+        },
+    );
 }
 
 /// Waits for the asynchronous standby to catch up. Data loss on failover is not under test here.
@@ -180,7 +197,8 @@ fn wait_for_standby(primary: &PostgresServer) {
     wait_until("the standby has caught up", secs(20), || {
         let behind = primary.query(
             "postgres",
-            "SELECT count(*) FROM pg_stat_replication WHERE replay_lsn >= pg_current_wal_lsn() - 100000",
+            "SELECT count(*) FROM pg_stat_replication \
+             WHERE replay_lsn >= pg_current_wal_lsn() - 100000",
         );
         if behind == "1" { Ok(()) } else { Err(behind) }
     });
@@ -190,7 +208,7 @@ fn wait_for_standby(primary: &PostgresServer) {
 fn slow_database_throttles_dispatch_and_recovers_gradually() {
     let directory = tempfile::tempdir().expect("create directory");
     let Some(server) = PostgresServer::start(directory.path(), &[]) else {
-        return eprintln!("skipped: no PostgreSQL server is installed");
+        return trued_runtime::testing::skip("no PostgreSQL server is installed");
     };
     let proxy = DelayProxy::start(format!("127.0.0.1:{}", server.port), "127.0.0.1");
     let dir = directory.path().join("fleet");
@@ -201,7 +219,10 @@ fn slow_database_throttles_dispatch_and_recovers_gradually() {
     proxy.delay(200);
     let low = wait_for_rate(&fleet, secs(40), |rate| rate <= 25);
     let reported = fleet.run_unchecked(&["status"]);
-    assert!(reported.contains("BRAKE       sql holds dispatch and evaluation at"), "{reported}");
+    assert!(
+        reported.contains("BREAKER     sql throttles dispatch and evaluation to"),
+        "{reported}"
+    );
     proxy.delay(0);
     let back = wait_for_rate(&fleet, secs(180), |rate| rate == 100);
     assert!(low.iter().any(|rate| *rate < 100), "{low:?}");
@@ -214,7 +235,7 @@ fn wait_for_rate(fleet: &TestFleet, timeout: Duration, ok: impl Fn(i64) -> bool)
     let mut observed: Vec<i64> = Vec::new();
     wait_until("the dispatch rate reaches the target", timeout, || {
         let status = fleet.json(&["status"]);
-        let rate = status["pressure"]["pace"].as_i64().unwrap_or(100);
+        let rate = status["backpressure"]["rate_percent"].as_i64().unwrap_or(100);
         if observed.last() != Some(&rate) {
             observed.push(rate);
         }
@@ -228,12 +249,12 @@ fn wait_for_rate(fleet: &TestFleet, timeout: Duration, ok: impl Fn(i64) -> bool)
 async fn password_file_is_reloaded_without_restart() {
     let directory = tempfile::tempdir().expect("create directory");
     let Some(server) = PostgresServer::start(directory.path(), &[]) else {
-        return eprintln!("skipped: no PostgreSQL server is installed");
+        return trued_runtime::testing::skip("no PostgreSQL server is installed");
     };
-    server.query("postgres", "CREATE ROLE asker LOGIN PASSWORD 'old'");
-    server.write("pg_hba.conf", "host all asker all scram-sha-256\nhost all all all trust\n");
+    server.query("postgres", "CREATE ROLE app LOGIN PASSWORD 'old'");
+    server.write("pg_hba.conf", "host all app all scram-sha-256\nhost all all all trust\n");
     server.query("postgres", "SELECT pg_reload_conf()");
-    let url = |password: &str| format!("postgres://asker:{password}@127.0.0.1:{}/trued", server.port);
+    let url = |password: &str| format!("postgres://app:{password}@127.0.0.1:{}/trued", server.port);
     while Database::open(&url("wrong")).await.is_ok() {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
@@ -243,10 +264,12 @@ async fn password_file_is_reloaded_without_restart() {
     db.set_password_file(file.clone());
     let stop = CancellationToken::new();
     let changing = async {
-        server.query("postgres", "ALTER ROLE asker PASSWORD 'new'");
-        let end = "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE usename = 'asker'";
+        server.query("postgres", "ALTER ROLE app PASSWORD 'new'");
+        let end =
+            "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE usename = 'app'";
         server.query("postgres", end);
-        wait_for_pool_health(&db, |problem| problem.is_some_and(|why| why.contains("password"))).await;
+        wait_for_pool_health(&db, |problem| problem.is_some_and(|why| why.contains("password")))
+            .await;
         std::fs::write(&file, "new\n").expect("written");
         wait_for_pool_health(&db, |problem| problem.is_none()).await;
         db.schema().await.expect("asked");

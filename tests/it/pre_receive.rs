@@ -1,6 +1,6 @@
 //! Checks that a pre-receive hook can inspect pushed objects before any ref changes.
 
-use crate::push::{wait_for_identical_refs, clone_with_commit};
+use crate::push::{clone_with_commit, wait_for_identical_refs};
 use crate::router::{git_client, git_client_ok, output_text};
 use crate::support::engine::TestDatabase;
 use crate::support::fleet::TestFleet;
@@ -11,22 +11,27 @@ use std::os::unix::fs::PermissionsExt as _;
 /// Extracts the documentation's example hook, which reads the pushed objects and rejects a
 /// forbidden file.
 fn example_hook() -> String {
-    let page =
-        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/routers.md")).expect("read docs/routers.md");
-    let (_, rest) = page.split_once("A program that forbids a file:").expect("missing example");
-    let (_, rest) = rest.split_once("```sh\n").expect("missing opening fence");
-    rest.split_once("```").expect("missing closing fence").0.to_owned()
+    let page = std::fs::read_to_string(concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/docs/how-to/control-access.md"
+    ))
+    .expect("read docs/how-to/control-access.md");
+    let blocks = page.split("```sh\n").skip(1).filter_map(|rest| rest.split_once("```"));
+    let example = blocks.map(|(block, _)| block).find(|block| block.contains("id_rsa"));
+    example.expect("missing example hook").to_owned()
 }
 
 #[test]
 fn hook_inspects_objects_before_refs_change() {
     let directory = tempfile::tempdir().expect("create directory");
-    let hook = directory.path().join("judge");
+    let hook = directory.path().join("pre-receive");
     std::fs::write(&hook, example_hook()).expect("written");
-    std::fs::set_permissions(&hook, std::fs::Permissions::from_mode(0o755)).expect("make executable");
+    std::fs::set_permissions(&hook, std::fs::Permissions::from_mode(0o755))
+        .expect("make executable");
     let settings = format!(
-        "[goals]\nschedule = \"*/5 * * * * *\"\n[router]\nanonymous_reads = true\nanonymous_writes = true\n\
-         [push]\npolicy = \"{}\"\npolicy_objects = true\npolicy_timeout = \"30s\"\n",
+        "[goals]\nschedule = \"*/5 * * * * *\"\n[router]\nanonymous_reads = true\n\
+         anonymous_writes = true\n[push]\npolicy = \"{}\"\npolicy_objects = true\n\
+         policy_timeout = \"30s\"\n",
         hook.display()
     );
     let engine = TestDatabase::sqlite(directory.path());
@@ -48,14 +53,15 @@ fn hook_inspects_objects_before_refs_change() {
     let rejected = git_client(&work_dir, &["push", "origin", "good"]);
     let message = output_text(&rejected);
     assert!(
-        !rejected.status.success() && message.contains("a private key is not for the repository"),
+        !rejected.status.success() && message.contains("private keys are not allowed"),
         "{message}"
     );
     let all = wait_for_identical_refs(|| fleet.replicas("thing"), 3);
     assert!(all.contains(&format!("{tip} refs/heads/good")), "{all}");
     // The rejected push must leave nothing in staging.
     wait_until("the rejected objects are deleted", secs(30), || {
-        let leftovers: Vec<_> = fleet.replicas("thing").iter().flat_map(|replica| staged(&replica.path)).collect();
+        let leftovers: Vec<_> =
+            fleet.replicas("thing").iter().flat_map(|replica| staged(&replica.path)).collect();
         if leftovers.is_empty() { Ok(()) } else { Err(format!("{leftovers:?}")) }
     });
     // Later pushes succeed, and the hook's reads must not flag any replica as corrupt.
@@ -69,7 +75,8 @@ fn hook_inspects_objects_before_refs_change() {
 
 /// Lists the staging directory of the fileserver that stores this replica.
 fn staged(replica: &std::path::Path) -> Vec<std::path::PathBuf> {
-    let root = replica.ancestors().find(|dir| dir.join("staging").is_dir()).expect("missing agent root");
+    let root =
+        replica.ancestors().find(|dir| dir.join("staging").is_dir()).expect("missing agent root");
     let leftovers = std::fs::read_dir(root.join("staging")).expect("staging");
     leftovers.flatten().map(|entry| entry.path()).collect()
 }

@@ -1,9 +1,11 @@
 //! Pushes through a router: replication, the default branch, renames and fileserver failures.
 
-use crate::router::{retry_transient, git_client, clone_url, git_client_ok, on_engines, output_text};
+use crate::router::{
+    clone_url, git_client, git_client_ok, on_engines, output_text, retry_transient,
+};
 use crate::support::process::signal;
 use crate::support::source::{git, references, small, try_references};
-use crate::support::up::{ReplicaInfo, LocalFleet};
+use crate::support::up::{LocalFleet, ReplicaInfo};
 use crate::support::{secs, wait_until};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -38,13 +40,20 @@ pub fn wait_for_identical_refs(replicas: impl Fn() -> Vec<ReplicaInfo>, at_least
 /// Returns the refs of the live, in-sync replicas if there are enough of them and they are
 /// identical.
 pub fn identical_refs(replicas: &[ReplicaInfo], at_least: usize) -> Result<String, String> {
-    let healthy: Vec<&ReplicaInfo> = replicas.iter().filter(|replica| replica.state == "live" && replica.in_sync).collect();
+    let healthy: Vec<&ReplicaInfo> =
+        replicas.iter().filter(|replica| replica.state == "live" && replica.in_sync).collect();
     if healthy.len() < at_least {
         return Err(format!("{} of {at_least} replicas are healthy", healthy.len()));
     }
-    let read = |replica: &&ReplicaInfo| try_references(&replica.path).ok_or_else(|| format!("not readable: {replica:?}"));
+    let read = |replica: &&ReplicaInfo| {
+        try_references(&replica.path).ok_or_else(|| format!("not readable: {replica:?}"))
+    };
     let all: Vec<String> = healthy.iter().map(read).collect::<Result<_, _>>()?;
-    if all.windows(2).all(|two| two[0] == two[1]) { Ok(all[0].clone()) } else { Err(format!("{all:#?}")) }
+    if all.windows(2).all(|two| two[0] == two[1]) {
+        Ok(all[0].clone())
+    } else {
+        Err(format!("{all:#?}"))
+    }
 }
 
 /// Returns the PID of a fileserver's agent.
@@ -73,9 +82,14 @@ fn pushes_reach_every_replica_on_each_database_engine() {
         let many: Vec<String> = (0..1_000).map(|n| format!("HEAD:refs/heads/many/{n}")).collect();
         let fetch = ["fetch", "-q", "."].into_iter().chain(many.iter().map(String::as_str));
         git(&work_dir, &fetch.collect::<Vec<_>>());
-        let many = retry_transient(|| git_client(&work_dir, &["push", "-q", "origin", "refs/heads/many/*:refs/heads/many/*"]));
+        let many = retry_transient(|| {
+            git_client(&work_dir, &["push", "-q", "origin", "refs/heads/many/*:refs/heads/many/*"])
+        });
         assert!(many.status.success(), "{}", output_text(&many));
-        assert_eq!(wait_for_identical_refs(|| up.replicas("thing"), 3).matches("refs/heads/many/").count(), 1_000);
+        assert_eq!(
+            wait_for_identical_refs(|| up.replicas("thing"), 3).matches("refs/heads/many/").count(),
+            1_000
+        );
         let long = up.sources().join("long");
         std::fs::create_dir(&long).expect("create directory");
         git(&long, &["init", "-q", "--object-format=sha256", "-b", "main"]);
@@ -85,7 +99,10 @@ fn pushes_reach_every_replica_on_each_database_engine() {
         git_client_ok(&two, &["push", "-q", "origin", "two"]);
         let tip = git(&two, &["rev-parse", "two"]);
         assert_eq!(tip.len(), 64, "expected a SHA-256 object ID");
-        assert!(wait_for_identical_refs(|| up.replicas("long"), 3).contains(&format!("{tip} refs/heads/two")));
+        assert!(
+            wait_for_identical_refs(|| up.replicas("long"), 3)
+                .contains(&format!("{tip} refs/heads/two"))
+        );
 
         let mirror = dir.join("again");
         git_client_ok(&dir, &["clone", "-q", "--mirror", &url, "again"]);
@@ -93,9 +110,20 @@ fn pushes_reach_every_replica_on_each_database_engine() {
         let plain = |all: &str| -> Vec<String> {
             all.lines().map(|line| line.split(' ').take(2).collect::<Vec<_>>().join(" ")).collect()
         };
-        let (cloned, stored) = (plain(&references(&mirror)), plain(&wait_for_identical_refs(|| up.replicas("thing"), 3)));
-        assert!(up.metrics().contains("trued_pushes_total{outcome=\"committed\"}"), "pushes should appear in metrics");
-        assert!(cloned == stored, "the clone's refs differ: expected {}, got {}", stored.len(), cloned.len());
+        let (cloned, stored) = (
+            plain(&references(&mirror)),
+            plain(&wait_for_identical_refs(|| up.replicas("thing"), 3)),
+        );
+        assert!(
+            up.metrics().contains("trued_pushes_total{outcome=\"committed\"}"),
+            "pushes should appear in metrics"
+        );
+        assert!(
+            cloned == stored,
+            "the clone's refs differ: expected {}, got {}",
+            stored.len(),
+            cloned.len()
+        );
     });
 }
 
@@ -128,9 +156,15 @@ fn git_follows_a_rename_for_pushes_and_fetches() {
     up.run_ok(&["repo", "rename", "team/old", "other/group/new"]);
     for verb in ["push", "fetch"] {
         let output = git_client_ok(&source, &[verb, &url, "main"]);
-        assert!(output.contains("redirecting to") && output.contains("/other/group/new"), "{output}");
+        assert!(
+            output.contains("redirecting to") && output.contains("/other/group/new"),
+            "{output}"
+        );
     }
-    assert!(wait_for_identical_refs(|| up.replicas("other/group/new"), 3).contains(&git(&source, &["rev-parse", "main"])));
+    assert!(
+        wait_for_identical_refs(|| up.replicas("other/group/new"), 3)
+            .contains(&git(&source, &["rev-parse", "main"]))
+    );
 }
 
 // Clients do not notice one unresponsive fileserver, and it catches up later. With two, the push is
@@ -156,7 +190,10 @@ fn push_needs_quorum_and_lagging_replica_catches_up() {
     commit(&work_dir, "more");
     let rejected = git_client(&work_dir, &["push", "origin", "one"]);
     let message = output_text(&rejected);
-    assert!(!rejected.status.success() && message.contains("try again"), "one of three is not a quorum: {message}");
+    assert!(
+        !rejected.status.success() && message.contains("try again"),
+        "one of three is not a quorum: {message}"
+    );
     let read = git_client_ok(&dir, &["ls-remote", "-q", &url, "refs/heads/one"]);
     assert!(read.starts_with(&tip), "reads should succeed and show no partial push: {read}");
     signal(first, "CONT");
@@ -171,7 +208,10 @@ fn push_needs_quorum_and_lagging_replica_catches_up() {
     });
     up.wait_until_goals_met(90);
     let tip = git(&work_dir, &["rev-parse", "one"]);
-    assert!(wait_for_identical_refs(|| up.replicas("thing"), 3).contains(&format!("{tip} refs/heads/one")));
+    assert!(
+        wait_for_identical_refs(|| up.replicas("thing"), 3)
+            .contains(&format!("{tip} refs/heads/one"))
+    );
 }
 
 // Fileservers are killed while four clients push to separate branches. Every acknowledged push must
@@ -184,7 +224,8 @@ fn acknowledged_pushes_survive_fileserver_crashes() {
     let dir = up.directory.path().join("clients");
     std::fs::create_dir(&dir).expect("create directory");
     let url = clone_url(&up, "thing");
-    let clients: Vec<PathBuf> = (0..4).map(|n| clone_with_commit(&dir, &url, &format!("c{n}"))).collect();
+    let clients: Vec<PathBuf> =
+        (0..4).map(|n| clone_with_commit(&dir, &url, &format!("c{n}"))).collect();
     let (pushes, kills) = (12, 6);
     let acknowledged: Vec<(String, String)> = std::thread::scope(|scope| {
         let pushing: Vec<_> = clients
@@ -195,7 +236,10 @@ fn acknowledged_pushes_survive_fileserver_crashes() {
                     let push = |k: usize| {
                         let (tip, branch) =
                             (commit(work_dir, &format!("{n}-{k}")), format!("refs/heads/c{n}/{k}"));
-                        let output = git_client(work_dir, &["push", "-q", "origin", &format!("HEAD:{branch}")]);
+                        let output = git_client(
+                            work_dir,
+                            &["push", "-q", "origin", &format!("HEAD:{branch}")],
+                        );
                         output.status.success().then_some((branch, tip))
                     };
                     (0..pushes).filter_map(push).collect::<Vec<_>>()
@@ -216,7 +260,10 @@ fn acknowledged_pushes_survive_fileserver_crashes() {
                 if found.is_empty() || found == victim.to_string() { Err(found) } else { Ok(()) }
             });
         }
-        pushing.into_iter().flat_map(|handle| handle.join().expect("client thread panicked")).collect()
+        pushing
+            .into_iter()
+            .flat_map(|handle| handle.join().expect("client thread panicked"))
+            .collect()
     });
     println!("{} of {} pushes were acknowledged", acknowledged.len(), 4 * pushes);
     // The success count varies, because each agent is killed as soon as the previous one restarts,
@@ -225,6 +272,9 @@ fn acknowledged_pushes_survive_fileserver_crashes() {
     up.wait_until_goals_met(120);
     let all = wait_for_identical_refs(|| up.replicas("thing"), 3);
     for (branch, tip) in acknowledged {
-        assert!(all.contains(&format!("{tip} {branch}")), "{branch} was acknowledged but lost: {all}");
+        assert!(
+            all.contains(&format!("{tip} {branch}")),
+            "{branch} was acknowledged but lost: {all}"
+        );
     }
 }

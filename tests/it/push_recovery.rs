@@ -1,7 +1,7 @@
 //! Router crashes during a push. The push is committed or aborted consistently on all replicas,
 //! whichever process recovers it.
 
-use crate::push::{wait_for_identical_refs, clone_with_commit};
+use crate::push::{clone_with_commit, wait_for_identical_refs};
 use crate::removal::{evaluate, evaluate_until_met};
 use crate::router::{git_client, git_client_ok, output_text};
 use crate::support::engine::{TestDatabase, postgres_server};
@@ -25,7 +25,8 @@ fn crash_during_push(engine: &TestDatabase, directory: &Path, crashes: [RouterCr
     fleet.start_worker();
     let source = small(&directory.join("sources"), "thing", 2);
     fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
-    let urls = ["rt-1", "rt-2"].map(|name| format!("http://{}/thing.git", fleet.add_router(name, &[]).0));
+    let urls =
+        ["rt-1", "rt-2"].map(|name| format!("http://{}/thing.git", fleet.add_router(name, &[]).0));
     let work_dir = clone_with_commit(directory, &urls[1], "one");
     let tip = git(&work_dir, &["rev-parse", "HEAD"]);
     for (point, committed, push_follows) in crashes {
@@ -44,7 +45,11 @@ fn crash_during_push(engine: &TestDatabase, directory: &Path, crashes: [RouterCr
             fleet.wait_until_goals_met(60);
         }
         let all = wait_for_identical_refs(|| fleet.replicas("thing"), 3);
-        assert_eq!(all.contains(&format!("{tip} {branch} ")), committed, "{point}, {push_follows}: {all}");
+        assert_eq!(
+            all.contains(&format!("{tip} {branch} ")),
+            committed,
+            "{point}, {push_follows}: {all}"
+        );
         fleet.restart_router(1);
         fleet.routers[0].wait_until_ready(secs(60));
     }
@@ -62,27 +67,36 @@ fn push_is_recovered_consistently_after_router_crash() {
     crash_during_push(&TestDatabase::sqlite(&dir), &dir, crashes);
     if let Some(server) = postgres_server() {
         let crashes = [("push.verdict", false, false), ("push.done", true, true)];
-        crash_during_push(&TestDatabase::postgres(&server, "settling"), &directory.path().join("two"), crashes);
+        crash_during_push(
+            &TestDatabase::postgres(&server, "settling"),
+            &directory.path().join("two"),
+            crashes,
+        );
     }
 }
 
 #[test]
 fn evaluations_recover_push_of_dead_router() {
     let directory = tempfile::tempdir().expect("create directory");
-    assert_recovered_by_evaluations(directory.path(), &TestDatabase::sqlite(directory.path()).url, |fleet, work_dir| {
-        std::fs::write(fleet.failpoints_file(), "push.done").expect("written");
-        git_client(work_dir, &["push", "-q", "origin", "one"])
-    });
+    assert_recovered_by_evaluations(
+        directory.path(),
+        &TestDatabase::sqlite(directory.path()).url,
+        |fleet, work_dir| {
+            std::fs::write(fleet.failpoints_file(), "push.done").expect("written");
+            git_client(work_dir, &["push", "-q", "origin", "one"])
+        },
+    );
 }
 
 #[test]
 fn evaluations_recover_push_after_database_outage() {
     let directory = tempfile::tempdir().expect("create directory");
     let Some(mut server) = PostgresServer::start(directory.path(), &[]) else {
-        return eprintln!("skipped: no PostgreSQL server is installed");
+        return trued_runtime::testing::skip("no PostgreSQL server is installed");
     };
     assert_recovered_by_evaluations(directory.path(), &server.url(), |fleet, work_dir| {
-        let output = push_while_paused(fleet, "push.done", work_dir, &["origin", "one"], || server.stop());
+        let output =
+            push_while_paused(fleet, "push.done", work_dir, &["origin", "one"], || server.stop());
         server.launch();
         output
     });
@@ -100,7 +114,11 @@ fn push_while_paused(
     std::thread::scope(|scope| {
         let pushing = scope.spawn(|| git_client(work_dir, &[&["push", "-q"], args].concat()));
         wait_until("the router stops at the failpoint", secs(60), || {
-            if fleet.failpoints_file().exists() { Err("failpoint not reached".to_owned()) } else { Ok(()) }
+            if fleet.failpoints_file().exists() {
+                Err("failpoint not reached".to_owned())
+            } else {
+                Ok(())
+            }
         });
         meanwhile();
         fleet.routers[0].signal("CONT");
@@ -110,7 +128,11 @@ fn push_while_paused(
 
 /// Checks recovery by goal evaluation. `push` must push branch `one` so that replicas commit it but
 /// the database does not record it.
-fn assert_recovered_by_evaluations(directory: &Path, database: &str, push: impl FnOnce(&TestFleet, &Path) -> Output) {
+fn assert_recovered_by_evaluations(
+    directory: &Path,
+    database: &str,
+    push: impl FnOnce(&TestFleet, &Path) -> Output,
+) {
     // Goals are evaluated only on request.
     let settings = SETTINGS.replace("*/5 * * * * *", "0 0 0 1 1 *");
     let mut fleet = TestFleet::start(directory, database, 3, &settings);
@@ -120,7 +142,10 @@ fn assert_recovered_by_evaluations(directory: &Path, database: &str, push: impl 
     evaluate_until_met(&fleet);
     let url = format!("http://{}/thing.git", fleet.add_router("rt-1", &[]).0);
     let work_dir = clone_with_commit(directory, &url, "one");
-    assert!(!push(&fleet, &work_dir).status.success(), "an unrecorded push must not be acknowledged");
+    assert!(
+        !push(&fleet, &work_dir).status.success(),
+        "an unrecorded push must not be acknowledged"
+    );
     // Evaluations find nothing until the push's lease expires.
     wait_until("an evaluation finds the in-doubt push", secs(60), || {
         let output = fleet.run(&["goal", "evaluate", "writes-settle"]);
@@ -128,13 +153,21 @@ fn assert_recovered_by_evaluations(directory: &Path, database: &str, push: impl 
     });
     wait_until("the push is recovered", secs(60), || {
         let finished = history::attempts(database);
-        let is_recovered = finished.iter().any(|attempt| attempt.repair == "settle" && attempt.outcome == "succeeded");
+        let is_recovered = finished
+            .iter()
+            .any(|attempt| attempt.repair == "settle" && attempt.outcome == "succeeded");
         if is_recovered { Ok(()) } else { Err(format!("{finished:?}\n{}", fleet.logs())) }
     });
     // A second evaluation resyncs any replica that responded late. No third may be needed.
     let _ = evaluate(&fleet);
-    let (all, tip) = (wait_for_identical_refs(|| fleet.replicas("thing"), 3), git(&work_dir, &["rev-parse", "one"]));
-    assert!(all.contains(&format!("{tip} refs/heads/one")), "the push committed on replicas should be kept: {all}");
+    let (all, tip) = (
+        wait_for_identical_refs(|| fleet.replicas("thing"), 3),
+        git(&work_dir, &["rev-parse", "one"]),
+    );
+    assert!(
+        all.contains(&format!("{tip} refs/heads/one")),
+        "the push committed on replicas should be kept: {all}"
+    );
 }
 
 // A paused router keeps its connections and is unaware that time has passed.
@@ -148,14 +181,24 @@ fn router_resuming_after_lease_expiry_cannot_commit() {
     fleet.start_worker();
     let source = small(&directory.path().join("sources"), "thing", 2);
     fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
-    let urls = ["rt-1", "rt-2"].map(|name| format!("http://{}/thing.git", fleet.add_router(name, &[]).0));
+    let urls =
+        ["rt-1", "rt-2"].map(|name| format!("http://{}/thing.git", fleet.add_router(name, &[]).0));
     let work_dir = clone_with_commit(directory.path(), &urls[1], "one");
-    let late =
-        push_while_paused(&fleet, "push.verdict", &work_dir, &[&urls[0], "one:refs/heads/late"], || {
+    let late = push_while_paused(
+        &fleet,
+        "push.verdict",
+        &work_dir,
+        &[&urls[0], "one:refs/heads/late"],
+        || {
             // The next push takes over and aborts this one, since no replica received a commit.
             git_client_ok(&work_dir, &["push", "-q", "origin", "one:refs/heads/next"]);
-        });
-    assert!(!late.status.success(), "the push was aborted and must not be acknowledged: {}", output_text(&late));
+        },
+    );
+    assert!(
+        !late.status.success(),
+        "the push was aborted and must not be acknowledged: {}",
+        output_text(&late)
+    );
     fleet.wait_until_goals_met(60);
     let all = wait_for_identical_refs(|| fleet.replicas("thing"), 3);
     assert!(all.contains("refs/heads/next") && !all.contains("refs/heads/late"), "{all}");

@@ -2,7 +2,7 @@
 //! refs.
 
 use crate::ref_updates::post;
-use crate::router::{git_client, clone_url, git_client_ok, output_text};
+use crate::router::{clone_url, git_client, git_client_ok, output_text};
 use crate::support::source::{git, git_succeeds, heavy, small};
 use crate::support::up::{LocalFleet, check_healthy};
 use crate::support::{secs, wait_until};
@@ -33,8 +33,8 @@ fn send(url: &str, service: &str, headers: &str, body: &[u8]) -> TcpStream {
     let mut stream = TcpStream::connect(host).unwrap();
     stream.set_read_timeout(Some(secs(60))).unwrap();
     let head = format!(
-        "POST /{path}/git-{service} HTTP/1.0\r\nContent-Type: application/x-git-{service}-request\r\n\
-         Content-Length: {}\r\n{headers}\r\n",
+        "POST /{path}/git-{service} HTTP/1.0\r\n\
+         Content-Type: application/x-git-{service}-request\r\nContent-Length: {}\r\n{headers}\r\n",
         body.len()
     );
     stream.write_all(&[head.as_bytes(), body].concat()).unwrap();
@@ -54,11 +54,21 @@ fn bad_requests_get_gits_reason_and_do_not_affect_the_fleet() {
     let source = small(&up.sources(), "thing", 2);
     let (url, tip) = (import(&up, &source), git(&source, &["rev-parse", "main"]));
     for version in ["protocol.version=0", "protocol.version=2"] {
-        let output =
-            git_client(up.directory.path(), &["-c", version, "clone", "--shallow-since=@4000000000 +0000", &url]);
-        assert!(output_text(&output).contains("no commits selected for shallow requests"), "{}", output_text(&output));
+        let output = git_client(
+            up.directory.path(),
+            &["-c", version, "clone", "--shallow-since=@4000000000 +0000", &url],
+        );
+        assert!(
+            output_text(&output).contains("no commits selected for shallow requests"),
+            "{}",
+            output_text(&output)
+        );
     }
-    assert!(up.metrics().contains("read_tries_total{outcome=\"git-failed\"} 2\n"), "{}", up.metrics());
+    assert!(
+        up.metrics().contains("read_tries_total{outcome=\"git-failed\"} 2\n"),
+        "{}",
+        up.metrics()
+    );
     let check = |headers: &str, body: &[u8], expected: &str| {
         let text = response(send(&url, "upload-pack", headers, body));
         assert!(text.contains(expected), "{headers}{expected}: {text}");
@@ -66,7 +76,10 @@ fn bad_requests_get_gits_reason_and_do_not_affect_the_fleet() {
     };
     for (line, reason) in [
         (format!("want {}", "1".repeat(40)), "not our ref"),
-        (format!("shallow {}", git(&source, &["rev-parse", "main:file"])), "invalid shallow object"),
+        (
+            format!("shallow {}", git(&source, &["rev-parse", "main:file"])),
+            "invalid shallow object",
+        ),
         ("filter nonsense".into(), "invalid filter-spec"),
         ("filter sparse:oid=main:file".into(), "not supported"),
         ("deepen-not missing".into(), "deepen-not"),
@@ -86,7 +99,7 @@ fn bad_requests_get_gits_reason_and_do_not_affect_the_fleet() {
     }
     let metrics = up.metrics();
     for sample in metrics.lines().filter(|line| line.starts_with("trued_router_read_tries_total")) {
-        assert!(sample.contains("\"begun\"") || sample.contains("\"git-"), "{sample}");
+        assert!(sample.contains("\"started\"") || sample.contains("\"git-"), "{sample}");
     }
     assert!(metrics.contains("trued_router_fileservers_offline 0"), "{metrics}");
     assert!(!up.logs().contains("replica flagged"), "{}", up.logs());
@@ -105,7 +118,8 @@ fn a_replica_that_fails_mid_stream_is_avoided_and_repaired() {
     let replica = up.replicas("thing").remove(0).path;
     let mut files =
         std::fs::read_dir(replica.join("objects/pack")).unwrap().map(|entry| entry.unwrap().path());
-    let pack = files.find(|path| path.extension().is_some_and(|extension| extension == "pack")).unwrap();
+    let pack =
+        files.find(|path| path.extension().is_some_and(|extension| extension == "pack")).unwrap();
     // Simulate bit rot: the size, modification time and trailer stay the same.
     let metadata = pack.metadata().unwrap();
     std::fs::set_permissions(&pack, std::os::unix::fs::PermissionsExt::from_mode(0o644)).unwrap();
@@ -117,11 +131,9 @@ fn a_replica_that_fails_mid_stream_is_avoided_and_repaired() {
     // on the client.
     let download = || response(send(&url, "upload-archive", V2, &packets("argument main|0000")));
     let complete = || download().contains("the last object in the pack");
-    wait_until(
-        "a read reaches the corrupt replica",
-        secs(60),
-        || if complete() { Err(up.logs()) } else { Ok(()) },
-    );
+    wait_until("a read reaches the corrupt replica", secs(60), || {
+        if complete() { Err(up.logs()) } else { Ok(()) }
+    });
     assert!((0..5).all(|_| complete()), "later reads use another replica: {}", up.logs());
     wait_until("the replica is repaired", secs(120), || {
         let replicas = up.replicas("thing");
@@ -139,7 +151,8 @@ fn a_replica_that_fails_mid_stream_is_avoided_and_repaired() {
 fn a_client_that_pauses_receives_the_whole_pack() {
     let up = LocalFleet::start(&[]);
     let source = heavy(&up.sources(), "thing", 30 << 20);
-    let request = packets(&format!("want {} side-band-64k|0000|done", git(&source, &["rev-parse", "main"])));
+    let request =
+        packets(&format!("want {} side-band-64k|0000|done", git(&source, &["rev-parse", "main"])));
     let mut stream = send(&import(&up, &source), "upload-pack", "", &request);
     let mut received = vec![0; 200_000];
     stream.read_exact(&mut received).unwrap();
@@ -158,7 +171,8 @@ fn archives_contain_repository_files_only() {
         ("argument --add-file=config|argument main", "archiver died"),
         ("argument --output=stray|argument main", "archiver died"),
     ] {
-        let text = response(send(&url, "upload-archive", V2, &packets(&format!("{arguments}|0000"))));
+        let text =
+            response(send(&url, "upload-archive", V2, &packets(&format!("{arguments}|0000"))));
         assert!(
             text.contains("x-git-upload-archive-result") && text.contains(expected),
             "{arguments}: {text}"
@@ -169,7 +183,8 @@ fn archives_contain_repository_files_only() {
 #[test]
 fn hidden_refs_are_invisible_to_clients_and_still_replicated() {
     let config = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(config.path(), "[router]\nhide_refs = \"refs/pull/ !refs/pull/open\"\n").unwrap();
+    std::fs::write(config.path(), "[router]\nhide_refs = \"refs/pull/ !refs/pull/open\"\n")
+        .unwrap();
     let up = LocalFleet::start(&["--config", config.path().to_str().unwrap()]);
     let source = small(&up.sources(), "thing", 1);
     let hidden = git(&source, &["commit-tree", "-m", "hidden", "main^{tree}"]);
@@ -178,7 +193,10 @@ fn hidden_refs_are_invisible_to_clients_and_still_replicated() {
     let url = import(&up, &source);
     for version in ["protocol.version=0", "protocol.version=1", "protocol.version=2"] {
         let listed = git_client_ok(&source, &["-c", version, "ls-remote", &url]);
-        assert!(listed.contains("refs/pull/open") && !listed.contains("refs/pull/1"), "{version}: {listed}");
+        assert!(
+            listed.contains("refs/pull/open") && !listed.contains("refs/pull/1"),
+            "{version}: {listed}"
+        );
     }
     for (refspec, action) in [("+main:refs/pull/1", "updating"), (":refs/pull/1", "deleting")] {
         let output = output_text(&git_client(&source, &["push", &url, refspec]));
@@ -188,9 +206,11 @@ fn hidden_refs_are_invisible_to_clients_and_still_replicated() {
     git_client_ok(&up.directory.path().join("mirror"), &["push", "--mirror", &url]);
 
     let change = json!({ "changes": [{ "name": "refs/pull/2", "old": null, "new": hidden }] });
-    let (status, result) = post(&up, "/api/v1/repositories/thing/references", &change);
+    let (status, result) = post(&up, "/api/v1/repositories/thing/refs", &change);
     assert!(status == 200 && result["changes"][0]["refused"].is_null(), "{result:#}");
     git(&source, &["update-ref", "refs/pull/2", &hidden]);
     git(&up.replicas("thing")[0].path, &["update-ref", "-d", "refs/pull/1"]);
-    wait_until("every replica has the hidden refs", secs(120), || check_healthy(&up.replicas("thing"), &source));
+    wait_until("every replica has the hidden refs", secs(120), || {
+        check_healthy(&up.replicas("thing"), &source)
+    });
 }

@@ -15,16 +15,19 @@ const POLL_INTERVAL_MS: i64 = 12_000;
 
 fn settings(redis: &Redis) -> String {
     format!(
-        "[goals]\nschedule = \"*/3 * * * * *\"\n[worker]\nlease = \"15s\"\n[queue]\nsweep = \"12s\"\nredis = \"{}\"\n",
+        "[goals]\nschedule = \"*/3 * * * * *\"\n[worker]\nlease = \"15s\"\n[queue]\n\
+         poll_interval = \"12s\"\n[redis]\nurl = \"{}\"\n",
         redis.url()
     )
 }
 
-// Goals and polling rediscover whatever the queue loses. Case 19: an attempt whose notification was
-// lost once blocked its repository permanently.
+// Goals and polling rediscover whatever the queue loses. In another system, an attempt whose
+// notification was lost once blocked its repository permanently.
 #[test]
 fn redis_failures_delay_repairs_by_at_most_one_poll() {
-    let Some(mut redis) = Redis::prepare() else { return eprintln!("skipped: no redis-server is installed") };
+    let Some(mut redis) = Redis::prepare() else {
+        return trued_runtime::testing::skip("no redis-server is installed");
+    };
     let directory = tempfile::tempdir().expect("create directory");
     let engine = match postgres_server() {
         Some(server) => TestDatabase::postgres(&server, "redis"),
@@ -54,7 +57,9 @@ fn redis_failures_delay_repairs_by_at_most_one_poll() {
     });
     redis.send_ok("CLIENT PAUSE 6000 ALL");
     let paused = add_replica(&fleet, "r3");
-    wait_until("the pause is over", secs(20), || redis.send("PING").map(drop).ok_or_else(String::new));
+    wait_until("the pause is over", secs(20), || {
+        redis.send("PING").map(drop).ok_or_else(String::new)
+    });
     redis.send_ok("CONFIG SET maxmemory 1");
     wait_for_redis_down(&fleet, true);
     let full = add_replica(&fleet, "r4");
@@ -67,14 +72,23 @@ fn redis_failures_delay_repairs_by_at_most_one_poll() {
     wait_for_worker_connection(&redis);
     let again = add_replica(&fleet, "r6");
 
-    for (what, finished) in [("reminded", &notified), ("after a restart", &again)] {
-        assert!(queue_time_ms(finished) < POLL_INTERVAL_MS / 2, "{what}: a notification should be faster than polling: {finished:?}");
+    for (what, finished) in [("notified", &notified), ("after a restart", &again)] {
+        assert!(
+            queue_time_ms(finished) < POLL_INTERVAL_MS / 2,
+            "{what}: a notification should be faster than polling: {finished:?}"
+        );
     }
     let after = flushed.started_at.unwrap_or(flushed.finished_at) - resumed_at;
-    let latest = POLL_INTERVAL_MS * 5 / 4 + i64::try_from(scaled_timeout(secs(2)).as_millis()).expect("seconds");
+    let latest = POLL_INTERVAL_MS * 5 / 4
+        + i64::try_from(scaled_timeout(secs(2)).as_millis()).expect("seconds");
     assert!(after <= latest, "flushed: should start within one poll of resuming: {flushed:?}");
-    for (what, finished) in [("absent", absent), ("paused", paused), ("full", full), ("killed", killed)] {
-        assert!(queue_time_ms(&finished) <= latest, "{what}: should start within one poll: {finished:?}");
+    for (what, finished) in
+        [("absent", absent), ("paused", paused), ("full", full), ("killed", killed)]
+    {
+        assert!(
+            queue_time_ms(&finished) <= latest,
+            "{what}: should start within one poll: {finished:?}"
+        );
     }
     fleet.wait_until_goals_met(60);
     let all = history::attempts(&engine.url);
@@ -88,12 +102,14 @@ fn redis_failures_delay_repairs_by_at_most_one_poll() {
 // notification can trigger the resync.
 #[test]
 fn router_triggers_immediate_resync_of_lagging_replica() {
-    let Some(mut redis) = Redis::prepare() else { return eprintln!("skipped: no redis-server is installed") };
+    let Some(mut redis) = Redis::prepare() else {
+        return trued_runtime::testing::skip("no redis-server is installed");
+    };
     redis.start();
     let directory = tempfile::tempdir().expect("create directory");
     let engine = TestDatabase::sqlite(directory.path());
     let settings = format!(
-        "[goals]\nschedule = \"0 0 0 1 1 *\"\n[queue]\nredis = \"{}\"\n\
+        "[goals]\nschedule = \"0 0 0 1 1 *\"\n[redis]\nurl = \"{}\"\n\
          [router]\nanonymous_reads = true\nanonymous_writes = true\n",
         redis.url()
     );
@@ -111,7 +127,8 @@ fn router_triggers_immediate_resync_of_lagging_replica() {
     fleet.agents[2].signal("CONT");
     wait_until("the replica has caught up", secs(60), || {
         let replicas = fleet.replicas("thing");
-        let behind = replicas.iter().filter(|replica| !references(&replica.path).contains("refs/heads/one"));
+        let behind =
+            replicas.iter().filter(|replica| !references(&replica.path).contains("refs/heads/one"));
         if behind.count() == 0 { Ok(()) } else { Err(format!("{replicas:#?}\n{}", fleet.logs())) }
     });
 }
@@ -156,14 +173,14 @@ fn flush_pending_notification(redis: &Redis, fleet: &TestFleet, failed: usize) -
 }
 
 fn deliveries_failed(fleet: &TestFleet) -> usize {
-    fleet.logs().matches("Redis does not carry reminders").count()
+    fleet.logs().matches("Redis is unavailable; workers fall back").count()
 }
 
 fn wait_for_redis_down(fleet: &TestFleet, down: bool) {
-    wait_until(&format!("REDIS_AWAY is {down}"), secs(20), || {
+    wait_until(&format!("REDIS_DOWN is {down}"), secs(20), || {
         let status = fleet.json(&["status"]);
         let codes = status["health"]["codes"].as_array().expect("codes");
-        let raised = codes.iter().any(|code| code == "REDIS_AWAY");
+        let raised = codes.iter().any(|code| code == "REDIS_DOWN");
         if raised == down { Ok(()) } else { Err(format!("{status:#}")) }
     });
 }
@@ -191,7 +208,8 @@ fn add_replica_while(fleet: &TestFleet, name: &str, meanwhile: impl FnOnce()) ->
     meanwhile();
     wait_until(&format!("{name} has four replicas"), secs(60), || {
         let replicas = fleet.replicas(name);
-        let healthy = replicas.iter().filter(|replica| replica.state == "live" && replica.in_sync).count();
+        let healthy =
+            replicas.iter().filter(|replica| replica.state == "live" && replica.in_sync).count();
         if healthy == 4 { Ok(()) } else { Err(format!("{replicas:?}\n{}", fleet.logs())) }
     });
     let mut last = None;

@@ -18,17 +18,23 @@ pub fn post(up: &LocalFleet, path: &str, body: &Value) -> (u16, Value) {
 fn send(up: &LocalFleet, path: &str, kind: &str, body: &[u8]) -> (u16, Value) {
     let file = std::fs::read_to_string(up.data().join("up.json")).expect("read up.json");
     let running: Value = serde_json::from_str(&file).expect("JSON");
-    let address = running["url"].as_str().expect("missing url in up.json").trim_start_matches("http://").to_owned();
+    let address = running["url"]
+        .as_str()
+        .expect("missing url in up.json")
+        .trim_start_matches("http://")
+        .to_owned();
     let mut stream = std::net::TcpStream::connect(&address).expect("connect to the API");
     let head = format!(
-        "POST {path} HTTP/1.0\r\nHost: {address}\r\nContent-Type: {kind}\r\nContent-Length: {}\r\n\r\n",
+        "POST {path} HTTP/1.0\r\nHost: {address}\r\nContent-Type: {kind}\r\nContent-Length: {}\r\n\
+         \r\n",
         body.len()
     );
     stream.write_all(head.as_bytes()).expect("sent");
     stream.write_all(body).expect("sent");
     let mut text = String::new();
     stream.read_to_string(&mut text).expect("read response");
-    let status = text.split(' ').nth(1).and_then(|status| status.parse().ok()).expect("missing status");
+    let status =
+        text.split(' ').nth(1).and_then(|status| status.parse().ok()).expect("missing status");
     let (_, json) = text.split_once("\r\n\r\n").expect("missing body");
     (status, serde_json::from_str(json).unwrap_or(Value::Null))
 }
@@ -40,7 +46,7 @@ fn api_updates_head_and_refs_on_all_replicas() {
         up.run_ok(&["repo", "import", source.to_str().expect("text")]);
         let url = clone_url(up, "thing");
         let tips = ["v0", "v1", "main"].map(|name| git(&source, &["rev-parse", name]));
-        let path = "/api/v1/repositories/thing/references";
+        let path = "/api/v1/repositories/thing/refs";
         let change = |name: &str, old: Option<&str>, new: Option<&str>| json!({ "name": name, "old": old, "new": new });
 
         let create = json!({ "changes": [
@@ -50,18 +56,29 @@ fn api_updates_head_and_refs_on_all_replicas() {
         let (status, result) = post(up, path, &create);
         assert_eq!(status, 200, "{result:#}");
         assert!(
-            result["changes"].as_array().expect("changes").iter().all(|entry| entry["refused"].is_null()),
+            result["changes"]
+                .as_array()
+                .expect("changes")
+                .iter()
+                .all(|entry| entry["refused"].is_null()),
             "{result:#}"
         );
-        let moved = json!({ "changes": [change("refs/heads/made", Some(&tips[0]), Some(&tips[1]))] });
+        let moved =
+            json!({ "changes": [change("refs/heads/made", Some(&tips[0]), Some(&tips[1]))] });
         assert_eq!(post(up, path, &moved).1["changes"][0]["refused"], Value::Null);
         let stale = json!({ "changes": [
             change("refs/heads/made", Some(&tips[0]), Some(&tips[2])),
             change("refs/heads/beside", None, Some(&tips[2])),
         ] });
         let (status, result) = post(up, path, &stale);
-        assert_eq!((status, &result["changes"][0]["refused"]), (200, &json!("incorrect old value provided")));
-        assert_eq!(result["changes"][1]["refused"], "atomic push failure", "the update must be atomic");
+        assert_eq!(
+            (status, &result["changes"][0]["refused"]),
+            (200, &json!("incorrect old value provided"))
+        );
+        assert_eq!(
+            result["changes"][1]["refused"], "atomic push failure",
+            "the update must be atomic"
+        );
         let (status, result) =
             post(up, path, &json!({ "changes": [change("refs/heads/x", None, Some("main"))] }));
         assert!(
@@ -72,13 +89,22 @@ fn api_updates_head_and_refs_on_all_replicas() {
         let printed = up.run_ok(&["repo", "set-head", "thing", "made", "--reason", "a test"]);
         assert!(printed.contains("refs/heads/made"), "{printed}");
         let shown = git_client_ok(&source, &["ls-remote", "-q", "--symref", &url, "HEAD"]);
-        assert!(shown.contains("ref: refs/heads/made\tHEAD") && shown.contains(&tips[1]), "{shown}");
+        assert!(
+            shown.contains("ref: refs/heads/made\tHEAD") && shown.contains(&tips[1]),
+            "{shown}"
+        );
         let all = wait_for_identical_refs(|| up.replicas("thing"), 3);
         for replica in up.replicas("thing") {
-            assert_eq!(git(&replica.path, &["symbolic-ref", "HEAD"]), "refs/heads/made", "{}", replica.fileserver);
+            assert_eq!(
+                git(&replica.path, &["symbolic-ref", "HEAD"]),
+                "refs/heads/made",
+                "{}",
+                replica.fileserver
+            );
         }
         assert!(
-            all.contains(&format!("{} refs/heads/made", tips[1])) && all.contains("refs/heads/second"),
+            all.contains(&format!("{} refs/heads/made", tips[1]))
+                && all.contains("refs/heads/second"),
             "{all}"
         );
         assert!(!all.contains("refs/heads/beside"), "{all}");
@@ -97,23 +123,25 @@ fn import_populates_only_empty_repositories() {
         git(&source, &["update-ref", "refs/stash", "v3"]);
         let tree = git(&source, &["rev-parse", "v3^{tree}"]);
         let malformed = up.sources().join("odd");
-        let text = format!("tree {tree}\nauthor n 0 +0000\ncommitter n 0 +0000\n\nwithout addresses\n");
+        let text =
+            format!("tree {tree}\nauthor n 0 +0000\ncommitter n 0 +0000\n\nwithout addresses\n");
         std::fs::write(&malformed, text).expect("written");
         let malformed = malformed.to_str().expect("text");
-        let malformed = git(&source, &["hash-object", "-t", "commit", "-w", "--literally", malformed]);
+        let malformed =
+            git(&source, &["hash-object", "-t", "commit", "-w", "--literally", malformed]);
         git(&source, &["update-ref", "refs/heads/odd", &malformed]);
         let path = source.to_str().expect("text");
         up.run_ok(&["repo", "create", "thing"]);
         let planned = up.run_ok(&["repo", "import", path, "--dry-run"]);
-        assert!(planned.contains("into the repository that is there, which is empty"), "{planned}");
+        assert!(planned.contains("into the existing empty repository"), "{planned}");
         let populated = up.run_ok(&["repo", "import", path, "--reason", "it moves here"]);
         assert!(
-            populated.contains("populated thing (repository 1), which was empty: 3 copies"),
+            populated.contains("populated thing (repository 1), which was empty: 3 replicas"),
             "{populated}"
         );
         assert_eq!(wait_for_identical_refs(|| up.replicas("thing"), 3), references(&source));
-        assert!(up.run_ok(&["repo", "import", path]).contains("passed over thing"));
-        assert!(up.run_ok(&["audit", "--what", "repo.populate"]).contains("it moves here"));
+        assert!(up.run_ok(&["repo", "import", path]).contains("skipped thing"));
+        assert!(up.run_ok(&["audit", "--action", "repo.populate"]).contains("it moves here"));
 
         // Later pushes build on the import, and a second import with different content is rejected.
         let url = clone_url(up, "thing");
@@ -121,7 +149,7 @@ fn import_populates_only_empty_repositories() {
         let rejected = up.run(&["repo", "import", path]);
         let stderr = String::from_utf8_lossy(&rejected.stderr);
         assert_eq!(rejected.status.code(), Some(1), "{stderr}");
-        assert!(stderr.contains("already, with other content"), "{stderr}");
+        assert!(stderr.contains("already exists with different content"), "{stderr}");
         assert!(wait_for_identical_refs(|| up.replicas("thing"), 3).contains("refs/heads/more"));
 
         // A different object format is rejected before the pack is sent. A client that sends a
@@ -145,17 +173,17 @@ fn import_populates_only_empty_repositories() {
         up.run_ok(&["repo", "create", "other"]);
         let rejected = up.run(&["repo", "import", other.to_str().expect("text")]);
         let stderr = String::from_utf8_lossy(&rejected.stderr);
-        assert!(stderr.contains("named by sha1, and not by sha256"), "{stderr}");
+        assert!(stderr.contains("object format sha1, not sha256"), "{stderr}");
         let list = b"HEAD ref:refs/heads/main\n";
         let body = [&list[..], &vec![0; 64 << 20]].concat();
         for (name, format, why) in [
-            ("thing", "sha1", "it is not empty"),
-            ("other", "sha256", "other names objects by sha1, these are named by sha256"),
+            ("thing", "sha1", "the repository is not empty"),
+            ("other", "sha256", "other uses object format sha1, but the upload uses sha256"),
             ("nobody", "sha1", "nobody"),
-            ("broken", "sha1&reason=%00", "the character NUL"),
+            ("broken", "sha1&reason=%00", "must not contain NUL characters"),
         ] {
             let path = format!(
-                "/api/v1/repositories/{name}/populate?object_format={format}&references={}",
+                "/api/v1/repositories/{name}/populate?object_format={format}&refs={}",
                 list.len()
             );
             let (status, response) = send(up, &path, "application/octet-stream", &body);
@@ -171,7 +199,8 @@ fn import_populates_only_empty_repositories() {
             .map(|entry| entry.path())
             .find(|path| path.extension().is_some_and(|end| end == "pack"));
         let pack = pack.expect("missing pack");
-        std::fs::set_permissions(&pack, std::fs::Permissions::from_mode(0o644)).expect("make writable");
+        std::fs::set_permissions(&pack, std::fs::Permissions::from_mode(0o644))
+            .expect("make writable");
         let file = std::fs::OpenOptions::new().write(true).open(&pack).expect("opened");
         file.set_len(file.metadata().expect("read metadata").len() / 2).expect("cut");
         up.run_ok(&["repo", "create", "broken"]);

@@ -3,8 +3,8 @@
 use crate::busy::shorten_resync_retries;
 use crate::concurrent_pushes::StopOnDrop;
 use crate::support::corruption::add_stray_ref;
-use crate::support::fault_proxy::ProxyMode;
 use crate::support::engine::TestDatabase;
+use crate::support::fault_proxy::ProxyMode;
 use crate::support::fleet::TestFleet;
 use crate::support::source::small;
 use crate::support::up::check_healthy;
@@ -12,7 +12,7 @@ use crate::support::{history, secs, wait_until};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-const SETTINGS: &str = "[goals]\nschedule = \"*/2 * * * * *\"\n[observe]\nperiod = \"2s\"\n";
+const SETTINGS: &str = "[goals]\nschedule = \"*/2 * * * * *\"\n[heartbeat]\ninterval = \"2s\"\n";
 
 #[test]
 fn recurring_corruption_escalates_to_write_lock_then_stuck() {
@@ -24,9 +24,14 @@ fn recurring_corruption_escalates_to_write_lock_then_stuck() {
     shorten_resync_retries(&fleet);
     fleet.start_worker();
     let sources = directory.path().join("sources");
-    let [relapsing, other] = ["spoilt", "other"].map(|name| {
+    let [relapsing, other] = ["relapsing", "other"].map(|name| {
         fleet.run_ok(&["repo", "import", small(&sources, name, 2).to_str().expect("text")]);
-        fleet.replicas(name).into_iter().find(|replica| replica.fileserver == "fs-3").expect("no replica on fs-3").path
+        fleet
+            .replicas(name)
+            .into_iter()
+            .find(|replica| replica.fileserver == "fs-3")
+            .expect("no replica on fs-3")
+            .path
     });
     // Delay checksum requests in the proxy until the replica has been corrupted again.
     proxy.set(ProxyMode::DelayChecksums);
@@ -43,16 +48,19 @@ fn recurring_corruption_escalates_to_write_lock_then_stuck() {
         assert!(add_stray_ref(&other));
         wait_until("the finding is stuck", secs(300), || {
             let is_stuck = fleet.json(&["status"])["backlog"]["stuck"] == 1;
-            if is_stuck { Ok(()) } else { Err(fleet.run_unchecked(&["why", "spoilt"])) }
+            if is_stuck { Ok(()) } else { Err(fleet.run_unchecked(&["why", "relapsing"])) }
         });
     });
     assert_eq!(check_healthy(&fleet.replicas("other"), &sources.join("other")), Ok(()));
-    let (shown, why) = (fleet.json(&["repo", "show", "spoilt"]), fleet.run_unchecked(&["why", "spoilt"]));
+    let (shown, why) =
+        (fleet.json(&["repo", "show", "relapsing"]), fleet.run_unchecked(&["why", "relapsing"]));
     let mut finished = history::attempts(&engine.url);
-    finished.retain(|item| shown["id"] == item.repository && item.repair == "resync" && item.outcome == "succeeded");
+    finished.retain(|item| {
+        shown["id"] == item.repository && item.repair == "resync" && item.outcome == "succeeded"
+    });
     let locked: Vec<bool> = finished.iter().map(|item| item.write_lock).collect();
     println!("{why}");
     assert_eq!((locked.iter().position(|item| *item), locked.len()), (Some(5), 12), "{locked:?}");
-    assert!(shown["pushes_wait"].is_null(), "the write lock should be released: {shown:#}");
-    assert!(why.contains("stuck") && why.contains("does not have the definitive checksum"));
+    assert!(shown["push_wait_reason"].is_null(), "the write lock should be released: {shown:#}");
+    assert!(why.contains("stuck") && why.contains("does not have the authoritative checksum"));
 }

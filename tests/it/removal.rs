@@ -4,7 +4,7 @@ use crate::support::engine::{TestDatabase, postgres_server};
 use crate::support::fleet::TestFleet;
 use crate::support::process::trued;
 use crate::support::source::{git_succeeds, references, small, try_references};
-use crate::support::up::{ReplicaInfo, LocalFleet, assert_healthy, replicas};
+use crate::support::up::{LocalFleet, ReplicaInfo, assert_healthy, replicas};
 use crate::support::{is_long, secs, wait_until};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -59,7 +59,11 @@ fn removal_survives_crash_at_every_failpoint() {
 fn removal_survives_worker_and_agent_crashing_together() {
     let directory = tempfile::tempdir().expect("create directory");
     let engine = postgres_server().map(|server| TestDatabase::postgres(&server, "removal"));
-    crash_cases(directory.path(), &engine.unwrap_or_else(|| TestDatabase::sqlite(directory.path())), &DOUBLE_CRASHES);
+    crash_cases(
+        directory.path(),
+        &engine.unwrap_or_else(|| TestDatabase::sqlite(directory.path())),
+        &DOUBLE_CRASHES,
+    );
 }
 
 fn crash_cases(directory: &Path, engine: &TestDatabase, crash_cases: &[(&str, Victim)]) {
@@ -97,7 +101,11 @@ pub fn goals_with_immediate_trim(directory: &Path) -> PathBuf {
 pub fn evaluate(fleet: &TestFleet) -> Result<(), String> {
     let output = fleet.run(&["goal", "evaluate"]);
     let result = [output.stdout, output.stderr].concat();
-    if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&result).into_owned()) }
+    if output.status.success() {
+        Ok(())
+    } else {
+        Err(String::from_utf8_lossy(&result).into_owned())
+    }
 }
 
 /// Evaluates all goals repeatedly until they are met.
@@ -111,7 +119,9 @@ pub fn evaluate_until_met(fleet: &TestFleet) {
 fn removal_target(fleet: &TestFleet, name: &str) -> Option<usize> {
     let live = fleet.json(&["attempts"]);
     let attempts = live["attempts"].as_array().expect("attempts");
-    let ours = attempts.iter().find(|attempt| attempt["repository"] == name && attempt["step"] == "remove")?;
+    let ours = attempts
+        .iter()
+        .find(|attempt| attempt["repository"] == name && attempt["step"] == "remove")?;
     ours["destination"].as_str()?.strip_prefix("fs-")?.parse().ok()
 }
 
@@ -166,10 +176,13 @@ fn crash_at(fleet: &mut TestFleet, name: &str, point: &str, victim: Victim) {
         let shown = fleet.json(&["repo", "show", name]);
         let (rows, on_disk) = (replicas(&shown), intact_replicas(fleet, name));
         assert!(on_disk.len() >= 3, "{label}: {on_disk:?}");
-        let is_healthy = |replica: &ReplicaInfo| replica.state == "live" && replica.in_sync && replica.path.is_dir();
+        let is_healthy = |replica: &ReplicaInfo| {
+            replica.state == "live" && replica.in_sync && replica.path.is_dir()
+        };
         let recorded = shown["quarantined"].as_array().map_or(0, Vec::len);
         let quarantined = quarantined_count(fleet, &shown);
-        let same = rows.iter().all(is_healthy) && rows.len() == on_disk.len() && recorded == quarantined;
+        let same =
+            rows.iter().all(is_healthy) && rows.len() == on_disk.len() && recorded == quarantined;
         if same && rows.len() + quarantined == 4 {
             return Ok(());
         }
@@ -205,7 +218,8 @@ fn quarantined_count(fleet: &TestFleet, shown: &Value) -> usize {
     let id = shown["id"].as_i64().expect("missing id");
     let mut found = 0;
     for n in 1..=4 {
-        let Ok(entries) = std::fs::read_dir(fleet.directory.join(format!("fs-{n}/quarantine"))) else {
+        let Ok(entries) = std::fs::read_dir(fleet.directory.join(format!("fs-{n}/quarantine")))
+        else {
             continue;
         };
         for entry in entries {
@@ -252,22 +266,37 @@ fn undelete_restores_removed_repository_exactly() {
     let before = snapshots(&replica_list);
     let id = up.json(&["repo", "show", "kept"])["id"].to_string();
 
-    let rejected =
-        trued().arg("--data").arg(up.data()).args(["repo", "remove", "kept", "--reason", "over"]).output();
+    let rejected = trued()
+        .arg("--data")
+        .arg(up.data())
+        .args(["repo", "remove", "kept", "--reason", "over"])
+        .output();
     let rejected = rejected.expect("run trued");
     assert_eq!(rejected.status.code(), Some(4), "removal must require confirmation");
-    assert_eq!(up.run(&["repo", "remove", "kept", "--yes"]).status.code(), Some(2), "removal must require a reason");
+    assert_eq!(
+        up.run(&["repo", "remove", "kept", "--yes"]).status.code(),
+        Some(2),
+        "removal must require a reason"
+    );
     let dry = up.run_ok(&["repo", "remove", "kept", "--reason", "over", "--dry-run"]);
     assert!(dry.contains("would be removed"), "{dry}");
     assert_eq!(up.replicas("kept").len(), 3);
 
     up.run_ok(&["repo", "remove", "kept", "--reason", "over", "--yes"]);
-    assert_eq!(up.run(&["repo", "show", "kept"]).status.code(), Some(2), "the name should no longer resolve");
+    assert_eq!(
+        up.run(&["repo", "show", "kept"]).status.code(),
+        Some(2),
+        "the name should no longer resolve"
+    );
     let listed = up.run_ok(&["repo", "list", "--removed"]);
     assert!(listed.contains("kept"), "{listed}");
     up.run_ok(&["repo", "create", "kept"]);
     up.wait_until_goals_met(60);
-    assert_eq!(snapshots(&replica_list), before, "disks must not change during the retention period");
+    assert_eq!(
+        snapshots(&replica_list),
+        before,
+        "disks must not change during the retention period"
+    );
 
     let taken = up.run(&["repo", "undelete", "kept"]);
     assert!(!taken.status.success() && String::from_utf8_lossy(&taken.stderr).contains("--name"));
@@ -282,9 +311,13 @@ fn undelete_restores_removed_repository_exactly() {
     // Each replica's identity file must get the new name, because the database may be rebuilt from
     // it.
     wait_until("every identity file is updated", secs(60), || {
-        let identity =
-            |replica: &ReplicaInfo| std::fs::read_to_string(replica.path.with_extension("json")).unwrap_or_default();
-        let old: Vec<_> = replica_list.iter().filter(|replica| !identity(replica).contains("kept-again")).collect();
+        let identity = |replica: &ReplicaInfo| {
+            std::fs::read_to_string(replica.path.with_extension("json")).unwrap_or_default()
+        };
+        let old: Vec<_> = replica_list
+            .iter()
+            .filter(|replica| !identity(replica).contains("kept-again"))
+            .collect();
         if old.is_empty() { Ok(()) } else { Err(format!("{old:#?}")) }
     });
     assert_eq!(up.run(&["repo", "show", "back"]).status.code(), Some(2));

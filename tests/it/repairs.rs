@@ -6,11 +6,12 @@ use crate::support::fleet::TestFleet;
 use crate::support::{secs, wait_until};
 use trued_db::{Database, repairs};
 
-const SETTINGS: &str = "[goals]\npoll = \"1s\"\n";
+const SETTINGS: &str = "[goals]\npoll_interval = \"1s\"\n";
 
 /// Returns the stored definition that a restart would fall back to.
 fn stored_definition(url: &str, name: &str) -> Option<String> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("build runtime");
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_all().build().expect("build runtime");
     runtime.block_on(async {
         let db = Database::open(url).await.expect("open database");
         let mut texts = repairs::definitions(&db).await.expect("texts");
@@ -24,9 +25,11 @@ fn wait_for_repair_health(fleet: &TestFleet, expected: &str) {
     wait_until(&format!("REPAIR_INVALID matches {expected:?}"), secs(30), || {
         let health = fleet.json(&["status"])["health"].clone();
         let details = health["details"].as_array().expect("details").iter();
-        let reported = details.filter(|detail| detail["code"] == "REPAIR_INVALID").map(ToString::to_string);
+        let reported =
+            details.filter(|detail| detail["code"] == "REPAIR_INVALID").map(ToString::to_string);
         let reported = reported.collect::<String>();
-        let matches = if expected.is_empty() { reported.is_empty() } else { reported.contains(expected) };
+        let matches =
+            if expected.is_empty() { reported.is_empty() } else { reported.contains(expected) };
         if matches { Ok(()) } else { Err(health.to_string()) }
     });
 }

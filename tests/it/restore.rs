@@ -1,10 +1,10 @@
 //! Restores from backups. If the database is rolled back, newer data on disk is detected and
 //! preserved until an operator decides. Rolled-back disks never win by majority.
 
-use crate::push::{wait_for_identical_refs, identical_refs, clone_with_commit};
-use crate::router::{git_client, clone_url, git_client_ok, output_text};
+use crate::push::{clone_with_commit, identical_refs, wait_for_identical_refs};
+use crate::router::{clone_url, git_client, git_client_ok, output_text};
 use crate::support::source::{git, git_succeeds, references, small};
-use crate::support::up::{ReplicaInfo, LocalFleet};
+use crate::support::up::{LocalFleet, ReplicaInfo};
 use crate::support::{secs, wait_until, wait_until_with_diagnostics};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -60,20 +60,24 @@ fn restored_database_loses_no_push() {
     up.launch();
 
     // The inventory comparison must detect the rollback without any push or request.
-    wait_until("HISTORY_LOST is raised", secs(60), || {
+    wait_until("DATABASE_BEHIND is raised", secs(60), || {
         let status = up.json(&["status"]);
         let details = status["health"]["details"].as_array().cloned().unwrap_or_default();
-        let lost = details.iter().find(|item| item["code"] == "HISTORY_LOST");
-        match lost.and_then(|item| item["sentence"].as_str()) {
+        let lost = details.iter().find(|item| item["code"] == "DATABASE_BEHIND");
+        match lost.and_then(|item| item["message"].as_str()) {
             Some(message) if message.contains("lost") && !message.contains("kept") => Ok(()),
             _ => Err(format!("{status:#}")),
         }
     });
     let why = up.run_ok(&["why", "lost"]);
-    assert!(why.contains("which the database does not know"), "{why}");
+    assert!(why.contains("ahead of the database"), "{why}");
     git_client_ok(&work_dir, &["remote", "set-url", "origin", &clone_url(&up, "lost")]);
     let rejected = git_client(&work_dir, &["push", "-q", "origin", "HEAD:refs/heads/late"]);
-    assert!(!rejected.status.success() && output_text(&rejected).contains("HISTORY_LOST"), "{}", output_text(&rejected));
+    assert!(
+        !rejected.status.success() && output_text(&rejected).contains("DATABASE_BEHIND"),
+        "{}",
+        output_text(&rejected)
+    );
     // The other repository is unaffected.
     let other = clone_with_commit(&dir, &clone_url(&up, "kept"), "other");
     git_client_ok(&other, &["push", "-q", "origin", "other"]);
@@ -83,7 +87,16 @@ fn restored_database_loses_no_push() {
         assert_eq!(references(&replica.path), acknowledged, "{replica:?}");
     }
 
-    up.run_ok(&["repo", "adopt", "lost", "--from", &replicas[0].fileserver, "--reason", "a restore", "--yes"]);
+    up.run_ok(&[
+        "repo",
+        "adopt",
+        "lost",
+        "--from",
+        &replicas[0].fileserver,
+        "--reason",
+        "a restore",
+        "--yes",
+    ]);
     wait_until_with_diagnostics(
         "the replica is adopted",
         secs(60),
@@ -91,7 +104,7 @@ fn restored_database_loses_no_push() {
             let status = up.json(&["status"]);
             let lost = status["health"]["codes"]
                 .as_array()
-                .is_some_and(|all| all.iter().any(|item| item == "HISTORY_LOST"));
+                .is_some_and(|all| all.iter().any(|item| item == "DATABASE_BEHIND"));
             if lost { Err(format!("{status:#}")) } else { Ok(()) }
         },
         || format!("{:#}", up.json(&["attempts"])),
@@ -142,23 +155,26 @@ fn rolled_back_majority_is_resynced_from_current_replica() {
     stop(&mut up);
     replicas[..2].iter().for_each(restore_disk);
     up.launch();
-    wait_until("all replicas have the push again", secs(90), || match identical_refs(&up.replicas("thing"), 3)? {
-        all if all == acknowledged => Ok(()),
-        all => Err(all),
+    wait_until("all replicas have the push again", secs(90), || {
+        match identical_refs(&up.replicas("thing"), 3)? {
+            all if all == acknowledged => Ok(()),
+            all => Err(all),
+        }
     });
     up.wait_until_goals_met(60);
 }
 
 /// Returns the agent's record of refs that were overwritten in a replica.
 fn overwritten(replica: &ReplicaInfo) -> String {
-    let list_dir =
-        |dir: PathBuf| std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    let list_dir = |dir: PathBuf| {
+        std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
+    };
     let lists = list_dir(root(replica).join("journal/overwritten")).flat_map(list_dir);
     lists.map(|list| std::fs::read_to_string(list).expect("read ref list")).collect()
 }
 
-// Case 23: an older majority silently overwrote a newer minority. Here no replica has the last
-// acknowledged push.
+// In another system, an older majority silently overwrote a newer minority. Here no replica has the
+// last acknowledged push.
 #[test]
 fn operator_chooses_when_all_replicas_are_rolled_back() {
     let mut up = LocalFleet::start(&["--fileservers", "3"]);
@@ -194,24 +210,47 @@ fn operator_chooses_when_all_replicas_are_rolled_back() {
     wait_until("health reports that no healthy replica exists", secs(120), || {
         let status = up.json(&["status"]);
         let codes = status["health"]["codes"].as_array().expect("codes");
-        if codes.iter().any(|code| code == "NO_COPY") { Ok(()) } else { Err(up.run_ok(&["why", "thing"])) }
+        if codes.iter().any(|code| code == "NO_REPLICA") {
+            Ok(())
+        } else {
+            Err(up.run_ok(&["why", "thing"]))
+        }
     });
     let history = up.run_ok(&["why", "thing"]);
-    assert!(history.contains("good copies now: 0 of 3"), "{history}");
-    let rejected = git_client(&work_dir, &["push", "-q", &clone_url(&up, "thing"), "main:refs/heads/late"]);
-    assert!(!rejected.status.success(), "a push must fail without an authoritative replica: {}", output_text(&rejected));
+    assert!(history.contains("healthy replicas: 0 of 3"), "{history}");
+    let rejected =
+        git_client(&work_dir, &["push", "-q", &clone_url(&up, "thing"), "main:refs/heads/late"]);
+    assert!(
+        !rejected.status.success(),
+        "a push must fail without an authoritative replica: {}",
+        output_text(&rejected)
+    );
     assert_eq!(read(), before, "the majority must not overwrite anything");
 
     let chosen = &replicas[2].fileserver;
-    up.run_ok(&["repo", "adopt", "thing", "--from", chosen, "--reason", "the newest that is left", "--yes"]);
-    wait_until("all replicas match the adopted one", secs(180), || match identical_refs(&up.replicas("thing"), 3)? {
-        all if all == newer => Ok(()),
-        all => Err(all),
+    up.run_ok(&[
+        "repo",
+        "adopt",
+        "thing",
+        "--from",
+        chosen,
+        "--reason",
+        "the newest that is left",
+        "--yes",
+    ]);
+    wait_until("all replicas match the adopted one", secs(180), || {
+        match identical_refs(&up.replicas("thing"), 3)? {
+            all if all == newer => Ok(()),
+            all => Err(all),
+        }
     });
     for replica in &replicas[..2] {
         let preserved = overwritten(replica);
         assert!(preserved.contains(&format!("{tip} refs/heads/older")), "{replica:?}: {preserved}");
-        assert!(git_succeeds(&replica.path, &["cat-file", "-e", &tip]), "overwritten commits should still exist: {replica:?}");
+        assert!(
+            git_succeeds(&replica.path, &["cat-file", "-e", &tip]),
+            "overwritten commits should still exist: {replica:?}"
+        );
     }
     up.wait_until_goals_met(60);
 }

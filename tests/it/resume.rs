@@ -41,7 +41,8 @@ fn bytes(directory: &Path) -> u64 {
 /// Returns the bytes that a process has read from files. Socket reads use `recv` and are not
 /// counted.
 fn bytes_read(pid: i32) -> u64 {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/io")).expect("read process I/O counters");
+    let text =
+        std::fs::read_to_string(format!("/proc/{pid}/io")).expect("read process I/O counters");
     let line = text.lines().find_map(|line| line.strip_prefix("rchar: ")).expect("missing rchar");
     line.parse().expect("parse rchar")
 }
@@ -52,16 +53,22 @@ fn transfer_resumes_after_worker_and_agent_crashes() {
     let (_engine, mut fleet, source) = fleet(directory.path(), 4, "5MiB");
     fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
     fleet.wait_until_goals_met(60);
-    let holders: Vec<String> = fleet.replicas("heavy").iter().map(|item| item.fileserver.clone()).collect();
-    let free = (1..=4).find(|n| !holders.contains(&format!("fs-{n}"))).expect("every fileserver has a replica");
-    let sources: Vec<i32> = (1..=4).filter(|n| *n != free).map(|n| fleet.agents[n - 1].pid()).collect();
+    let holders: Vec<String> =
+        fleet.replicas("heavy").iter().map(|item| item.fileserver.clone()).collect();
+    let free = (1..=4)
+        .find(|n| !holders.contains(&format!("fs-{n}")))
+        .expect("every fileserver has a replica");
+    let sources: Vec<i32> =
+        (1..=4).filter(|n| *n != free).map(|n| fleet.agents[n - 1].pid()).collect();
     let before: u64 = sources.iter().map(|pid| bytes_read(*pid)).sum();
 
     fleet.run_ok(&["repo", "set-replicas", "heavy", "4"]);
     let wait_for_bytes = |fleet: &TestFleet, minimum: u64| {
-        wait_until("part of the replica has arrived", secs(90), || match staged_bytes(fleet, free) {
-            received if received >= minimum => Ok(()),
-            received => Err(format!("{received} bytes; {}", fleet.logs())),
+        wait_until("part of the replica has arrived", secs(90), || {
+            match staged_bytes(fleet, free) {
+                received if received >= minimum => Ok(()),
+                received => Err(format!("{received} bytes; {}", fleet.logs())),
+            }
         });
     };
     wait_for_bytes(&fleet, SIZE / 4);
@@ -86,7 +93,8 @@ fn unresponsive_destination_is_replaced() {
     fleet.run_ok(&["repo", "set-replicas", "heavy", "2"]);
     let mut stalled = 0;
     wait_until("a transfer is running", secs(60), || {
-        stalled = (1..=3).find(|n| staged_bytes(&fleet, *n) > 1 << 20).ok_or_else(|| fleet.logs())?;
+        stalled =
+            (1..=3).find(|n| staged_bytes(&fleet, *n) > 1 << 20).ok_or_else(|| fleet.logs())?;
         Ok(())
     });
     fleet.agents[stalled - 1].signal("STOP");
@@ -95,10 +103,14 @@ fn unresponsive_destination_is_replaced() {
         if history.contains("cancelled") { Ok(()) } else { Err(history) }
     });
     let history = fleet.run_ok(&["why", "heavy"]);
-    assert!(!history.contains("failed"), "the cancellation must not count as a failure:\n{history}");
+    assert!(
+        !history.contains("failed"),
+        "the cancellation must not count as a failure:\n{history}"
+    );
     wait_until("the transfer starts on another fileserver", secs(120), || {
         let started_elsewhere = (1..=3).any(|n| n != stalled && staged_bytes(&fleet, n) > 0);
-        let complete = fleet.replicas("heavy").iter().filter(|item| item.state == "live").count() == 2;
+        let complete =
+            fleet.replicas("heavy").iter().filter(|item| item.state == "live").count() == 2;
         if started_elsewhere || complete { Ok(()) } else { Err(fleet.run_ok(&["why", "heavy"])) }
     });
     fleet.agents[stalled - 1].signal("CONT");

@@ -16,11 +16,21 @@ use std::time::{Duration, Instant};
 
 /// Runs Git as a client with protocol v2 and no password prompts.
 pub fn git_client(directory: &Path, arguments: &[&str]) -> Output {
-    git_client_with(Path::new("git"), secs(120), directory, &[&["-c", "protocol.version=2"], arguments].concat())
+    git_client_with(
+        Path::new("git"),
+        secs(120),
+        directory,
+        &[&["-c", "protocol.version=2"], arguments].concat(),
+    )
 }
 
 /// Like [`git_client`], but with the given Git binary, its default protocol and a timeout.
-pub fn git_client_with(program: &Path, timeout: Duration, directory: &Path, arguments: &[&str]) -> Output {
+pub fn git_client_with(
+    program: &Path,
+    timeout: Duration,
+    directory: &Path,
+    arguments: &[&str],
+) -> Output {
     Command::new("timeout")
         .arg(timeout.as_secs().to_string())
         .arg(program)
@@ -37,7 +47,11 @@ pub fn git_client_with(program: &Path, timeout: Duration, directory: &Path, argu
 }
 
 pub fn output_text(output: &Output) -> String {
-    format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
+    format!(
+        "{}{}",
+        String::from_utf8_lossy(&output.stdout),
+        String::from_utf8_lossy(&output.stderr)
+    )
 }
 
 pub fn git_client_ok(directory: &Path, arguments: &[&str]) -> String {
@@ -93,7 +107,7 @@ fn clones_are_routed_on_each_database_engine() {
         git(&sha256, &["init", "-q", "--object-format=sha256", "-b", "main"]);
         git(&sha256, &["commit", "-q", "--allow-empty", "-m", "one"]);
         up.run_ok(&["repo", "import", sources.to_str().expect("text"), "--prefix", "team/sub/"]);
-        up.run_ok(&["repo", "create", "empty", "--wanted", "3"]);
+        up.run_ok(&["repo", "create", "empty", "--replicas", "3"]);
         let dir = up.directory.path().join("clones");
         std::fs::create_dir(&dir).expect("create directory");
         let url = clone_url(up, "team/sub/plain");
@@ -112,7 +126,10 @@ fn clones_are_routed_on_each_database_engine() {
             );
             // A small buffer makes Git use chunked encoding for nearly every request.
             let target = format!("small{version}");
-            git_client_ok(&dir, &["-c", &option, "-c", "http.postBuffer=65536", "clone", "-q", &url, &target]);
+            git_client_ok(
+                &dir,
+                &["-c", &option, "-c", "http.postBuffer=65536", "clone", "-q", &url, &target],
+            );
         }
         git_client_ok(&dir, &["clone", "-q", &clone_url(up, "team/sub/long"), "sha256"]);
         assert_eq!(git(&dir.join("sha256"), &["rev-parse", "--show-object-format"]), "sha256");
@@ -121,8 +138,13 @@ fn clones_are_routed_on_each_database_engine() {
 
         // Names are case-sensitive, and look-alike letters do not match.
         for other in ["nothing", "Plain", "pla%C4%B1n"] {
-            let missing = git_client(&dir, &["clone", "-q", &url.replace("plain", other), "nothing"]);
-            assert!(output_text(&missing).contains("not found"), "{other}: {}", output_text(&missing));
+            let missing =
+                git_client(&dir, &["clone", "-q", &url.replace("plain", other), "nothing"]);
+            assert!(
+                output_text(&missing).contains("not found"),
+                "{other}: {}",
+                output_text(&missing)
+            );
         }
     });
 }
@@ -172,7 +194,12 @@ fn fleet(directory: &Path, database_url: &str, more: &str) -> (TestFleet, PathBu
 }
 
 /// Runs `count` clones and ref listings from concurrent clients and returns the errors.
-fn run_reads(dir: &Path, router: &str, count: usize, meanwhile: impl FnOnce(&AtomicBool)) -> Vec<String> {
+fn run_reads(
+    dir: &Path,
+    router: &str,
+    count: usize,
+    meanwhile: impl FnOnce(&AtomicBool),
+) -> Vec<String> {
     let (next, finished) = (AtomicUsize::new(0), AtomicBool::new(false));
     let mut failed = Vec::new();
     std::thread::scope(|scope| {
@@ -185,15 +212,23 @@ fn run_reads(dir: &Path, router: &str, count: usize, meanwhile: impl FnOnce(&Ato
                         if n >= count {
                             return failed;
                         }
-                        let (url, target) = (format!("http://{router}/r{}.git", n % 4), format!("c{n}"));
+                        let (url, target) =
+                            (format!("http://{router}/r{}.git", n % 4), format!("c{n}"));
                         let started = Instant::now();
                         let output = match n % 3 {
                             0 => git_client(dir, &["ls-remote", "-q", &url]),
                             1 => git_client(dir, &["clone", "-q", "--bare", &url, &target]),
-                            _ => git_client(dir, &["clone", "-q", "--bare", "--depth", "1", &url, &target]),
+                            _ => git_client(
+                                dir,
+                                &["clone", "-q", "--bare", "--depth", "1", &url, &target],
+                            ),
                         };
                         if !output.status.success() {
-                            failed.push(format!("{n} after {:?}: {}", started.elapsed(), output_text(&output)));
+                            failed.push(format!(
+                                "{n} after {:?}: {}",
+                                started.elapsed(),
+                                output_text(&output)
+                            ));
                         }
                         let _ = std::fs::remove_dir_all(dir.join(&target));
                     }
@@ -239,18 +274,33 @@ fn reads_survive_rolling_fileserver_failures() {
             }
             let address = fleet.address(n + 1).to_owned();
             wait_until("the agent responds again", secs(30), || {
-                if http_get(&address, "/livez").contains("200 OK") { Ok(()) } else { Err(String::new()) }
+                if http_get(&address, "/livez").contains("200 OK") {
+                    Ok(())
+                } else {
+                    Err(String::new())
+                }
             });
         }
     });
-    assert!(failed.is_empty(), "{} of {}: {failed:#?}\n{}", failed.len(), read_count(), fleet.logs());
+    assert!(
+        failed.is_empty(),
+        "{} of {}: {failed:#?}\n{}",
+        failed.len(),
+        read_count(),
+        fleet.logs()
+    );
     assert!(killed > 0, "nothing was killed");
     let metrics = http_get(&metrics_address, "/metrics");
-    let failovers =
-        metrics.lines().find(|line| line.starts_with("trued_router_reads_saved_total")).expect("missing metric");
+    let failovers = metrics
+        .lines()
+        .find(|line| line.starts_with("trued_router_read_failovers_total"))
+        .expect("missing metric");
     assert!(http_get(&metrics_address, "/readyz").contains("200 OK"));
     println!("{} reads, {killed} killed, {stopped} stopped; {failovers}", read_count());
-    assert_ne!(failovers, "trued_router_reads_saved_total 0", "no read failed over, so nothing was tested");
+    assert_ne!(
+        failovers, "trued_router_read_failovers_total 0",
+        "no read failed over, so nothing was tested"
+    );
     git_client_ok(&dir, &["clone", "-q", "--mirror", &format!("http://{router}/r1"), "last"]);
     assert!(git_succeeds(&dir.join("last"), &["fsck", "--strict"]));
     fleet.routers[0].signal("TERM");
@@ -259,23 +309,25 @@ fn reads_survive_rolling_fileserver_failures() {
         if response.contains("503") { Ok(()) } else { Err(response) }
     });
     assert_eq!(fleet.routers[0].wait_for_exit(secs(45)), Some(0), "{}", fleet.logs());
-    assert!(references(&sources.join("r1")).contains(&git(&dir.join("last"), &["rev-parse", "main"])));
+    assert!(
+        references(&sources.join("r1")).contains(&git(&dir.join("last"), &["rev-parse", "main"]))
+    );
 }
 
 #[test]
 fn cached_reads_continue_during_database_outage() {
     let directory = tempfile::tempdir().expect("create directory");
     let Some(mut server) = PostgresServer::start(directory.path(), &[]) else {
-        return eprintln!("skipped: no PostgreSQL server is installed");
+        return trued_runtime::testing::skip("no PostgreSQL server is installed");
     };
     let dir = directory.path().join("fleet");
     std::fs::create_dir(&dir).expect("create directory");
     let (mut fleet, _) = fleet(&dir, &server.url(), "");
-    fleet.environment.push(("TRUED_ROUTER__SQL_AWAY".into(), "20s".into()));
+    fleet.environment.push(("TRUED_ROUTE_CACHE__MAX_STALE".into(), "20s".into()));
     let (router, metrics_address) = fleet.add_router("rt-1", &[]);
     let url = |name: &str| format!("http://{router}/{name}.git");
     git_client_ok(&dir, &["ls-remote", "-q", &url("r1")]);
-    assert!(http_get(&metrics_address, "/metrics").contains("trued_router_without_sql 0"));
+    assert!(http_get(&metrics_address, "/metrics").contains("trued_router_route_cache_stale 0"));
 
     // The outage starts here from the router's point of view.
     let outage_start = Instant::now();
@@ -284,10 +336,17 @@ fn cached_reads_continue_during_database_outage() {
     server.pause(false);
     server.stop();
     git_client_ok(&dir, &["clone", "-q", "--bare", &url("r1"), "one"]);
-    assert!(http_get(&metrics_address, "/metrics").contains("trued_router_without_sql 1"));
-    assert!(http_get(&metrics_address, "/readyz").contains("200 OK"), "the router should be ready while it can serve reads");
+    assert!(http_get(&metrics_address, "/metrics").contains("trued_router_route_cache_stale 1"));
+    assert!(
+        http_get(&metrics_address, "/readyz").contains("200 OK"),
+        "the router should be ready while it can serve reads"
+    );
     let unknown = git_client(&dir, &["ls-remote", "-q", &url("r2")]);
-    assert!(output_text(&unknown).contains("503"), "an uncached repository should return 503: {}", output_text(&unknown));
+    assert!(
+        output_text(&unknown).contains("503"),
+        "an uncached repository should return 503: {}",
+        output_text(&unknown)
+    );
     let pushed = git_client(&dir.join("one"), &["push", &url("r1"), "main:other"]);
     assert!(!pushed.status.success(), "pushes must fail");
     wait_until("reads fail once the cached route is too stale", secs(40), || {
@@ -301,11 +360,12 @@ fn cached_reads_continue_during_database_outage() {
         let output = git_client(&dir, &["ls-remote", "-q", &url("r2")]);
         if output.status.success() { Ok(()) } else { Err(output_text(&output)) }
     });
-    assert!(http_get(&metrics_address, "/metrics").contains("trued_router_without_sql 0"));
+    assert!(http_get(&metrics_address, "/metrics").contains("trued_router_route_cache_stale 0"));
 }
 
 fn peer_reports(url: &str) -> Vec<trued_db::routing::PeerReport> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("build runtime");
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_all().build().expect("build runtime");
     runtime.block_on(async {
         let db = trued_db::Database::open(url).await.expect("open database");
         trued_db::routing::peer_reports(&db, 30_000).await.expect("read")
@@ -317,12 +377,12 @@ fn partitioned_router_triggers_no_repairs() {
     let isolate = ["unshare", "-n", "sh", "-c", "ip link set lo up && exec \"$@\"", "sh"];
     let possible = Command::new(isolate[0]).args(&isolate[1..]).arg("true").output();
     if !possible.is_ok_and(|output| output.status.success()) {
-        return eprintln!("skipped: cannot create a network namespace");
+        return trued_runtime::testing::skip("cannot create a network namespace");
     }
     let directory = tempfile::tempdir().expect("create directory");
     let engine = TestDatabase::sqlite(directory.path());
     // Replace replicas almost immediately if a fileserver is marked offline.
-    let short_grace = "[fleet]\ngrace = \"2s\"\n[observe]\nperiod = \"2s\"\n";
+    let short_grace = "[fleet]\ngrace = \"2s\"\n[heartbeat]\ninterval = \"2s\"\n";
     let (mut fleet, sources) = fleet(directory.path(), &engine.url, short_grace);
     let (healthy_router, _) = fleet.add_router("rt-1", &[]);
     let (partitioned, _) = fleet.add_router("rt-2", &isolate);
@@ -335,12 +395,17 @@ fn partitioned_router_triggers_no_repairs() {
             .env("GIT_TERMINAL_PROMPT", "0")
             .output()
             .expect("run nsenter");
-        assert!(output_text(&output).contains("503"), "the partitioned router's clients should get an error: {}", output_text(&output));
+        assert!(
+            output_text(&output).contains("503"),
+            "the partitioned router's clients should get an error: {}",
+            output_text(&output)
+        );
     }
     println!("two errors took {:?}", started.elapsed());
     wait_until("the router has reported the fileservers as offline", secs(20), || {
         let peer_reports = peer_reports(&engine.url);
-        let partitioned = peer_reports.iter().filter(|item| item.observer == "rt-2").collect::<Vec<_>>();
+        let partitioned =
+            peer_reports.iter().filter(|item| item.observer == "rt-2").collect::<Vec<_>>();
         if !partitioned.is_empty() && partitioned.iter().all(|item| !item.online) {
             Ok(())
         } else {
@@ -353,7 +418,11 @@ fn partitioned_router_triggers_no_repairs() {
         let all = listed["fileservers"].as_array().expect("fileservers");
         // On a busy machine the controller may miss a heartbeat, so a fileserver can briefly be
         // suspect.
-        assert!(all.iter().all(|item| item["health"] != "offline" && item["counts"] == true), "{listed:#}");
+        assert!(
+            all.iter()
+                .all(|item| item["health"] != "offline" && item["counts_for_replication"] == true),
+            "{listed:#}"
+        );
         std::thread::sleep(secs(1));
     }
     fleet.run_ok(&["goal", "evaluate", "replicas-suffice"]);
@@ -364,9 +433,12 @@ fn partitioned_router_triggers_no_repairs() {
     let any = attempts["attempts"].as_array().expect("attempts").iter().any(is_copying);
     assert!(!any, "no repair should start: {attempts:#}");
     assert_eq!(
-        git_client_ok(directory.path(), &["ls-remote", "-q", &format!("http://{healthy_router}/r1.git"), "refs/heads/main"])
-            .split_whitespace()
-            .next(),
+        git_client_ok(
+            directory.path(),
+            &["ls-remote", "-q", &format!("http://{healthy_router}/r1.git"), "refs/heads/main"]
+        )
+        .split_whitespace()
+        .next(),
         Some(git(&sources.join("r1"), &["rev-parse", "main"]).as_str())
     );
 }

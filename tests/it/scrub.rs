@@ -10,7 +10,8 @@ use std::path::{Path, PathBuf};
 
 /// Flips a byte in the middle of the largest pack and keeps its size and modification time.
 fn corrupt_pack(replica: &Path) {
-    let files = fs::read_dir(replica.join("objects/pack")).unwrap().map(|entry| entry.unwrap().path());
+    let files =
+        fs::read_dir(replica.join("objects/pack")).unwrap().map(|entry| entry.unwrap().path());
     let pack = files.max_by_key(|path| path.metadata().unwrap().len()).unwrap();
     let metadata = pack.metadata().unwrap();
     fs::set_permissions(&pack, Permissions::from_mode(0o644)).unwrap();
@@ -33,7 +34,10 @@ fn a_requested_scrub_heals_a_flipped_byte_without_a_scheduled_evaluation() {
     for replica in &up.replicas("data")[..2] {
         corrupt_pack(&replica.path);
         let report = up.run_ok(&["repo", "scrub", "data", "--wait", "--timeout", "100s"]);
-        assert!(report.contains("3 replicas checked and healthy") && report.contains(".pack"), "{report}");
+        assert!(
+            report.contains("3 replicas checked and healthy") && report.contains(".pack"),
+            "{report}"
+        );
         assert_healthy(&up.replicas("data"), &source, 3);
     }
 }
@@ -47,6 +51,10 @@ fn a_corrupt_replica_that_serves_clones_heals_without_a_scrub_request() {
     corrupt_pack(&replica.path);
     wait_until("the replica is rebuilt", secs(120), || {
         git_client(tempfile::tempdir().unwrap().path(), &["clone", "--bare", &url]);
-        if git_succeeds(&replica.path, &["fsck", "--full"]) { Ok(()) } else { Err("still corrupt".to_owned()) }
+        if git_succeeds(&replica.path, &["fsck", "--full"]) {
+            Ok(())
+        } else {
+            Err("still corrupt".to_owned())
+        }
     });
 }

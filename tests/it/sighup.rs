@@ -7,7 +7,7 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
 /// Polls so rarely that only a signal can trigger a reload during the test.
-const SETTINGS: &str = "[goals]\npoll = \"1h\"\n";
+const SETTINGS: &str = "[goals]\npoll_interval = \"1h\"\n";
 
 #[test]
 fn sighup_reloads_files_and_reports_settings_needing_restart() {
@@ -26,15 +26,17 @@ fn sighup_reloads_files_and_reports_settings_needing_restart() {
     };
     edit("repairs/re-replicate.toml", |text| text.replace("= 400", "= 7"));
     edit("trued.toml", |text| format!("{text}[worker]\nconcurrency = 3\n"));
-    for component in fleet.controller.iter_mut().chain(&mut fleet.workers).chain(&mut fleet.routers) {
+    for component in fleet.controller.iter_mut().chain(&mut fleet.workers).chain(&mut fleet.routers)
+    {
         component.signal("HUP");
-        component.wait_for_output("only a restart takes it up: worker.concurrency\n", secs(20));
+        component
+            .wait_for_output("these changes require a restart: worker.concurrency\n", secs(20));
     }
     for component in fleet.controller.iter_mut().chain(&mut fleet.workers) {
-        component.wait_for_output("repair files have changed", secs(20));
+        component.wait_for_output("repair files changed", secs(20));
     }
     fleet.agents[0].signal("HUP");
-    fleet.agents[0].wait_for_output("no setting has changed since the start", secs(20));
+    fleet.agents[0].wait_for_output("no settings have changed since startup", secs(20));
 
     edit("trued.toml", |text| text.replace("concurrency", "concurency"));
     let worker = &mut fleet.workers[0];
@@ -48,13 +50,20 @@ fn accept_and_sighup_loops_survive_panics() {
     let directory = tempfile::tempdir().expect("create directory");
     let dir = directory.path();
     let mut fleet = TestFleet::start(dir, &TestDatabase::sqlite(dir).url, 1, "");
-    let arm_panic = |at: &str| std::fs::write(dir.join("points"), format!("{at} panic")).expect("written");
+    let arm_panic =
+        |at: &str| std::fs::write(dir.join("points"), format!("{at} panic")).expect("written");
     let api = fleet.url.trim_start_matches("http://").to_owned();
-    for (point, address) in [("client.accepted", api.as_str()), ("caller.accepted", fleet.address(1))] {
+    for (point, address) in
+        [("client.accepted", api.as_str()), ("caller.accepted", fleet.address(1))]
+    {
         arm_panic(point);
         wait_until(point, secs(30), || {
             let check_liveness = check_liveness(address).map_err(|error| error.to_string());
-            if fleet.failpoints_file().exists() { Err("the failpoint was not reached".to_owned()) } else { check_liveness }
+            if fleet.failpoints_file().exists() {
+                Err("the failpoint was not reached".to_owned())
+            } else {
+                check_liveness
+            }
         });
     }
     arm_panic("hangup.heard");
@@ -63,7 +72,7 @@ fn accept_and_sighup_loops_survive_panics() {
     agent.wait_for_output("the SIGHUP loop panicked", secs(20));
     wait_until("the next SIGHUP is handled", secs(30), || {
         agent.signal("HUP");
-        if agent.logs().contains("no setting has changed") { Ok(()) } else { Err(agent.logs()) }
+        if agent.logs().contains("no settings have changed") { Ok(()) } else { Err(agent.logs()) }
     });
 }
 

@@ -10,13 +10,13 @@ mod client;
 
 use crate::support::engine::{TestDatabase, postgres_server, psql};
 use crate::support::fleet::TestFleet;
-use crate::support::process::{Process, trued};
+use crate::support::process::Process;
 use crate::support::{secs, wait_until};
 use client::SoakClient;
 use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
-use trued_bench::agents::{self, SimulatedAgents, AgentBehaviour};
-use trued_db::{Database, evaluations, fileservers, synthetic_fleet};
+use trued_bench::agents::{self, AgentBehaviour, SimulatedAgents};
+use trued_db::{Database, fileservers, goals, synthetic_fleet};
 use trued_goals::builtin::FILES;
 use trued_model::fleet::Fileserver;
 use trued_runtime::shutdown::Shutdown;
@@ -35,7 +35,8 @@ fn env_number(name: &str) -> Option<u64> {
 
 /// Returns a component's RSS in KiB.
 fn rss_kib(component: &Process) -> u64 {
-    let text = std::fs::read_to_string(format!("/proc/{}/status", component.pid())).expect("read process status");
+    let text = std::fs::read_to_string(format!("/proc/{}/status", component.pid()))
+        .expect("read process status");
     let line = text.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("missing VmRSS");
     line.trim().trim_end_matches(" kB").parse().expect("parse VmRSS")
 }
@@ -43,10 +44,10 @@ fn rss_kib(component: &Process) -> u64 {
 /// Ratio of the median of the last third of the samples to the median of the preceding third.
 fn growth_factor(samples: &[u64]) -> f64 {
     let third = (samples.len() / 3).max(1);
-    let median = |component: &[u64]| {
-        let mut component = component.to_vec();
-        component.sort_unstable();
-        u32::try_from(component[component.len() / 2]).map_or(f64::MAX, f64::from)
+    let median = |window: &[u64]| {
+        let mut sorted = window.to_vec();
+        sorted.sort_unstable();
+        u32::try_from(sorted[sorted.len() / 2]).map_or(f64::MAX, f64::from)
     };
     let last = samples.len() - third;
     median(&samples[last..]) / median(&samples[last.saturating_sub(third)..last.max(1)])
@@ -58,7 +59,9 @@ async fn longest_gap(db: &Database, since: i64) -> (i64, &'static str) {
     let (now, mut longest) = (db.now().await.expect("read database clock"), (0, ""));
     for (file, _) in FILES {
         let goal = file.trim_end_matches(".sql");
-        let rows = evaluations::history(db, goal, i64::MAX, 10_000).await.expect("read evaluation history");
+        let rows = goals::evaluation_history(db, goal, i64::MAX, 10_000)
+            .await
+            .expect("read evaluation history");
         let started = rows.iter().map(|row| row.started_at).take_while(|at| *at >= since);
         let mut later = now;
         for at in started.chain([since]) {
@@ -82,12 +85,18 @@ fn run_soak(
     let (started, mut samples) = (Instant::now(), COMPONENTS.map(|_| Vec::new()));
     let turn = (downtime + uptime).as_secs();
     while started.elapsed() < duration {
-        let (number, offset) = (started.elapsed().as_secs() / turn, started.elapsed().as_secs() % turn);
+        let (number, offset) =
+            (started.elapsed().as_secs() / turn, started.elapsed().as_secs() % turn);
         let target = &all[usize::try_from(number).expect("small") % all.len()];
         let down = (offset < downtime.as_secs()).then_some(target.id);
         fake_agents.set_unreachable(down.into_iter().collect());
         client.round(samples[0].len());
-        let components = fleet.controller.iter().chain(&fleet.workers).chain(&fleet.routers).chain(&fleet.agents);
+        let components = fleet
+            .controller
+            .iter()
+            .chain(&fleet.workers)
+            .chain(&fleet.routers)
+            .chain(&fleet.agents);
         for (samples, component) in samples.iter_mut().zip(components) {
             samples.push(rss_kib(component));
         }
@@ -96,35 +105,52 @@ fn run_soak(
     samples
 }
 
+/// Creates a synthetic fleet with the default layout of `trued-bench fleet`.
+fn create_fleet(url: &str, repositories: u64) {
+    let fleet = synthetic_fleet::SyntheticFleet {
+        repositories: i64::try_from(repositories).expect("too many repositories"),
+        fileservers: 300,
+        racks: 30,
+        replication_factor: 3,
+        stale_per_million: 100,
+        seed: 1,
+    };
+    Runtime::new().expect("build runtime").block_on(async {
+        let db = Database::open(url).await.expect("open database");
+        db.migrate().await.expect("migrate database");
+        fleet.create(&db, |_| ()).await.expect("create fleet");
+        db.close().await;
+    });
+}
+
 #[test]
 fn memory_stays_flat_and_evaluations_are_on_time() {
     let duration = secs(env_number("TRUED_TEST_SOAK").unwrap_or(30));
-    let repositories = env_number("TRUED_TEST_REPOSITORIES").unwrap_or(2_000).to_string();
+    let repositories = env_number("TRUED_TEST_REPOSITORIES").unwrap_or(2_000);
     let is_long = duration >= LONG_RUN;
     let (period, schedule) = if is_long { (120, "0 */2 * * * *") } else { (5, "*/5 * * * * *") };
     let directory = tempfile::tempdir().expect("create directory");
-    let Some(server) = postgres_server() else { return eprintln!("skipped: no PostgreSQL") };
+    let Some(server) = postgres_server() else {
+        return trued_runtime::testing::skip("no PostgreSQL");
+    };
     let engine = TestDatabase::postgres(&server, "soak");
-    let created = trued()
-        .args(["bench", "fleet", "--repositories", &repositories, "--database-url", &engine.url])
-        .output()
-        .expect("run trued");
-    assert!(created.status.success(), "{}", String::from_utf8_lossy(&created.stderr));
+    create_fleet(&engine.url, repositories);
     // Avoid name clashes with the real fileservers.
     psql(&engine.url, "UPDATE fileservers SET name = 'memory-' || name");
 
     let (runtime, shutdown) = (Runtime::new().expect("build runtime"), Shutdown::new());
-    let behaviour = AgentBehaviour { latency: Duration::from_millis(5), ..AgentBehaviour::default() };
+    let behaviour =
+        AgentBehaviour { latency: Duration::from_millis(5), ..AgentBehaviour::default() };
     let (db, fake_agents) = runtime.block_on(async {
         let db = Database::open(&engine.url).await.expect("opened");
         let fake_agents = agents::spawn(&db, behaviour, &shutdown).await.expect("agents");
         (db, fake_agents)
     });
     let in_memory = runtime.block_on(fileservers::all(&db)).expect("fileservers");
-    let observe = if is_long { 10 } else { 2 };
+    let heartbeat = if is_long { 10 } else { 2 };
     let settings = format!(
-        "[goals]\nschedule = \"{schedule}\"\n[fleet]\ngrace = \"3s\"\n[observe]\nperiod = \"{observe}s\"\n\
-         [router]\nanonymous_reads = true\nanonymous_writes = true\n"
+        "[goals]\nschedule = \"{schedule}\"\n[fleet]\ngrace = \"3s\"\n[heartbeat]\n\
+         interval = \"{heartbeat}s\"\n[router]\nanonymous_reads = true\nanonymous_writes = true\n"
     );
     let mut fleet = TestFleet::start(directory.path(), &engine.url, 3, &settings);
     let client = SoakClient::start(&mut fleet);
@@ -138,7 +164,9 @@ fn memory_stays_flat_and_evaluations_are_on_time() {
     let mut created = 0;
     // A fileserver that is down at the end of a short run stays down.
     wait_until("replicas are created elsewhere", secs(120), || {
-        let progress = runtime.block_on(synthetic_fleet::progress(&db, "replicas-suffice", since)).expect("asked");
+        let progress = runtime
+            .block_on(synthetic_fleet::progress(&db, "replicas-suffice", since))
+            .expect("asked");
         created = progress.succeeded;
         if created > 0 { Ok(()) } else { Err(format!("{progress:?}\n{}", fleet.logs())) }
     });
@@ -147,7 +175,8 @@ fn memory_stays_flat_and_evaluations_are_on_time() {
         format!("{component} {peak} MiB, growth factor {:.3}", growth_factor(samples))
     });
     println!(
-        "soak: {} s, {repositories} repositories, {created} replicas created, {} pushes, latest evaluation: {goal} by {late} ms, memory: {}",
+        "soak: {} s, {repositories} repositories, {created} replicas created, {} pushes, latest \
+         evaluation: {goal} by {late} ms, memory: {}",
         duration.as_secs(),
         samples[0].len(),
         memory.collect::<Vec<_>>().join("; ")
@@ -160,7 +189,10 @@ fn memory_stays_flat_and_evaluations_are_on_time() {
         db.close().await;
         shutdown.finish(secs(5)).await;
     });
-    assert!(!is_long || samples.iter().all(|samples| growth_factor(samples) <= MAX_GROWTH), "memory grew: see above");
+    assert!(
+        !is_long || samples.iter().all(|samples| growth_factor(samples) <= MAX_GROWTH),
+        "memory grew: see above"
+    );
     assert!(
         !is_long || late <= 1_000 * i64::try_from(period).expect("small"),
         "{goal} was late: {warned:#?}"

@@ -1,20 +1,20 @@
 //! Worker takeover and controller crashes, with components as separate processes on both engines.
 //! `TRUED_TEST_MEBIBYTES` sets the size of the interrupted transfer (default 24).
 
-use crate::support::rng::TestRng;
 use crate::support::corruption::CORRUPTIONS;
 use crate::support::engine::{TestDatabase, postgres_server};
 use crate::support::fleet::TestFleet;
 use crate::support::history;
+use crate::support::rng::TestRng;
 use crate::support::source::{heavy, small};
-use crate::support::up::{ReplicaInfo, check_healthy, assert_healthy};
+use crate::support::up::{ReplicaInfo, assert_healthy, check_healthy};
 use crate::support::{scaled_timeout, secs, wait_until};
 use std::collections::BTreeMap;
 use std::path::Path;
-use trued_rpc::AgentClient;
 use trued_model::grant::Endpoint;
 use trued_model::id::RepositoryId;
 use trued_model::wire::QuarantineRequest;
+use trued_rpc::AgentClient;
 
 /// Uses short leases so that they expire during the test.
 const SETTINGS: &str = r#"
@@ -48,17 +48,26 @@ fn killed_workers_transfer_is_taken_over() {
         fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
         fleet.wait_until_goals_met(CONVERGENCE_TIMEOUT_SECS);
         fleet.run_ok(&["repo", "set-replicas", "heavy", "4"]);
-        wait_until("a transfer is running", secs(60), || partial_replica(&fleet).map_or(Err("none".into()), |_| Ok(())));
+        wait_until("a transfer is running", secs(60), || {
+            partial_replica(&fleet).map_or(Err("none".into()), |_| Ok(()))
+        });
         assert_eq!(live(&fleet), 3, "a partial replica must not be live");
         fleet.workers[0].kill();
         let killed = trued_runtime::clock::now();
         fleet.start_worker();
         fleet.wait_until_goals_met(CONVERGENCE_TIMEOUT_SECS);
         let finished = history::attempts(&engine.url);
-        let mut lost = finished.iter().filter(|attempt| attempt.outcome == "lost").map(|attempt| attempt.finished_at - killed);
+        let mut lost = finished
+            .iter()
+            .filter(|attempt| attempt.outcome == "lost")
+            .map(|attempt| attempt.finished_at - killed);
         let takeover_ms = lost.find(|after| *after >= 0);
-        let limit_ms = LEASE_MS + i64::try_from(scaled_timeout(secs(5)).as_millis()).expect("seconds");
-        assert!(takeover_ms.is_some_and(|takeover_ms| takeover_ms <= limit_ms), "taken over after {takeover_ms:?} ms: {finished:#?}");
+        let limit_ms =
+            LEASE_MS + i64::try_from(scaled_timeout(secs(5)).as_millis()).expect("seconds");
+        assert!(
+            takeover_ms.is_some_and(|takeover_ms| takeover_ms <= limit_ms),
+            "taken over after {takeover_ms:?} ms: {finished:#?}"
+        );
         assert_healthy(&fleet.replicas("heavy"), &source, 4);
         let why = fleet.run_ok(&["why", "heavy"]);
         assert!(why.contains("lost") && why.contains("succeeded"), "{why}");
@@ -78,14 +87,19 @@ fn worker_resuming_after_lease_expiry_is_fenced() {
         fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
         fleet.wait_until_goals_met(CONVERGENCE_TIMEOUT_SECS);
         fleet.run_ok(&["repo", "set-replicas", "heavy", "4"]);
-        wait_until("a transfer is running", secs(60), || partial_replica(&fleet).map_or(Err("none".into()), |_| Ok(())));
+        wait_until("a transfer is running", secs(60), || {
+            partial_replica(&fleet).map_or(Err("none".into()), |_| Ok(()))
+        });
         fleet.workers[0].signal("STOP");
-        let partial =
-            fleet.replicas("heavy").into_iter().find(|replica| replica.state == "creating").expect("no partial replica");
+        let partial = fleet
+            .replicas("heavy")
+            .into_iter()
+            .find(|replica| replica.state == "creating")
+            .expect("no partial replica");
         fleet.start_worker();
         fleet.wait_until_goals_met(CONVERGENCE_TIMEOUT_SECS);
         fleet.workers[0].signal("CONT");
-        fleet.workers[0].wait_for_output("nothing written", secs(30));
+        fleet.workers[0].wait_for_output("attempt no longer owned", secs(30));
         assert_old_epoch_rejected(&fleet, &partial.fileserver);
         fleet.wait_until_goals_met(CONVERGENCE_TIMEOUT_SECS);
         assert_healthy(&fleet.replicas("heavy"), &source, 4);
@@ -111,7 +125,9 @@ fn repairs_converge_despite_repeated_controller_crashes() {
         let replicas = fleet.replicas(&name);
         // Check the other replicas on disk, whatever the database says, so that a healthy one
         // always remains.
-        if check_healthy(&replicas, &sources.join(&name)).is_ok() && corrupt(&replicas[rng.index(3)].path) {
+        if check_healthy(&replicas, &sources.join(&name)).is_ok()
+            && corrupt(&replicas[rng.index(3)].path)
+        {
             *applied.entry(kind).or_default() += 1;
         }
         std::thread::sleep(std::time::Duration::from_millis(rng.below(1000)));
@@ -126,8 +142,13 @@ fn repairs_converge_despite_repeated_controller_crashes() {
             .try_for_each(|name| check_healthy(&fleet.replicas(&name), &sources.join(&name)))
     });
     // Both waits share a three-minute limit from the last corruption.
-    fleet.wait_until_goals_met((fault_duration + secs(180)).saturating_sub(started.elapsed()).as_secs());
-    println!("corruptions in {fault_duration:.0?}: {applied:?}; all goals met after {:.0?}", started.elapsed());
+    fleet.wait_until_goals_met(
+        (fault_duration + secs(180)).saturating_sub(started.elapsed()).as_secs(),
+    );
+    println!(
+        "corruptions in {fault_duration:.0?}: {applied:?}; all goals met after {:.0?}",
+        started.elapsed()
+    );
     history::assert_no_overlapping_attempts(&history::attempts(&engine.url));
     for n in 0..40 {
         let name = format!("r{n}");
@@ -140,15 +161,20 @@ fn repairs_converge_despite_repeated_controller_crashes() {
 fn assert_old_epoch_rejected(fleet: &TestFleet, fileserver: &str) {
     let finished = history::attempts(&fleet.database_url);
     let lost = finished.iter().find(|attempt| attempt.outcome == "lost").expect("no lost attempt");
-    let credentials = std::fs::read(fleet.directory.join("wrk-1.json")).expect("read credentials file");
-    let url = fleet.json(&["fileserver", "show", fileserver])["url"].as_str().expect("missing url").to_owned();
+    let credentials =
+        std::fs::read(fleet.directory.join("wrk-1.json")).expect("read credentials file");
+    let url = fleet.json(&["fileserver", "show", fileserver])["url"]
+        .as_str()
+        .expect("missing url")
+        .to_owned();
     let to = Endpoint { name: fileserver.to_owned(), url };
     let response = tokio::runtime::Runtime::new().expect("build runtime").block_on(async {
-        let agents = AgentClient::new(&serde_json::from_slice(&credentials).expect("JSON")).expect("build agent client");
+        let agents = AgentClient::new(&serde_json::from_slice(&credentials).expect("JSON"))
+            .expect("build agent client");
         let request = QuarantineRequest { reason: "too late".to_owned(), version: None };
         agents.quarantine(&to, RepositoryId(lost.repository), lost.epoch, &request).await
     });
-    assert!(format!("{response:?}").contains("OldEpoch"), "{response:?}");
+    assert!(format!("{response:?}").contains("StaleEpoch"), "{response:?}");
 }
 
 fn mebibytes() -> usize {
@@ -165,7 +191,8 @@ fn live(fleet: &TestFleet) -> usize {
 }
 
 fn partial_replica(fleet: &TestFleet) -> Option<ReplicaInfo> {
-    let replica = fleet.replicas("heavy").into_iter().find(|replica| replica.state == "creating")?;
+    let replica =
+        fleet.replicas("heavy").into_iter().find(|replica| replica.state == "creating")?;
     assert!(!replica.path.exists(), "a partial replica must not be visible to readers");
     let staging = fleet.directory.join(&replica.fileserver).join("staging");
     let has_bytes = std::fs::read_dir(staging).is_ok_and(|entries| entries.count() > 0);

@@ -27,13 +27,20 @@ openssl req -newkey rsa:2048 -nodes -subj /CN=localhost -keyout server.key -out 
 printf 'subjectAltName=DNS:localhost,IP:127.0.0.1%s\\nbasicConstraints=CA:FALSE\\n' \"$1\" > server.ext
 openssl x509 -req -in server.csr -CA ca.pem -CAkey ca.key -CAcreateserial -days 2 -extfile server.ext -out server.pem
 openssl req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=another -keyout another.key -out another.pem";
-    let output =
-        Command::new("sh").args(["-c", script, "sh", more]).current_dir(directory).output().expect("run sh");
+    let output = Command::new("sh")
+        .args(["-c", script, "sh", more])
+        .current_dir(directory)
+        .output()
+        .expect("run sh");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
 fn output_text(output: &Output) -> String {
-    format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
+    format!(
+        "{}{}",
+        String::from_utf8_lossy(&output.stdout),
+        String::from_utf8_lossy(&output.stderr)
+    )
 }
 
 #[test]
@@ -41,13 +48,18 @@ fn postgres_and_redis_use_tls_and_password_files() {
     let directory = tempfile::tempdir().expect("create directory");
     let dir = directory.path();
     let Some(server) = PostgresServer::start(dir, &[]) else {
-        return eprintln!("skipped: no PostgreSQL server is installed");
+        return trued_runtime::testing::skip("no PostgreSQL server is installed");
     };
-    let Some(mut redis) = Redis::prepare() else { return eprintln!("skipped: no redis-server is installed") };
+    let Some(mut redis) = Redis::prepare() else {
+        return trued_runtime::testing::skip("no redis-server is installed");
+    };
     certificates(dir);
     let key = std::fs::read_to_string(dir.join("server.key")).expect("read key");
     server.write("server.key", &key);
-    server.write("server.crt", &std::fs::read_to_string(dir.join("server.pem")).expect("read certificate"));
+    server.write(
+        "server.crt",
+        &std::fs::read_to_string(dir.join("server.pem")).expect("read certificate"),
+    );
     server.query("postgres", "ALTER SYSTEM SET ssl = on");
     server.query("postgres", "CREATE ROLE me LOGIN CREATEROLE PASSWORD 'se/cret'");
     server.query("postgres", "ALTER DATABASE trued OWNER TO me");
@@ -55,13 +67,23 @@ fn postgres_and_redis_use_tls_and_password_files() {
     server.write("pg_hba.conf", "hostssl all all 127.0.0.1/32 scram-sha-256\n");
     server.query("postgres", "SELECT pg_reload_conf()");
     wait_until("connections without a password are rejected", secs(20), || {
-        let output = Command::new("psql").args(["-w", "-X", "-d", &server.url(), "-c", "SELECT 1"]).output();
-        if output.expect("run psql").status.success() { Err("still accepted".to_owned()) } else { Ok(()) }
+        let output =
+            Command::new("psql").args(["-w", "-X", "-d", &server.url(), "-c", "SELECT 1"]).output();
+        if output.expect("run psql").status.success() {
+            Err("still accepted".to_owned())
+        } else {
+            Ok(())
+        }
     });
-    let (ca, another, password) = (dir.join("ca.pem"), dir.join("another.pem"), dir.join("password"));
+    let (ca, another, password) =
+        (dir.join("ca.pem"), dir.join("another.pem"), dir.join("password"));
     std::fs::write(&password, "se/cret\n").expect("written");
     let url = |mode: &str, root: &Path| {
-        format!("postgres://me@localhost:{}/trued?sslmode={mode}&sslrootcert={}", server.port, root.display())
+        format!(
+            "postgres://me@localhost:{}/trued?sslmode={mode}&sslrootcert={}",
+            server.port,
+            root.display()
+        )
     };
     let migrate = |url: &str| {
         trued()
@@ -71,9 +93,17 @@ fn postgres_and_redis_use_tls_and_password_files() {
             .expect("run trued")
     };
     let rejected = migrate(&url("disable", &ca));
-    assert!(!rejected.status.success() && output_text(&rejected).contains("pg_hba.conf"), "{}", output_text(&rejected));
+    assert!(
+        !rejected.status.success() && output_text(&rejected).contains("pg_hba.conf"),
+        "{}",
+        output_text(&rejected)
+    );
     let rejected = migrate(&url("verify-full", &another));
-    assert!(!rejected.status.success(), "a certificate from another CA must be rejected: {}", output_text(&rejected));
+    assert!(
+        !rejected.status.success(),
+        "a certificate from another CA must be rejected: {}",
+        output_text(&rejected)
+    );
     let succeeded = migrate(&url("verify-full", &ca));
     assert!(succeeded.status.success(), "{}", output_text(&succeeded));
 
@@ -81,7 +111,14 @@ fn postgres_and_redis_use_tls_and_password_files() {
     let redis_password = dir.join("redis-password");
     std::fs::write(&redis_password, "other secret\n").expect("written");
     let added = trued()
-        .args(["part", "add", "controller", "ctl-1", "--database-url", &url("verify-full", &ca)])
+        .args([
+            "component",
+            "add",
+            "controller",
+            "ctl-1",
+            "--database-url",
+            &url("verify-full", &ca),
+        ])
         .env("TRUED_DATABASE__PASSWORD_FILE", &password)
         .output()
         .expect("run trued");
@@ -91,18 +128,25 @@ fn postgres_and_redis_use_tls_and_password_files() {
     let listen = format!("127.0.0.1:{}", free_port());
     let mut command = trued();
     command
-        .args(["serve", "--listen", &listen, "--database-url", &url("verify-full", &ca), "--enrolment"])
+        .args([
+            "serve",
+            "--listen",
+            &listen,
+            "--database-url",
+            &url("verify-full", &ca),
+            "--credentials",
+        ])
         .arg(&credentials)
         .env("TRUED_DATABASE__PASSWORD_FILE", &password)
-        .env("TRUED_QUEUE__REDIS", format!("rediss://localhost:{}", redis.port))
-        .env("TRUED_QUEUE__REDIS_PASSWORD_FILE", &redis_password)
+        .env("TRUED_REDIS__URL", format!("rediss://localhost:{}", redis.port))
+        .env("TRUED_REDIS__PASSWORD_FILE", &redis_password)
         .env("SSL_CERT_FILE", &ca);
     let mut serve = Process::start(&mut command);
-    serve.wait_for_output("Redis carries reminders", secs(30));
+    serve.wait_for_output("connected to Redis", secs(30));
     // Redis may connect before the API is listening.
     wait_until("the controller is ready and both connections are up", secs(30), || {
         let (metrics, ready) = (get(&listen, "/metrics"), get(&listen, "/readyz"));
-        let both = metrics.contains("trued_redis_up 1") && metrics.contains("trued_sql_up 1");
+        let both = metrics.contains("trued_redis_up 1") && metrics.contains("trued_database_up 1");
         if both && ready.contains("200 OK") { Ok(()) } else { Err(format!("{ready}\n{metrics}")) }
     });
 
@@ -139,7 +183,8 @@ fn router_reloads_renewed_certificate() {
     renew("first", "server.pem");
     renew("first", "server.key");
     let settings = format!(
-        "[router]\nanonymous_reads = true\nanonymous_writes = true\ncertificate = \"{}\"\ncertificate_key = \"{}\"\n",
+        "[router]\nanonymous_reads = true\nanonymous_writes = true\ncertificate = \"{}\"\n\
+         certificate_key = \"{}\"\n",
         path_of("fleet/server.pem").display(),
         path_of("fleet/server.key").display()
     );
@@ -149,18 +194,28 @@ fn router_reloads_renewed_certificate() {
     fleet.run_ok(&["repo", "import", source.to_str().expect("text"), "--replicas", "1"]);
     let (router, _) = fleet.add_router("rt-1", &[]);
     let url = format!("https://{router}/thing.git");
-    let trust_option = |name: &str| format!("http.sslCAInfo={}", path_of(name).join("ca.pem").display());
-    let list = |by: &str| git_client(directory.path(), &["-c", &trust_option(by), "ls-remote", "-q", &url]);
+    let trust_option =
+        |name: &str| format!("http.sslCAInfo={}", path_of(name).join("ca.pem").display());
+    let list = |by: &str| {
+        git_client(directory.path(), &["-c", &trust_option(by), "ls-remote", "-q", &url])
+    };
 
     git_client_ok(directory.path(), &["-c", &trust_option("first"), "clone", "-q", &url, "clone"]);
-    git_client_ok(&path_of("clone"), &["-c", &trust_option("first"), "push", "-q", "origin", "HEAD:refs/heads/more"]);
+    git_client_ok(
+        &path_of("clone"),
+        &["-c", &trust_option("first"), "push", "-q", "origin", "HEAD:refs/heads/more"],
+    );
     assert!(!list("next").status.success(), "the router should serve the first CA's certificate");
-    assert!(!git_client(directory.path(), &["ls-remote", "-q", &url.replace("https", "http")]).status.success());
+    assert!(
+        !git_client(directory.path(), &["ls-remote", "-q", &url.replace("https", "http")])
+            .status
+            .success()
+    );
 
     renew("next", "server.pem");
     wait_until("the partial renewal is logged", secs(20), || {
         let logs = fleet.routers[0].logs();
-        if logs.contains("read before is still shown") { Ok(()) } else { Err(logs) }
+        if logs.contains("keeping the previous certificate") { Ok(()) } else { Err(logs) }
     });
     assert!(list("first").status.success(), "the old certificate should still work");
     renew("next", "server.key");
@@ -174,31 +229,38 @@ fn router_reloads_renewed_certificate() {
 #[test]
 fn transaction_mode_pooler_is_rejected() {
     if Command::new("pgbouncer").arg("-V").output().is_err() {
-        return eprintln!("skipped: pgbouncer is not installed");
+        return trued_runtime::testing::skip("pgbouncer is not installed");
     }
     let directory = tempfile::tempdir().expect("create directory");
     let Some(server) = PostgresServer::start(directory.path(), &[]) else {
-        return eprintln!("skipped: no PostgreSQL server is installed");
+        return trued_runtime::testing::skip("no PostgreSQL server is installed");
     };
     for (mode, supported) in [("transaction", false), ("session", true)] {
         let port = free_port();
         let file = directory.path().join(format!("{mode}.ini"));
         let text = format!(
-            "[databases]\ntrued = host=127.0.0.1 port={} user=postgres\n[pgbouncer]\nlisten_addr = 127.0.0.1\n\
-             listen_port = {port}\nauth_type = any\npool_mode = {mode}\nignore_startup_parameters = extra_float_digits\n\
-             unix_socket_dir =\n",
+            "[databases]\ntrued = host=127.0.0.1 port={} user=postgres\n[pgbouncer]\n\
+             listen_addr = 127.0.0.1\nlisten_port = {port}\nauth_type = any\npool_mode = {mode}\n\
+             ignore_startup_parameters = extra_float_digits\nunix_socket_dir =\n",
             server.port
         );
         std::fs::write(&file, text).expect("written");
-        let _pooler = PostgresServer::spawn_as_server_user(&["pgbouncer", file.to_str().expect("text")]);
+        let _pooler =
+            PostgresServer::spawn_as_server_user(&["pgbouncer", file.to_str().expect("text")]);
         wait_until("the pooler is listening", secs(30), || {
-            std::net::TcpStream::connect(("127.0.0.1", port)).map(drop).map_err(|error| error.to_string())
+            std::net::TcpStream::connect(("127.0.0.1", port))
+                .map(drop)
+                .map_err(|error| error.to_string())
         });
         let url = format!("postgres://postgres@127.0.0.1:{port}/trued");
         let output = trued().args(["migrate", "--database-url", &url]).output().expect("run trued");
         assert_eq!(output.status.success(), supported, "{mode}: {}", output_text(&output));
         if !supported {
-            assert!(output_text(&output).contains("pooler in transaction mode"), "{}", output_text(&output));
+            assert!(
+                output_text(&output).contains("pooler in transaction mode"),
+                "{}",
+                output_text(&output)
+            );
         }
     }
 }

@@ -68,7 +68,9 @@ fn span(bytes: &[u8]) -> Option<Span> {
 fn has_ancestors(all: &[Span], from: &Span, names: &[&str]) -> bool {
     let Some((name, ancestors)) = names.split_first() else { return from.parent.is_empty() };
     all.iter()
-        .filter(|candidate| candidate.trace == from.trace && candidate.id == from.parent && candidate.name == *name)
+        .filter(|candidate| {
+            candidate.trace == from.trace && candidate.id == from.parent && candidate.name == *name
+        })
         .any(|candidate| has_ancestors(all, candidate, ancestors))
 }
 
@@ -86,7 +88,9 @@ fn trace_links_finding_to_git_processes() {
     wait_until("a git span is linked to a finding", secs(30), || {
         let all = received.lock().expect("mutex poisoned").clone();
         let ancestors = ["agent.request", "attempt.run", "finding.wait"];
-        let found = all.iter().any(|candidate| candidate.name == "git" && has_ancestors(&all, candidate, &ancestors));
+        let found = all
+            .iter()
+            .any(|candidate| candidate.name == "git" && has_ancestors(&all, candidate, &ancestors));
         if found { Ok(()) } else { Err(format!("{all:#?}")) }
     });
 }

@@ -1,8 +1,8 @@
 //! Repairs and maintenance complete while clients push and fetch continuously.
 
-use crate::push::{wait_for_identical_refs, clone_with_commit};
-use crate::router::git_client_ok;
 use crate::concurrent_pushes::StopOnDrop;
+use crate::push::{clone_with_commit, wait_for_identical_refs};
+use crate::router::git_client_ok;
 use crate::support::engine::TestDatabase;
 use crate::support::fleet::TestFleet;
 use crate::support::source::{git, git_succeeds, small};
@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 /// With a yearly schedule, every evaluation in the test is an early one.
-const SETTINGS: &str = "[goals]\nschedule = \"0 0 0 1 1 *\"\n[observe]\nperiod = \"1s\"\n\
+const SETTINGS: &str = "[goals]\nschedule = \"0 0 0 1 1 *\"\n[heartbeat]\ninterval = \"1s\"\n\
                         [router]\nanonymous_reads = true\nanonymous_writes = true\n";
 
 #[derive(Default)]
@@ -43,7 +43,10 @@ impl Load {
 
 fn successes(fleet: &TestFleet, repair: &str) -> usize {
     let attempts = history::attempts(&fleet.database_url);
-    attempts.iter().filter(|attempt| attempt.repair == repair && attempt.outcome == "succeeded").count()
+    attempts
+        .iter()
+        .filter(|attempt| attempt.repair == repair && attempt.outcome == "succeeded")
+        .count()
 }
 
 fn await_fleet(fleet: &TestFleet, what: &str, condition: impl Fn() -> bool) {
@@ -85,21 +88,27 @@ fn replicas_catch_up_and_maintenance_completes_without_a_failed_push() {
         fleet.restart_exited();
         stays_in_sync(&fleet, 3);
 
-        std::fs::rename(&fleet.replicas("thing")[0].path, directory.path().join("deleted")).unwrap();
+        std::fs::rename(&fleet.replicas("thing")[0].path, directory.path().join("deleted"))
+            .unwrap();
         load.await_pushes(4);
         stays_in_sync(&fleet, 3);
 
         load.await_pushes(22);
         fleet.run(&["goal", "evaluate", "replicas-packed"]);
         await_fleet(&fleet, "replicas are repacked", || {
-            git_client_ok(&directory.path().join("one"), &["fetch", "-q", "--refmap=", "origin", "two"]);
+            git_client_ok(
+                &directory.path().join("one"),
+                &["fetch", "-q", "--refmap=", "origin", "two"],
+            );
             successes(&fleet, "repack") >= 2
         });
         assert!(!fleet.logs().contains("old packs stay"), "{}", fleet.logs());
 
         let verified = successes(&fleet, "verify");
         git(&fleet.replicas("thing")[1].path, &["config", "core.abbrev", "12"]);
-        await_fleet(&fleet, "a modified replica is verified", || successes(&fleet, "verify") > verified);
+        await_fleet(&fleet, "a modified replica is verified", || {
+            successes(&fleet, "verify") > verified
+        });
 
         fleet.add_agent_in(4, 4, "100GiB".to_owned());
         fleet.wait_until_countable();
@@ -111,7 +120,12 @@ fn replicas_catch_up_and_maintenance_completes_without_a_failed_push() {
     });
     let refs = wait_for_identical_refs(|| fleet.replicas("thing"), 4);
     assert!(tips.iter().all(|tip| refs.contains(tip)), "{tips:?}: {refs}");
-    assert!(fleet.replicas("thing").iter().all(|replica| git_succeeds(&replica.path, &["fsck", "--full"])));
+    assert!(
+        fleet
+            .replicas("thing")
+            .iter()
+            .all(|replica| git_succeeds(&replica.path, &["fsck", "--full"]))
+    );
     let attempts = history::attempts(&engine.url);
     assert!(attempts.iter().all(|attempt| !attempt.write_lock), "{attempts:#?}");
 }

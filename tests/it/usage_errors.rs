@@ -19,11 +19,13 @@ fn assert_fails_with(output: &Output, code: i32, fragments: &[&str]) {
 
 /// Records a migration from a future version in the database.
 fn add_future_migration(database: &Path) {
-    let sql = "INSERT INTO _sqlx_migrations (version, description, installed_on, success, checksum, execution_time) VALUES (9999, 'later', CURRENT_TIMESTAMP, 1, x'00', 0)";
+    let sql = "INSERT INTO _sqlx_migrations (version, description, installed_on, success, checksum, \
+         execution_time) VALUES (9999, 'later', CURRENT_TIMESTAMP, 1, x'00', 0)";
     let status = std::process::Command::new("python3")
         .args([
             "-c",
-            "import sqlite3,sys; c=sqlite3.connect(sys.argv[1]); c.execute(sys.argv[2]); c.commit()",
+            "import sqlite3,sys; c=sqlite3.connect(sys.argv[1]); c.execute(sys.argv[2]); \
+             c.commit()",
         ])
         .arg(database)
         .arg(sql)
@@ -32,20 +34,26 @@ fn add_future_migration(database: &Path) {
 }
 
 #[test]
-fn unknown_flags_and_keys_are_rejected_with_suggestion() {
-    assert_fails_with(&trued().args(["status", "--outptu", "json"]).output().expect("runs"), 2, &["--outptu"]);
+fn unknown_flags_and_keys_are_rejected() {
+    assert_fails_with(
+        &trued().args(["status", "--outptu", "json"]).output().expect("runs"),
+        2,
+        &["--outptu"],
+    );
     let directory = tempfile::tempdir().expect("create directory");
     let file = directory.path().join("trued.toml");
     std::fs::write(&file, "[goals]\nscedule = \"* * * * * *\"\n").expect("written");
-    let output = trued().arg("--config").arg(&file).args(["config", "check"]).output().expect("runs");
+    let output =
+        trued().arg("--config").arg(&file).args(["config", "check"]).output().expect("runs");
     assert_fails_with(&output, 2, &["trued.toml:2", "scedule", "schedule"]);
     std::fs::write(&file, "[goals]\nschedule = \"* * * * *\"\n").expect("written");
-    let output = trued().arg("--config").arg(&file).args(["config", "check"]).output().expect("runs");
+    let output =
+        trued().arg("--config").arg(&file).args(["config", "check"]).output().expect("runs");
     assert_fails_with(&output, 2, &["schedule", "seconds"]);
     // Read-only commands do not use the file, but still report that it is unreadable.
-    let missing = directory.path().join("away.toml");
+    let missing = directory.path().join("missing.toml");
     let output = trued().arg("--config").arg(&missing).arg("status").output().expect("runs");
-    assert_fails_with(&output, 2, &["away.toml"]);
+    assert_fails_with(&output, 2, &["missing.toml"]);
 }
 
 #[test]
@@ -56,8 +64,11 @@ fn newer_data_directory_is_rejected() {
     let database = up.data().join("trued.db");
     assert!(database.exists());
     add_future_migration(&database);
-    let output =
-        trued().args(["up", "--listen", "127.0.0.1:0", "--data"]).arg(up.data()).output().expect("runs");
+    let output = trued()
+        .args(["up", "--listen", "127.0.0.1:0", "--data"])
+        .arg(up.data())
+        .output()
+        .expect("runs");
     assert_fails_with(&output, 2, &["newer"]);
 }
 
@@ -80,7 +91,7 @@ fn agent_rejects_another_fileservers_root() {
     up.process().signal("TERM");
     up.process().wait_for_exit(crate::support::secs(15));
     let output = trued()
-        .args(["agent", "--listen", "127.0.0.1:0", "--enrolment"])
+        .args(["agent", "--listen", "127.0.0.1:0", "--credentials"])
         .arg(up.data().join("keys/fs-1.json"))
         .arg("--root")
         .arg(up.data().join("fileservers/fs-2"))
@@ -127,7 +138,7 @@ fn database(directory: &Path) -> String {
 /// Registers a component and returns the path of its credentials file.
 fn register_component(directory: &Path, url: &str, role: &str) -> PathBuf {
     let output = trued()
-        .args(["part", "add", role, &format!("{role}-1"), "--database-url", url])
+        .args(["component", "add", role, &format!("{role}-1"), "--database-url", url])
         .output()
         .expect("runs");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -139,11 +150,12 @@ fn register_component(directory: &Path, url: &str, role: &str) -> PathBuf {
 /// Builds the command that starts a component.
 fn component_command(command: &str, credentials: &Path, url: &str) -> std::process::Command {
     let mut started = trued();
-    started.args([command, "--enrolment"]).arg(credentials).args(["--database-url", url]);
+    started.args([command, "--credentials"]).arg(credentials).args(["--database-url", url]);
     started
 }
 
-const COMPONENTS: [(&str, &str); 3] = [("serve", "controller"), ("worker", "worker"), ("router", "router")];
+const COMPONENTS: [(&str, &str); 3] =
+    [("serve", "controller"), ("worker", "worker"), ("router", "router")];
 
 #[test]
 fn port_in_use_error_names_the_setting() {
@@ -160,7 +172,7 @@ fn port_in_use_error_names_the_setting() {
             .expect("runs")
     };
     let hint =
-        |given: &str| format!("{address} is in use by another program; give another address with {given}");
+        |given: &str| format!("{address} is already in use; set another address with {given}");
     assert_fails_with(&up(&["--router-listen", &address]), 2, &[&hint("--router-listen")]);
     let file = directory.path().join("trued.toml");
     std::fs::write(&file, format!("[router]\nlisten = \"{address}\"\n")).expect("written");
@@ -173,8 +185,8 @@ fn port_in_use_error_names_the_setting() {
     let router = register_component(directory.path(), &url, "router");
     let serve = register_component(directory.path(), &url, "controller");
     for (command, credentials, variable) in [
-        ("worker", &worker, "TRUED_WORKER__LISTEN"),
-        ("router", &router, "TRUED_ROUTER__PAGES"),
+        ("worker", &worker, "TRUED_WORKER__METRICS_LISTEN"),
+        ("router", &router, "TRUED_ROUTER__METRICS_LISTEN"),
         ("router", &router, "TRUED_ROUTER__LISTEN"),
         ("serve", &serve, "TRUED_HTTP__LISTEN"),
     ] {
@@ -185,7 +197,10 @@ fn port_in_use_error_names_the_setting() {
             .expect("runs");
         assert_fails_with(&output, 2, &[&hint(variable)]);
     }
-    let output = component_command("serve", &serve, &url).args(["--listen", &address]).output().expect("runs");
+    let output = component_command("serve", &serve, &url)
+        .args(["--listen", &address])
+        .output()
+        .expect("runs");
     assert_fails_with(&output, 2, &[&hint("--listen")]);
 }
 
@@ -198,7 +213,7 @@ fn agent_with_port_in_use_creates_nothing() {
     let address = occupied.local_addr().expect("read local address").to_string();
     let root = up.directory.path().join("root");
     let output = trued()
-        .args(["agent", "--listen", &address, "--enrolment"])
+        .args(["agent", "--listen", &address, "--credentials"])
         .arg(up.data().join("keys/fs-1.json"))
         .arg("--root")
         .arg(&root)
@@ -217,7 +232,8 @@ fn invalid_goal_override_is_reported() {
         let head = format!("[goals]\ndirectory = \"{}\"\n", goals.display());
         std::fs::write(&file, format!("{head}{text}")).expect("written");
     };
-    let check = || trued().arg("--config").arg(&file).args(["config", "check"]).output().expect("runs");
+    let check =
+        || trued().arg("--config").arg(&file).args(["config", "check"]).output().expect("runs");
     write("[goal.replicas-suffice]\nparam.nonesuch = \"1\"\n");
     assert_fails_with(
         &check(),
@@ -228,13 +244,17 @@ fn invalid_goal_override_is_reported() {
     assert_fails_with(
         &check(),
         2,
-        &["trued.toml:4", "goal.replicas-suffice.param.patience", "\"soon\" is not of the kind"],
+        &[
+            "trued.toml:4",
+            "goal.replicas-suffice.param.patience",
+            "\"soon\" does not match the type",
+        ],
     );
     write("[goal.replicas-suffice]\nparam.patience = \"7m\"\n");
     assert!(check().status.success(), "{:?}", check());
 
     write("[goal.replicas-sufice]\nmode = \"observe\"\n");
-    let fragments = ["trued.toml:4", "there is no goal", "did you mean \"replicas-suffice\"?"];
+    let fragments = ["trued.toml:4", "set for unknown goal", "did you mean \"replicas-suffice\"?"];
     assert_fails_with(&check(), 2, &fragments);
 
     // Startup only warns, because the goal may have been removed long before an unattended
@@ -243,9 +263,12 @@ fn invalid_goal_override_is_reported() {
     let printed = up.process().logs();
     assert!(fragments.iter().all(|fragment| printed.contains(fragment)), "{printed}");
     let health = up.json(&["status"])["health"].clone();
-    assert!(health["codes"].as_array().expect("codes").contains(&"SETTING_UNFIT".into()), "{health}");
+    assert!(
+        health["codes"].as_array().expect("codes").contains(&"OVERRIDE_INVALID".into()),
+        "{health}"
+    );
     let status = String::from_utf8(up.run(&["status"]).stdout).expect("text");
-    assert!(status.contains("  SETTING_UNFIT: ") && status.contains("trued.toml:4"), "{status}");
+    assert!(status.contains("  OVERRIDE_INVALID: ") && status.contains("trued.toml:4"), "{status}");
 }
 
 #[test]
@@ -254,7 +277,12 @@ fn config_check_connect_tests_database_and_redis() {
     let file = directory.path().join("trued.toml");
     let check = |text: &str| {
         std::fs::write(&file, text).expect("written");
-        trued().arg("--config").arg(&file).args(["config", "check", "--connect"]).output().expect("runs")
+        trued()
+            .arg("--config")
+            .arg(&file)
+            .args(["config", "check", "--connect"])
+            .output()
+            .expect("runs")
     };
     let assert_passes = |text: &str, fragment: &str| {
         let output = check(text);
@@ -263,23 +291,32 @@ fn config_check_connect_tests_database_and_redis() {
     };
     let missing = directory.path().join("treud.db");
     let mistyped = format!("[database]\nurl = \"sqlite:{}\"\n", missing.display());
-    assert_fails_with(&check(&mistyped), 2, &["there is no database file"]);
+    assert_fails_with(&check(&mistyped), 2, &["database file", "treud.db does not exist"]);
     assert!(!missing.exists());
     let database = format!("[database]\nurl = \"{}\"\n", database(directory.path()));
-    assert_passes(&database, "the database answers, and its tables are up to date");
-    let with = |redis: &str| format!("{database}[queue]\nredis = \"{redis}\"\n");
-    assert_fails_with(&check(&with("redis://127.0.0.1:1")), 5, &["Redis: ", "queue.redis names it"]);
+    assert_passes(&database, "the database is reachable and its schema is up to date");
+    let with = |redis: &str| format!("{database}[redis]\nurl = \"{redis}\"\n");
+    assert_fails_with(&check(&with("redis://127.0.0.1:1")), 5, &["Redis: ", "check redis.url"]);
     if let Some(mut redis) = Redis::prepare() {
         redis.start();
-        assert_passes(&with(&redis.url()), "Redis takes what it is sent");
+        assert_passes(&with(&redis.url()), "Redis accepts writes");
     }
 }
 
 #[test]
 fn unknown_environment_variables_are_reported() {
-    let check = |name: &str| trued().env(name, "20s").args(["config", "check"]).output().expect("runs");
-    assert_fails_with(&check("TRUED_FLEET__GRAZE"), 2, &["TRUED_FLEET__GRAZE", "did you mean fleet.grace?"]);
-    assert_fails_with(&check("TRUED_GRACE"), 0, &["TRUED_GRACE", "did you mean TRUED_FLEET__GRACE?"]);
+    let check =
+        |name: &str| trued().env(name, "20s").args(["config", "check"]).output().expect("runs");
+    assert_fails_with(
+        &check("TRUED_FLEET__GRAZE"),
+        2,
+        &["TRUED_FLEET__GRAZE", "unknown key fleet.graze; valid keys: fleet."],
+    );
+    assert_fails_with(
+        &check("TRUED_GRACE"),
+        0,
+        &["ignoring unknown environment variable TRUED_GRACE", "TRUED_SECTION__KEY"],
+    );
     assert!(check("TRUED_TEST_GRACE").stderr.is_empty());
 }
 
@@ -298,8 +335,8 @@ fn credentials_from_another_fleet_are_rejected() {
             .expect("runs");
         let expected = [
             credentials.to_str().expect("text"),
-            &format!("of {role} {role}-1 in fleet"),
-            "do not belong together",
+            &format!("for {role} {role}-1 in fleet"),
+            "but the database belongs to fleet",
         ];
         assert_fails_with(&output, 2, &expected);
     }
@@ -307,16 +344,20 @@ fn credentials_from_another_fleet_are_rejected() {
     let controller = register_component(directory.path(), &ours, "controller");
     let serve_with_worker = |worker: &Path| {
         let mut serve = component_command("serve", &controller, &ours);
-        serve.args(["--listen", "127.0.0.1:0", "--worker", "--worker-enrolment"]).arg(worker);
+        serve.args(["--listen", "127.0.0.1:0", "--worker", "--worker-credentials"]).arg(worker);
         serve.output().expect("runs")
     };
-    let expected = ["of worker worker-1 in fleet", "do not belong together"];
+    let expected = ["for worker worker-1 in fleet", "but the database belongs to fleet"];
     assert_fails_with(&serve_with_worker(&other.join("worker.json")), 2, &expected);
     // Credentials that were replaced by newer ones.
     let old = directory.path().join("old.json");
     std::fs::rename(register_component(directory.path(), &ours, "worker"), &old).expect("renamed");
     register_component(directory.path(), &ours, "worker");
-    assert_fails_with(&serve_with_worker(&old), 2, &["worker worker-1 has another enrolment than this one"]);
+    assert_fails_with(
+        &serve_with_worker(&old),
+        2,
+        &["the credentials of worker worker-1 have been replaced"],
+    );
 }
 
 #[test]
@@ -325,7 +366,7 @@ fn missing_database_file_is_not_created() {
     let url = database(directory.path());
     let missing = directory.path().join("treud.db");
     let mistyped = format!("sqlite:{}", missing.display());
-    let named = format!("there is no database file {}", missing.display());
+    let named = format!("database file {} does not exist", missing.display());
     let assert_missing_database = |output: &Output| {
         assert_fails_with(output, 2, &[&named, "--database-url"]);
         assert!(!missing.exists());
@@ -341,7 +382,7 @@ fn missing_database_file_is_not_created() {
     }
     for command in [
         ["migrate", "--check", "--database-url", &mistyped].as_slice(),
-        &["part", "add", "worker", "w-9", "--database-url", &mistyped],
+        &["component", "add", "worker", "w-9", "--database-url", &mistyped],
         &["goal", "check", "goals/replicas-match.sql", "--database-url", &mistyped],
     ] {
         assert_missing_database(&trued().args(command).output().expect("runs"));
@@ -356,9 +397,13 @@ fn invalid_data_directory_is_a_usage_error() {
     let directory = tempfile::tempdir().expect("create directory");
     let file = directory.path().join("file");
     std::fs::write(&file, "mine").expect("written");
-    for (path, why) in [(file.clone(), "it is a file"), (file.join("data"), "it lies below a file")] {
-        let output =
-            trued().args(["up", "--listen", "127.0.0.1:0", "--data"]).arg(&path).output().expect("runs");
+    for (path, why) in [(file.clone(), "it is a file"), (file.join("data"), "its parent is a file")]
+    {
+        let output = trued()
+            .args(["up", "--listen", "127.0.0.1:0", "--data"])
+            .arg(&path)
+            .output()
+            .expect("runs");
         assert_fails_with(&output, 2, &[path.to_str().expect("text"), why, "--data"]);
     }
 }
@@ -368,16 +413,23 @@ fn migrate_check_exit_codes_match_help() {
     let directory = tempfile::tempdir().expect("create directory");
     let empty = directory.path().join("empty.db");
     std::fs::write(&empty, "").expect("written");
-    let check =
-        |url: &str| trued().args(["migrate", "--check", "--database-url", url]).output().expect("runs");
+    let check = |url: &str| {
+        trued().args(["migrate", "--check", "--database-url", url]).output().expect("runs")
+    };
     assert_eq!(check(&format!("sqlite:{}", empty.display())).status.code(), Some(1));
     let url = database(directory.path());
     assert_eq!(check(&url).status.code(), Some(0));
     add_future_migration(&directory.path().join("trued.db"));
     assert_fails_with(&check(&url), 2, &["newer"]);
     let help = trued().args(["migrate", "--help"]).output().expect("runs");
-    let help = String::from_utf8_lossy(&help.stdout).split_whitespace().collect::<Vec<_>>().join(" ");
-    assert!(help.contains("exit code 1: migrations are missing, 2: a newer trued made them"), "{help}");
+    let help =
+        String::from_utf8_lossy(&help.stdout).split_whitespace().collect::<Vec<_>>().join(" ");
+    assert!(
+        help.contains(
+            "Exit code 1: migrations are pending; 2: the schema is missing or from a newer trued"
+        ),
+        "{help}"
+    );
 }
 
 #[test]
@@ -389,7 +441,11 @@ fn replication_factor_is_validated_locally() {
         &["repo", "create", "x", "--replicas", "0"],
         &["repo", "import", ".", "--replicas", "0"],
     ] {
-        assert_fails_with(&trued().args(unreachable_url).args(command).output().expect("runs"), 2, &["from 1 to 16"]);
+        assert_fails_with(
+            &trued().args(unreachable_url).args(command).output().expect("runs"),
+            2,
+            &["from 1 to 16"],
+        );
     }
 }
 
@@ -398,11 +454,11 @@ fn slow_start_reports_what_it_is_waiting_for() {
     let up = LocalFleet::idle(&[]);
     let roots = up.data().join("fileservers");
     std::fs::create_dir_all(&roots).expect("create directory");
-    std::fs::write(roots.join("fs-2"), "in the way of its root").expect("written");
+    std::fs::write(roots.join("fs-2"), "not a directory").expect("written");
     let mut command = trued();
     command.args(["up", "--listen", "127.0.0.1:0", "--data"]).arg(up.data());
     let mut process = Process::start(&mut command);
-    process.wait_for_output("waits for fileserver fs-2 to be online", crate::support::secs(60));
+    process.wait_for_output("waiting for fileserver fs-2 to be online", crate::support::secs(60));
     process.wait_for_output("not ready after 2", crate::support::secs(60));
     process.wait_for_output("ready, but not all fileservers are online", crate::support::secs(60));
     process.signal("TERM");
@@ -413,30 +469,36 @@ fn slow_start_reports_what_it_is_waiting_for() {
 fn database_login_failure_is_reported_clearly() {
     let directory = tempfile::tempdir().expect("create directory");
     let Some(server) = PostgresServer::start(directory.path(), &[]) else {
-        return eprintln!("skipped: no PostgreSQL server is installed");
+        return trued_runtime::testing::skip("no PostgreSQL server is installed");
     };
-    server.query("postgres", "CREATE ROLE asker LOGIN PASSWORD 'right'");
-    server.write("pg_hba.conf", "host all asker all scram-sha-256\nhost all all all trust\n");
+    server.query("postgres", "CREATE ROLE app LOGIN PASSWORD 'right'");
+    server.write("pg_hba.conf", "host all app all scram-sha-256\nhost all all all trust\n");
     server.query("postgres", "SELECT pg_reload_conf()");
     let url = |who: &str, name: &str| format!("postgres://{who}@127.0.0.1:{}/{name}", server.port);
-    crate::support::wait_until("the new pg_hba.conf is in effect", crate::support::secs(20), || {
-        let output = trued()
-            .args(["migrate", "--check", "--database-url", &url("asker:wrong", "trued")])
-            .output()
-            .expect("runs");
-        let printed = String::from_utf8_lossy(&output.stderr).into_owned();
-        if output.status.code() == Some(1) {
-            return Err(printed);
-        }
-        assert_fails_with(
-            &output,
-            5,
-            &["password authentication failed for user \"asker\"\n", "database.password_file"],
-        );
-        assert!(!printed.contains("at line") && !printed.contains("wrong"), "{printed}");
-        Ok(())
-    });
-    let output =
-        trued().args(["migrate", "--database-url", &url("postgres", "nonesuch")]).output().expect("runs");
+    crate::support::wait_until(
+        "the new pg_hba.conf is in effect",
+        crate::support::secs(20),
+        || {
+            let output = trued()
+                .args(["migrate", "--check", "--database-url", &url("app:wrong", "trued")])
+                .output()
+                .expect("runs");
+            let printed = String::from_utf8_lossy(&output.stderr).into_owned();
+            if output.status.code() == Some(1) {
+                return Err(printed);
+            }
+            assert_fails_with(
+                &output,
+                5,
+                &["password authentication failed for user \"app\"\n", "database.password_file"],
+            );
+            assert!(!printed.contains("at line") && !printed.contains("wrong"), "{printed}");
+            Ok(())
+        },
+    );
+    let output = trued()
+        .args(["migrate", "--database-url", &url("postgres", "nonesuch")])
+        .output()
+        .expect("runs");
     assert_fails_with(&output, 5, &["database \"nonesuch\" does not exist", "--database-url"]);
 }

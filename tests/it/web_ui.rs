@@ -23,20 +23,20 @@ const HOSTILE_NAME: &str = "<img src=x onerror=alert(1)>";
 /// Error pages and form responses: name, start path, script that submits the form, and expected
 /// heading.
 const RESULT_PAGES: [(&str, &str, &str, &str); 4] = [
-    ("problem", "/goals/nothing", "", "There is no such thing"),
+    ("problem", "/goals/nothing", "", "Not found"),
     (
         "confirm",
         "/backlog",
         "document.querySelector('input[value=bump]').checked = true; \
          document.querySelector('#bulk-reason').value = 'x'; \
          document.querySelector('form[action$=bulk] button').click();",
-        "Is that what you want?",
+        "Confirm this change",
     ),
     (
         "diff",
         "/goals/markup",
         "document.querySelector('form[action$=diff] button').click();",
-        "What the edit would change",
+        "Preview changes",
     ),
     (
         "done",
@@ -50,9 +50,9 @@ const RESULT_PAGES: [(&str, &str, &str, &str); 4] = [
 /// A goal whose output contains script injection, terminal escapes, line breaks and a very long
 /// value.
 const HOSTILE_GOAL: &str = "-- goal: markup\n-- summary: Nothing is <b onclick=alert(1)>bold</b>.\n-- subject: replica\n\
-    -- repair: verify\n--\nSELECT repository_id, fileserver_id, \
-    '<img src=x onerror=alert(1)><script>alert(2)</script>' || char(27) || '[31m' || char(10) || 'x' AS reason,\n\
-    hex(zeroblob(2000)) AS long FROM replicas\n";
+     -- repair: verify\n--\nSELECT repository_id, fileserver_id, '<img src=x \
+     onerror=alert(1)><script>alert(2)</script>' || char(27) || '[31m' || char(10) || 'x' AS \
+     reason,\nhex(zeroblob(2000)) AS long FROM replicas\n";
 
 fn url(up: &LocalFleet) -> String {
     let file = std::fs::read_to_string(up.data().join("up.json")).expect("read up.json");
@@ -95,7 +95,8 @@ fn matches_route(route: &str, path: &str) -> bool {
         return path.len() > before.len() && path.starts_with(before);
     }
     let same = |(ours, theirs): (&str, &str)| ours.starts_with('{') || ours == theirs;
-    route.split('/').count() == path.split('/').count() && route.split('/').zip(path.split('/')).all(same)
+    route.split('/').count() == path.split('/').count()
+        && route.split('/').zip(path.split('/')).all(same)
 }
 
 /// Checks a page at each width and colour scheme, saves screenshots and returns the problems found.
@@ -107,7 +108,13 @@ fn check_page(browser: &Browser, name: &str) -> Vec<String> {
         let variant = format!("{name}-{width}-{}", if dark { "dark" } else { "light" });
         browser.set_viewport(width, dark);
         let found = browser.run(CHECK);
-        problems.extend(found.as_array().expect("expected an array").iter().map(|item| format!("{variant}: {item}")));
+        problems.extend(
+            found
+                .as_array()
+                .expect("expected an array")
+                .iter()
+                .map(|item| format!("{variant}: {item}")),
+        );
         browser.screenshot(&screenshot_dir().join(format!("{variant}.png")));
     }
     problems
@@ -138,7 +145,7 @@ fn assert_checks_detect_problems(browser: &Browser, base: &str) {
 #[test]
 fn every_page_passes_browser_checks() {
     let Some(browser) = Browser::start() else {
-        eprintln!("skipped: chromium and chromedriver are not on PATH");
+        trued_runtime::testing::skip("chromium and chromedriver are not on PATH");
         return;
     };
     let up = unhealthy_fleet();
@@ -171,15 +178,26 @@ fn every_page_passes_browser_checks() {
     ];
     let routes = ROUTES.lines().filter(|line| line.contains(", get("));
     for route in routes.filter_map(|line| line.split('"').nth(1)) {
-        assert!(pages.iter().any(|(_, path)| matches_route(route, path)), "{route} is not covered by this test");
+        assert!(
+            pages.iter().any(|(_, path)| matches_route(route, path)),
+            "{route} is not covered by this test"
+        );
     }
     let mut problems = Vec::new();
     for (name, path) in pages {
         browser.open(&format!("{base}{path}"));
         problems.extend(check_page(&browser, name));
-        problems.extend(browser.console_messages().into_iter().map(|item| format!("{name}: console message {item}")));
+        problems.extend(
+            browser
+                .console_messages()
+                .into_iter()
+                .map(|item| format!("{name}: console message {item}")),
+        );
         let requested = browser.requested_urls();
-        assert!(requested.contains(&format!("{base}{path}")), "{name} was not requested: {requested:?}");
+        assert!(
+            requested.contains(&format!("{base}{path}")),
+            "{name} was not requested: {requested:?}"
+        );
         let external = requested.into_iter().filter(|item| !item.starts_with(&base));
         problems.extend(external.map(|item| format!("{name}: external request to {item}")));
     }
@@ -189,7 +207,10 @@ fn every_page_passes_browser_checks() {
         browser.wait_for(&format!("document.querySelector('h1').innerText === '{heading}'"));
         problems.extend(check_page(&browser, name));
         // The browser logs the expected 404 itself.
-        let logged = browser.console_messages().into_iter().filter(|item| name != "problem" || !item.contains("404"));
+        let logged = browser
+            .console_messages()
+            .into_iter()
+            .filter(|item| name != "problem" || !item.contains("404"));
         problems.extend(logged.map(|item| format!("{name}: console message {item}")));
     }
     assert_checks_detect_problems(&browser, &base);
@@ -214,7 +235,7 @@ fn every_page_passes_browser_checks() {
 #[test]
 fn goal_can_be_paused_and_resumed_without_javascript() {
     let Some(browser) = Browser::start() else {
-        eprintln!("skipped: chromium and chromedriver are not on PATH");
+        trued_runtime::testing::skip("chromium and chromedriver are not on PATH");
         return;
     };
     let up = LocalFleet::start(&[]);

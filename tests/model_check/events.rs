@@ -1,10 +1,16 @@
 //! State transitions of the push model.
 
 use super::content::Content;
-use super::state::{Barrier, CatchUp, PushPhase, Resync, OpenPushRow, ModelConfig, RecoveryPhase, VoterState, State, voter_count, with};
+use super::state::{
+    Barrier, CatchUp, ModelConfig, OpenPushRow, PushPhase, RecoveryPhase, Resync, State,
+    VoterState, voter_count, with,
+};
 use trued_model::fleet::{Intent, ReplicaState};
 use trued_model::id::{FileserverId, RackId};
-use trued_model::push::{Ballot, VoterCandidate, FencedVoter, InDoubtPush, RecoveryDecision, VoteOutcome, select_voters, quorum, decide_recovery, tally};
+use trued_model::push::{
+    Ballot, FencedVoter, InDoubtPush, RecoveryDecision, VoteOutcome, VoterCandidate,
+    decide_recovery, quorum, select_voters, tally,
+};
 use trued_model::wire::push::Vote;
 
 /// Human-readable description of a transition.
@@ -44,11 +50,15 @@ fn router(state: &State, rules: &ModelConfig, push: usize, next: &mut Transition
     match state.pushes[push] {
         PushPhase::Idle => {
             let decided = PushPhase::Decided { version: state.version, base: state.authoritative };
-            next.push(("a router reads the refs", with(state, |draft| draft.pushes[push] = decided)));
+            next.push((
+                "a router reads the refs",
+                with(state, |draft| draft.pushes[push] = decided),
+            ));
         }
         PushPhase::Decided { version, base } => {
             if version < state.version {
-                let again = PushPhase::Decided { version: state.version, base: state.authoritative };
+                let again =
+                    PushPhase::Decided { version: state.version, base: state.authoritative };
                 next.push((
                     "a router re-reads the refs",
                     with(state, |draft| draft.pushes[push] = again),
@@ -60,8 +70,12 @@ fn router(state: &State, rules: &ModelConfig, push: usize, next: &mut Transition
                 open(state, rules, push, base, next);
             }
         }
-        PushPhase::Voting { version, base, epoch } => voting(state, rules, push, (version, base, epoch), next),
-        PushPhase::Committing { base, epoch, .. } => committing(state, rules, push, base, epoch, next),
+        PushPhase::Voting { version, base, epoch } => {
+            voting(state, rules, push, (version, base, epoch), next);
+        }
+        PushPhase::Committing { base, epoch, .. } => {
+            committing(state, rules, push, base, epoch, next);
+        }
         PushPhase::Acknowledged | PushPhase::Ended => {}
     }
 }
@@ -82,7 +96,8 @@ fn open(state: &State, rules: &ModelConfig, push: usize, base: Content, next: &m
                 draft.epoch += 1;
                 let new = base.with(push);
                 let (version, epoch) = (draft.version, draft.epoch);
-                draft.row = Some(OpenPushRow { push: u8::try_from(push).unwrap(), epoch, version, new });
+                draft.row =
+                    Some(OpenPushRow { push: u8::try_from(push).unwrap(), epoch, version, new });
                 draft.pushes[push] = PushPhase::Voting { version, base, epoch };
                 for voter in chosen.voters {
                     draft.replicas[at(voter)].votes = true;
@@ -119,7 +134,10 @@ fn voting(
     for at in state.indices() {
         let replica = &state.replicas[at];
         // A lost vote is equivalent to a lost prepare, because the prepared update is aborted.
-        if replica.slots[push] == VoterState::PrepareSent && epoch > replica.fence && replica.prepared.is_none() {
+        if replica.slots[push] == VoterState::PrepareSent
+            && epoch > replica.fence
+            && replica.prepared.is_none()
+        {
             next.push((
                 "a replica votes",
                 with(state, |draft| {
@@ -130,8 +148,12 @@ fn voting(
         }
     }
     let new = base.with(push);
-    let tally =
-        tally(&ballots(state, rules, push, base), voter_count(state, rules), &base.checksum(), &new.checksum());
+    let tally = tally(
+        &ballots(state, rules, push, base),
+        voter_count(state, rules),
+        &base.checksum(),
+        &new.checksum(),
+    );
     if let VoteOutcome::Commit { voters: to } = tally.outcome {
         next.push((
             "a quorum agrees and the router sends commit",
@@ -167,7 +189,12 @@ fn voting(
     ));
 }
 
-fn ballots(state: &State, rules: &ModelConfig, push: usize, base: Content) -> Vec<(FileserverId, Ballot)> {
+fn ballots(
+    state: &State,
+    rules: &ModelConfig,
+    push: usize,
+    base: Content,
+) -> Vec<(FileserverId, Ballot)> {
     let ballot = |at: usize| {
         let ballot = match state.replicas[at].slots[push] {
             VoterState::PrepareSent => Ballot::Pending,
@@ -183,7 +210,14 @@ fn ballots(state: &State, rules: &ModelConfig, push: usize, base: Content) -> Ve
     state.indices().filter_map(ballot).collect()
 }
 
-fn committing(state: &State, rules: &ModelConfig, push: usize, base: Content, epoch: u8, next: &mut Transitions) {
+fn committing(
+    state: &State,
+    rules: &ModelConfig,
+    push: usize,
+    base: Content,
+    epoch: u8,
+    next: &mut Transitions,
+) {
     let push_id = u8::try_from(push).unwrap();
     for at in state.indices() {
         let replica = &state.replicas[at];
@@ -192,7 +226,8 @@ fn committing(state: &State, rules: &ModelConfig, push: usize, base: Content, ep
         }
         // A follower prepares and commits in one step, if its content matches the base.
         if replica.slots[push] == VoterState::Follower {
-            let can_commit = epoch > replica.fence && replica.prepared.is_none() && replica.content == base;
+            let can_commit =
+                epoch > replica.fence && replica.prepared.is_none() && replica.content == base;
             commit(state, push, at, can_commit, next);
         }
     }
@@ -207,7 +242,11 @@ fn committing(state: &State, rules: &ModelConfig, push: usize, base: Content, ep
         with(state, |draft| {
             draft.pushes[push] = if owns_row { PushPhase::Acknowledged } else { PushPhase::Ended };
             if owns_row {
-                let equal: Vec<bool> = draft.replicas.iter().map(|replica| replica.slots[push] == VoterState::Committed).collect();
+                let equal: Vec<bool> = draft
+                    .replicas
+                    .iter()
+                    .map(|replica| replica.slots[push] == VoterState::Committed)
+                    .collect();
                 advance(draft, base.with(push), &equal);
             }
         }),
@@ -218,14 +257,22 @@ fn committing(state: &State, rules: &ModelConfig, push: usize, base: Content, ep
 fn commit(state: &State, push: usize, at: usize, can_commit: bool, next: &mut Transitions) {
     for delivered in [true, false] {
         next.push((
-            if delivered { "a replica commits and responds" } else { "a replica commits but its response is lost" },
+            if delivered {
+                "a replica commits and responds"
+            } else {
+                "a replica commits but its response is lost"
+            },
             with(state, |draft| {
                 let version = match draft.pushes[push] {
                     PushPhase::Committing { version, .. } => version,
                     _ => 0,
                 };
                 let replica = &mut draft.replicas[at];
-                replica.slots[push] = if can_commit && delivered { VoterState::Committed } else { VoterState::Inactive };
+                replica.slots[push] = if can_commit && delivered {
+                    VoterState::Committed
+                } else {
+                    VoterState::Inactive
+                };
                 if can_commit {
                     replica.content = replica.content.with(push);
                     replica.journal = version + 1;
@@ -263,7 +310,8 @@ fn take_over(state: &State, rules: &ModelConfig, next: &mut Transitions) {
             draft.takeovers += 1;
             draft.epoch += 1;
             draft.row = Some(OpenPushRow { epoch: draft.epoch, ..row });
-            draft.recoveries[recoverer] = RecoveryPhase::Fencing { epoch: draft.epoch, new: row.new };
+            draft.recoveries[recoverer] =
+                RecoveryPhase::Fencing { epoch: draft.epoch, new: row.new };
         }),
     ));
 }
@@ -279,11 +327,20 @@ fn recovery(state: &State, rules: &ModelConfig, recoverer: usize, next: &mut Tra
                 decide(state, rules, recoverer, epoch, new, next);
             }
         }
-        RecoveryPhase::RollingForward { epoch, new } => roll_forward(state, rules, recoverer, epoch, new, next),
+        RecoveryPhase::RollingForward { epoch, new } => {
+            roll_forward(state, rules, recoverer, epoch, new, next);
+        }
     }
 }
 
-fn fence(state: &State, rules: &ModelConfig, recoverer: usize, at: usize, epoch: u8, next: &mut Transitions) {
+fn fence(
+    state: &State,
+    rules: &ModelConfig,
+    recoverer: usize,
+    at: usize,
+    epoch: u8,
+    next: &mut Transitions,
+) {
     let replica = &state.replicas[at];
     if replica.fence_responses[recoverer].is_some() || epoch <= replica.fence {
         return;
@@ -301,11 +358,23 @@ fn fence(state: &State, rules: &ModelConfig, recoverer: usize, at: usize, epoch:
     ));
 }
 
-fn decide(state: &State, rules: &ModelConfig, recoverer: usize, epoch: u8, new: Content, next: &mut Transitions) {
-    let voters: Vec<FileserverId> = state.indices().filter(|at| state.replicas[*at].votes).map(id).collect();
+fn decide(
+    state: &State,
+    rules: &ModelConfig,
+    recoverer: usize,
+    epoch: u8,
+    new: Content,
+    next: &mut Transitions,
+) {
+    let voters: Vec<FileserverId> =
+        state.indices().filter(|at| state.replicas[*at].votes).map(id).collect();
     let fence_response = |at: usize| {
         let (content, journal) = state.replicas[at].fence_responses[recoverer]?;
-        Some(FencedVoter { voter: id(at), checksum: Some(content.checksum()), journal_version: journal.into() })
+        Some(FencedVoter {
+            voter: id(at),
+            checksum: Some(content.checksum()),
+            journal_version: journal.into(),
+        })
     };
     let answers: Vec<FencedVoter> = state.indices().filter_map(fence_response).collect();
     let open = InDoubtPush {
@@ -346,15 +415,28 @@ fn decide(state: &State, rules: &ModelConfig, recoverer: usize, epoch: u8, new: 
 }
 
 /// Marks the replicas that match: the given voters, and non-voters that reported the same content.
-fn with_followers(state: &State, recoverer: usize, equal: &[FileserverId], content: Content) -> Vec<bool> {
+fn with_followers(
+    state: &State,
+    recoverer: usize,
+    equal: &[FileserverId],
+    content: Content,
+) -> Vec<bool> {
     let follows = |at: usize| {
         let replica = &state.replicas[at];
-        !replica.votes && replica.fence_responses[recoverer].is_some_and(|(delivered, _)| delivered == content)
+        !replica.votes
+            && replica.fence_responses[recoverer].is_some_and(|(delivered, _)| delivered == content)
     };
     (0..state.replicas.len()).map(|at| equal.contains(&id(at)) || follows(at)).collect()
 }
 
-fn roll_forward(state: &State, rules: &ModelConfig, recoverer: usize, epoch: u8, new: Content, next: &mut Transitions) {
+fn roll_forward(
+    state: &State,
+    rules: &ModelConfig,
+    recoverer: usize,
+    epoch: u8,
+    new: Content,
+    next: &mut Transitions,
+) {
     for at in state.indices().filter(|at| state.replicas[*at].needs_roll_forward[recoverer]) {
         if epoch <= state.replicas[at].fence {
             continue;
@@ -391,7 +473,10 @@ fn roll_forward(state: &State, rules: &ModelConfig, recoverer: usize, epoch: u8,
 fn resync(state: &State, rules: &ModelConfig, at: usize, next: &mut Transitions) {
     let replica = &state.replicas[at];
     if replica.barrier == Barrier::Held {
-        next.push(("the barrier expires", with(state, |draft| draft.replicas[at].barrier = Barrier::Expired)));
+        next.push((
+            "the barrier expires",
+            with(state, |draft| draft.replicas[at].barrier = Barrier::Expired),
+        ));
     }
     match replica.resync {
         Resync::Draining if replica.barrier == Barrier::Held && state.row.is_some() => {}

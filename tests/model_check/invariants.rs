@@ -1,6 +1,6 @@
 //! Invariants of the push model.
 
-use super::state::{Barrier, PushPhase, Resync, ModelConfig, State};
+use super::state::{Barrier, ModelConfig, PushPhase, Resync, State};
 use trued_model::push::quorum;
 
 /// Returns the first invariant that the state violates.
@@ -10,13 +10,17 @@ pub fn violated_invariant(state: &State, rules: &ModelConfig) -> Option<String> 
             continue;
         }
         if !state.authoritative.has(push) {
-            return Some(format!("acknowledged push {push} is missing from the authoritative state"));
+            return Some(format!(
+                "acknowledged push {push} is missing from the authoritative state"
+            ));
         }
         let have = state.indices().filter(|index| state.replicas[*index].content.has(push)).count();
         if have < quorum(rules.initial_voters) as usize {
             return Some(format!("acknowledged push {push} is on only {have} replicas"));
         }
-        let lacks = |index: &usize| state.replicas[*index].in_sync && !state.replicas[*index].content.has(push);
+        let lacks = |index: &usize| {
+            state.replicas[*index].in_sync && !state.replicas[*index].content.has(push)
+        };
         if state.indices().any(|index| lacks(&index)) {
             return Some(format!("an in-sync replica lacks acknowledged push {push}"));
         }
@@ -32,6 +36,9 @@ pub fn violated_invariant(state: &State, rules: &ModelConfig) -> Option<String> 
         let content = state.replicas[index].content;
         content == state.authoritative || state.row.is_some_and(|row| row.new == content)
     };
-    let diverged = state.indices().filter(|index| state.replicas[*index].in_sync).any(|index| !is_current(index));
+    let diverged = state
+        .indices()
+        .filter(|index| state.replicas[*index].in_sync)
+        .any(|index| !is_current(index));
     diverged.then(|| "in-sync replicas differ".to_owned())
 }

@@ -68,12 +68,16 @@ fn assert_safe(rules: &ModelConfig) {
     }
     println!("{} states", explored.states);
     assert!(explored.states > 1_000, "only {} states were explored", explored.states);
-    assert_eq!(explored.coverage, [true; 3], "the search must cover acknowledgement and both recovery outcomes");
+    assert_eq!(
+        explored.coverage, [true; 3],
+        "the search must cover acknowledgement and both recovery outcomes"
+    );
 }
 
 fn expect_violation(rules: &ModelConfig) -> String {
     let explored = explore(rules);
-    let (violation, event_trace) = explored.counterexample.expect("disabling the rule should violate an invariant");
+    let (violation, event_trace) =
+        explored.counterexample.expect("disabling the rule should violate an invariant");
     println!("{} states, then: {violation}\n  {}", explored.states, event_trace.join("\n  "));
     violation
 }
@@ -85,7 +89,12 @@ fn safe_with_two_replicas() {
 
 #[test]
 fn safe_with_three_replicas() {
-    assert_safe(&ModelConfig { takeovers: 1, resyncs: 1, catch_up: CatchUp::Enabled, ..ModelConfig::of(3, 3) });
+    assert_safe(&ModelConfig {
+        takeovers: 1,
+        resyncs: 1,
+        catch_up: CatchUp::Enabled,
+        ..ModelConfig::of(3, 3)
+    });
 }
 
 #[test]
@@ -105,22 +114,41 @@ fn safe_with_non_voting_follower() {
 
 #[test]
 fn unsafe_without_fencing() {
-    expect_violation(&ModelConfig { fence: false, takeovers: 1, resyncs: 0, ..ModelConfig::of(3, 3) });
+    expect_violation(&ModelConfig {
+        fence: false,
+        takeovers: 1,
+        resyncs: 0,
+        ..ModelConfig::of(3, 3)
+    });
 }
 
 #[test]
 fn unsafe_without_fixed_voter_count() {
-    let violation = expect_violation(&ModelConfig { fixed_voter_count: false, takeovers: 1, resyncs: 1, ..ModelConfig::of(4, 4) });
+    let violation = expect_violation(&ModelConfig {
+        fixed_voter_count: false,
+        takeovers: 1,
+        resyncs: 1,
+        ..ModelConfig::of(4, 4)
+    });
     assert!(violation.contains("acknowledged"), "{violation}");
 }
 
 #[test]
 fn unsafe_without_base_check() {
-    expect_violation(&ModelConfig { base: false, takeovers: 0, resyncs: 0, ..ModelConfig::of(3, 3) });
+    expect_violation(&ModelConfig {
+        base: false,
+        takeovers: 0,
+        resyncs: 0,
+        ..ModelConfig::of(3, 3)
+    });
 }
 
 #[test]
 fn without_the_write_barrier_catch_up_does_not_converge() {
-    let violation = expect_violation(&ModelConfig { catch_up: CatchUp::BarrierIgnored, takeovers: 0, ..ModelConfig::of(3, 3) });
+    let violation = expect_violation(&ModelConfig {
+        catch_up: CatchUp::BarrierIgnored,
+        takeovers: 0,
+        ..ModelConfig::of(3, 3)
+    });
     assert!(violation.contains("did not converge"), "{violation}");
 }

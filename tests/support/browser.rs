@@ -32,7 +32,8 @@ impl Browser {
         let mut driver = Process::start(Command::new(driver).arg("--port=0"));
         driver.wait_for_output("started successfully on port", secs(60));
         let text = driver.logs();
-        let port = text.split("successfully on port ").nth(1).and_then(|rest| rest.split('.').next());
+        let port =
+            text.split("successfully on port ").nth(1).and_then(|rest| rest.split('.').next());
         let base = format!("http://127.0.0.1:{}/session", port.expect("parse driver port"));
         let profile = tempfile::tempdir().expect("create directory");
         let mut arguments = vec![
@@ -54,10 +55,17 @@ impl Browser {
             "goog:chromeOptions": { "binary": browser, "args": arguments },
             "goog:loggingPrefs": { "browser": "ALL", "performance": "ALL" }
         }}});
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("build runtime");
-        let client =
-            reqwest::Client::builder().no_proxy().timeout(Duration::from_mins(1)).build().expect("build HTTP client");
-        let mut browser = Self { client, runtime, session: base, _profile: profile, _driver: driver };
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .expect("build runtime");
+        let client = reqwest::Client::builder()
+            .no_proxy()
+            .timeout(Duration::from_mins(1))
+            .build()
+            .expect("build HTTP client");
+        let mut browser =
+            Self { client, runtime, session: base, _profile: profile, _driver: driver };
         let created = browser.request("", Some(&capabilities));
         let id = created["sessionId"].as_str().unwrap_or_else(|| panic!("no session: {created}"));
         browser.session = format!("{}/{id}", browser.session);
@@ -66,7 +74,8 @@ impl Browser {
 
     /// Sends a request to the driver and returns the response value.
     fn request(&self, path: &str, body: Option<&Value>) -> Value {
-        self.try_request(path, body).unwrap_or_else(|error| panic!("driver request {path} {body:?} failed: {error}"))
+        self.try_request(path, body)
+            .unwrap_or_else(|error| panic!("driver request {path} {body:?} failed: {error}"))
     }
 
     /// Sends a request that may fail, for example during navigation.
@@ -76,12 +85,12 @@ impl Browser {
             Some(body) => self.client.post(&url).json(body),
             None => self.client.get(&url),
         };
-        let try_request = self.runtime.block_on(async { request.send().await?.json::<Value>().await });
-        let try_request = try_request.map_err(|error| error.to_string())?;
-        if try_request["value"]["error"].is_null() {
-            Ok(try_request["value"].clone())
+        let response = self.runtime.block_on(async { request.send().await?.json::<Value>().await });
+        let response = response.map_err(|error| error.to_string())?;
+        if response["value"]["error"].is_null() {
+            Ok(response["value"].clone())
         } else {
-            Err(format!("{try_request:#}"))
+            Err(format!("{response:#}"))
         }
     }
 
@@ -102,12 +111,14 @@ impl Browser {
 
     /// Sets the viewport width in pixels and the colour scheme.
     pub fn set_viewport(&self, width: u32, dark: bool) {
-        let screen = json!({ "width": width, "height": 900, "deviceScaleFactor": 1, "mobile": false });
+        let screen =
+            json!({ "width": width, "height": 900, "deviceScaleFactor": 1, "mobile": false });
         self.command("Emulation.setDeviceMetricsOverride", &screen);
         let scheme = if dark { "dark" } else { "light" };
         let feature = json!({ "features": [{ "name": "prefers-color-scheme", "value": scheme }] });
         self.command("Emulation.setEmulatedMedia", &feature);
-        let applied = self.run("return [innerWidth, matchMedia('(prefers-color-scheme: dark)').matches]");
+        let applied =
+            self.run("return [innerWidth, matchMedia('(prefers-color-scheme: dark)').matches]");
         assert_eq!(applied, json!([width, dark]), "the viewport or colour scheme was not applied");
     }
 
@@ -115,7 +126,12 @@ impl Browser {
     pub fn console_messages(&self) -> Vec<String> {
         let rows = self.request("/se/log", Some(&json!({ "type": "browser" })));
         let text = |row: &Value| row["message"].as_str().unwrap_or_default().to_owned();
-        rows.as_array().expect("expected a log array").iter().map(text).filter(|said| !is_internal_page(said)).collect()
+        rows.as_array()
+            .expect("expected a log array")
+            .iter()
+            .map(text)
+            .filter(|message| !is_internal_page(message))
+            .collect()
     }
 
     /// Returns the URLs requested since the last call.
@@ -126,7 +142,8 @@ impl Browser {
             let event = &event["message"];
             let url = event["params"]["request"]["url"].as_str()?.to_owned();
             let document_url = event["params"]["documentURL"].as_str().unwrap_or_default();
-            (event["method"] == "Network.requestWillBeSent" && !is_internal_page(document_url)).then_some(url)
+            (event["method"] == "Network.requestWillBeSent" && !is_internal_page(document_url))
+                .then_some(url)
         };
         rows.as_array().expect("expected a log array").iter().filter_map(read).collect()
     }
@@ -135,20 +152,24 @@ impl Browser {
     pub fn screenshot(&self, file: &Path) {
         use base64::Engine as _;
         let size = self.command("Page.getLayoutMetrics", &json!({}))["cssContentSize"].clone();
-        let clip = json!({ "x": 0, "y": 0, "width": size["width"], "height": size["height"], "scale": 1 });
+        let clip =
+            json!({ "x": 0, "y": 0, "width": size["width"], "height": size["height"], "scale": 1 });
         let parameters = json!({ "format": "png", "captureBeyondViewport": true, "clip": clip });
         let shot = self.command("Page.captureScreenshot", &parameters);
-        let bytes =
-            base64::engine::general_purpose::STANDARD.decode(shot["data"].as_str().expect("missing screenshot data"));
+        let bytes = base64::engine::general_purpose::STANDARD
+            .decode(shot["data"].as_str().expect("missing screenshot data"));
         std::fs::write(file, bytes.expect("base64")).expect("written");
     }
 
     /// Waits until a JavaScript expression is true. Errors during navigation are retried.
     pub fn wait_for(&self, expression: &str) {
-        let script = format!("return [Boolean({expression}), location.href, document.body.innerText]");
-        wait_until(expression, secs(60), || match self.try_request("/execute/sync", Some(&script_request(&script)))? {
-            result if result[0] == true => Ok(()),
-            result => Err(result.to_string()),
+        let script =
+            format!("return [Boolean({expression}), location.href, document.body.innerText]");
+        wait_until(expression, secs(60), || {
+            match self.try_request("/execute/sync", Some(&script_request(&script)))? {
+                result if result[0] == true => Ok(()),
+                result => Err(result.to_string()),
+            }
         });
     }
 }

@@ -10,13 +10,17 @@ use std::path::Path;
 pub type Corruption = (&'static str, fn(&Path) -> bool);
 
 pub const CORRUPTIONS: [Corruption; 7] = [
-    ("removed", |copy| fs::remove_dir_all(copy).is_ok()),
-    ("reference-lost", delete_ref),
-    ("head-elsewhere", |copy| git_succeeds(copy, &["symbolic-ref", "HEAD", "refs/heads/other"])),
-    ("stray-reference", add_stray_ref),
-    ("packed-refs-truncated", |copy| truncate_to_half(&copy.join("packed-refs")).is_ok()),
+    ("removed", |replica| fs::remove_dir_all(replica).is_ok()),
+    ("ref-lost", delete_ref),
+    ("head-elsewhere", |replica| {
+        git_succeeds(replica, &["symbolic-ref", "HEAD", "refs/heads/other"])
+    }),
+    ("stray-ref", add_stray_ref),
+    ("packed-refs-truncated", |replica| truncate_to_half(&replica.join("packed-refs")).is_ok()),
     ("pack-truncated", truncate_pack),
-    ("stale-lock", |copy| fs::write(copy.join("HEAD.lock"), "").is_ok() && delete_ref(copy)),
+    ("stale-lock", |replica| {
+        fs::write(replica.join("HEAD.lock"), "").is_ok() && delete_ref(replica)
+    }),
 ];
 
 fn delete_ref(replica: &Path) -> bool {
@@ -28,8 +32,11 @@ pub fn add_stray_ref(replica: &Path) -> bool {
 }
 
 pub fn truncate_pack(replica: &Path) -> bool {
-    let mut files =
-        fs::read_dir(replica.join("objects/pack")).into_iter().flatten().flatten().map(|entry| entry.path());
+    let mut files = fs::read_dir(replica.join("objects/pack"))
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path());
     files
         .find(|path| path.extension().is_some_and(|extension| extension == "pack"))
         .is_some_and(|pack| truncate_to_half(&pack).is_ok())

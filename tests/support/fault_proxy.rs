@@ -35,7 +35,8 @@ pub struct FaultProxy {
 impl FaultProxy {
     /// Starts a proxy to the given agent address.
     pub fn to(agent: &str) -> Self {
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+        let runtime =
+            tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let runtime = runtime.expect("build runtime");
         let address = format!("127.0.0.1:{}", free_port());
         let listener = runtime.block_on(TcpListener::bind(&address)).expect("bind port");
@@ -45,7 +46,12 @@ impl FaultProxy {
         runtime.spawn(async move {
             let mut connections = JoinSet::new();
             while let Ok((caller, _)) = listener.accept().await {
-                connections.spawn(connection(caller, agent.clone(), mode_rx.clone(), pushes_rx.clone()));
+                connections.spawn(connection(
+                    caller,
+                    agent.clone(),
+                    mode_rx.clone(),
+                    pushes_rx.clone(),
+                ));
                 while connections.try_join_next().is_some() {}
             }
         });
@@ -73,7 +79,8 @@ async fn connection(
     }
     let Ok(agent) = TcpStream::connect(agent).await else { return };
     let (_, _) = (caller.set_nodelay(true), agent.set_nodelay(true));
-    let ((from_caller, to_caller), (from_agent, to_agent)) = (caller.into_split(), agent.into_split());
+    let ((from_caller, to_caller), (from_agent, to_agent)) =
+        (caller.into_split(), agent.into_split());
     tokio::select! {
         () = forward(from_caller, to_agent, Some(pushes), mode_rx.clone()) => {}
         () = forward(from_agent, to_caller, None, mode_rx) => {}
@@ -82,7 +89,10 @@ async fn connection(
 
 /// Waits until two pushes finish, so that at least one started after this call, or until the mode
 /// changes.
-async fn wait_for_pushes(pushes: &mut watch::Receiver<u64>, mode_rx: &mut watch::Receiver<ProxyMode>) {
+async fn wait_for_pushes(
+    pushes: &mut watch::Receiver<u64>,
+    mode_rx: &mut watch::Receiver<ProxyMode>,
+) {
     let before = *pushes.borrow();
     while *pushes.borrow() < before + 2 && *mode_rx.borrow() == ProxyMode::DelayChecksums {
         let changed = tokio::select! {
@@ -124,7 +134,10 @@ async fn forward(
         let mode = *mode_rx.borrow();
         if mode == ProxyMode::DropResponses && pushes.is_none() {
             lost = true;
-        } else if lost || mode == ProxyMode::Blocked || to.write_all(&buffer[..count]).await.is_err() {
+        } else if lost
+            || mode == ProxyMode::Blocked
+            || to.write_all(&buffer[..count]).await.is_err()
+        {
             return;
         }
     }

@@ -3,7 +3,7 @@
 use super::fault_proxy::FaultProxy;
 use super::port::free_port;
 use super::process::{Process, trued};
-use super::up::{ReplicaInfo, replicas, goals_met_since};
+use super::up::{ReplicaInfo, goals_met_since, replicas};
 use super::{secs, wait_until};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
@@ -64,9 +64,9 @@ impl TestFleet {
             router_addresses: Vec::new(),
         };
         fleet.on_database(&["migrate"]);
-        let credentials = fleet.on_database(&["part", "add", "controller", "ctl-1"]);
+        let credentials = fleet.on_database(&["component", "add", "controller", "ctl-1"]);
         std::fs::write(directory.join("ctl-1.json"), credentials).expect("written");
-        let credentials = fleet.on_database(&["part", "add", "worker", "wrk-1"]);
+        let credentials = fleet.on_database(&["component", "add", "worker", "wrk-1"]);
         std::fs::write(directory.join("wrk-1.json"), credentials).expect("written");
         fleet.start_controller();
         for n in 1..=fileservers {
@@ -84,7 +84,11 @@ impl TestFleet {
         wait_until("the controller responds", secs(60), || {
             let output = self.run(&["status"]);
             let unreachable = output.status.code() == Some(5);
-            if unreachable { Err(String::from_utf8_lossy(&output.stderr).into_owned()) } else { Ok(()) }
+            if unreachable {
+                Err(String::from_utf8_lossy(&output.stderr).into_owned())
+            } else {
+                Ok(())
+            }
         });
     }
 
@@ -97,9 +101,10 @@ impl TestFleet {
     /// Registers and starts a router, and returns its Git and metrics addresses. `before` is a
     /// wrapper command to run it under.
     pub fn add_router(&mut self, name: &str, before: &[&str]) -> (String, String) {
-        let credentials = self.on_database(&["part", "add", "router", name]);
+        let credentials = self.on_database(&["component", "add", "router", name]);
         std::fs::write(self.directory.join(format!("{name}.json")), credentials).expect("written");
-        let (listen, metrics_address) = (format!("127.0.0.1:{}", free_port()), format!("127.0.0.1:{}", free_port()));
+        let (listen, metrics_address) =
+            (format!("127.0.0.1:{}", free_port()), format!("127.0.0.1:{}", free_port()));
         self.router_addresses.push((name.to_owned(), listen.clone(), metrics_address.clone()));
         let mut process = self.router(self.router_addresses.len(), before);
         process.wait_until_ready(secs(60));
@@ -109,14 +114,18 @@ impl TestFleet {
 
     fn router(&self, n: usize, before: &[&str]) -> Process {
         let (name, listen, metrics_address) = &self.router_addresses[n - 1];
-        let component_command = self.component_command("router", &format!("{name}.json"));
-        let mut command = Command::new(before.first().map_or(component_command.get_program(), |first| first.as_ref()));
+        let base_command = self.component_command("router", &format!("{name}.json"));
+        let mut command =
+            Command::new(before.first().map_or(base_command.get_program(), |first| first.as_ref()));
         command.args(before.iter().skip(1));
         if !before.is_empty() {
-            command.arg(component_command.get_program());
+            command.arg(base_command.get_program());
         }
-        command.args(component_command.get_args()).args(["--listen", listen]).env("TRUED_ROUTER__PAGES", metrics_address);
-        let environment = component_command.get_envs().filter_map(|(name, value)| Some((name, value?)));
+        command
+            .args(base_command.get_args())
+            .args(["--listen", listen])
+            .env("TRUED_ROUTER__METRICS_LISTEN", metrics_address);
+        let environment = base_command.get_envs().filter_map(|(name, value)| Some((name, value?)));
         command.envs(environment).env_remove("TRUED_URL").env_remove("TRUED_TOKEN");
         Process::start(&mut command)
     }
@@ -134,7 +143,7 @@ impl TestFleet {
 
     /// Registers and starts another controller.
     pub fn add_controller(&mut self, name: &str) {
-        let credentials = self.on_database(&["part", "add", "controller", name]);
+        let credentials = self.on_database(&["component", "add", "controller", name]);
         std::fs::write(self.directory.join(format!("{name}.json")), credentials).expect("written");
         let listen = format!("127.0.0.1:{}", free_port());
         let process = self.spawn_controller(name, &listen);
@@ -154,7 +163,10 @@ impl TestFleet {
             self.controller = Some(Process::start(command.args(["--listen", &self.listen])));
             return;
         }
-        let (name, listen) = (self.extra_controllers[n - 1].name.clone(), self.extra_controllers[n - 1].listen.clone());
+        let (name, listen) = (
+            self.extra_controllers[n - 1].name.clone(),
+            self.extra_controllers[n - 1].listen.clone(),
+        );
         self.extra_controllers[n - 1].process.kill();
         self.extra_controllers[n - 1].process = self.spawn_controller(&name, &listen);
     }
@@ -178,7 +190,7 @@ impl TestFleet {
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
         command.arg("--config").arg(&self.settings).arg(role);
         command
-            .args(["--database-url", &self.database_url, "--enrolment"])
+            .args(["--database-url", &self.database_url, "--credentials"])
             .arg(self.directory.join(credentials));
         command
     }
@@ -191,7 +203,13 @@ impl TestFleet {
     /// Adds fileserver `fs-N` with the given rack and capacity, and starts its agent.
     pub fn add_agent_in(&mut self, n: usize, rack: usize, capacity: String) {
         let address = format!("127.0.0.1:{}", free_port());
-        self.add(n, &format!("rack-{rack}"), &["--capacity".to_owned(), capacity], &address, &address);
+        self.add(
+            n,
+            &format!("rack-{rack}"),
+            &["--capacity".to_owned(), capacity],
+            &address,
+            &address,
+        );
     }
 
     /// Adds fileserver `fs-N` in its own rack, reachable only through a fault proxy.
@@ -207,7 +225,15 @@ impl TestFleet {
         let name = format!("fs-{n}");
         let output = trued()
             .env("TRUED_URL", &self.url)
-            .args(["fileserver", "add", &name, "--rack", rack, "--url", &format!("http://{advertised}")])
+            .args([
+                "fileserver",
+                "add",
+                &name,
+                "--rack",
+                rack,
+                "--url",
+                &format!("http://{advertised}"),
+            ])
             .output()
             .expect("run trued");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -241,7 +267,7 @@ impl TestFleet {
         let (name, address) = (format!("fs-{n}"), &self.addresses[n - 1]);
         let mut command = trued();
         command.env("TRUED_TEST_POINTS", self.failpoints_file());
-        command.arg("agent").arg("--enrolment").arg(self.directory.join(format!("{name}.json")));
+        command.arg("agent").arg("--credentials").arg(self.directory.join(format!("{name}.json")));
         command
             .arg("--root")
             .arg(self.directory.join(&name))
@@ -266,7 +292,9 @@ impl TestFleet {
         wait_until("all fileservers are online and countable", secs(60), || {
             let listed = self.json(&["fileserver", "list"]);
             let all = listed["fileservers"].as_array().expect("fileservers");
-            let ready = all.iter().all(|fileserver| fileserver["health"] == "online" && fileserver["counts"] == true);
+            let ready = all.iter().all(|fileserver| {
+                fileserver["health"] == "online" && fileserver["counts_for_replication"] == true
+            });
             if ready { Ok(()) } else { Err(format!("{listed:#}")) }
         });
     }
@@ -276,7 +304,11 @@ impl TestFleet {
         wait_until("all fileservers are online", secs(60), || {
             let listed = self.json(&["fileserver", "list"]);
             let all = listed["fileservers"].as_array().expect("fileservers");
-            if all.iter().all(|fileserver| fileserver["health"] == "online") { Ok(()) } else { Err(format!("{listed:#}")) }
+            if all.iter().all(|fileserver| fileserver["health"] == "online") {
+                Ok(())
+            } else {
+                Err(format!("{listed:#}"))
+            }
         });
     }
 
@@ -305,13 +337,20 @@ impl TestFleet {
 
     /// Overrides a limit.
     pub fn set_limit(&self, name: &str, value: &str) {
-        self.run_ok(&["limits", "set", name, value, "--reason", "the test wants it"]);
+        self.run_ok(&["limits", "set", name, value, "--reason", "a test"]);
     }
 
     fn on_database(&self, arguments: &[&str]) -> String {
-        let output =
-            trued().args(arguments).args(["--database-url", &self.database_url]).output().expect("runs");
-        assert!(output.status.success(), "trued {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+        let output = trued()
+            .args(arguments)
+            .args(["--database-url", &self.database_url])
+            .output()
+            .expect("runs");
+        assert!(
+            output.status.success(),
+            "trued {arguments:?}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         String::from_utf8(output.stdout).expect("text")
     }
 

@@ -19,9 +19,9 @@ pub struct FinishedAttempt {
     pub write_lock: bool,
 }
 
-const HISTORY_QUERY: &str = "SELECT repository_id AS repository, repair, outcome, epoch, queued_at, started_at, finished_at, \
-                           COALESCE(CAST(plan->'write_lock' AS TEXT), '') = 'true' AS write_lock \
-                      FROM attempt_history ORDER BY finished_at, id";
+const HISTORY_QUERY: &str = "SELECT repository_id AS repository, repair, outcome, epoch, queued_at, started_at, \
+     finished_at, COALESCE(CAST(plan->'write_lock' AS TEXT), '') = 'true' AS write_lock \
+     FROM attempt_history ORDER BY finished_at, id";
 
 /// Returns all finished attempts in order of completion.
 pub fn attempts(url: &str) -> Vec<FinishedAttempt> {
@@ -30,7 +30,8 @@ pub fn attempts(url: &str) -> Vec<FinishedAttempt> {
 
 /// Returns the repair name of each queued attempt.
 pub fn queued(url: &str) -> Vec<String> {
-    let found: Vec<(String,)> = rows(url, "SELECT repair FROM attempts WHERE state = 'queued' ORDER BY id");
+    let found: Vec<(String,)> =
+        rows(url, "SELECT repair FROM attempts WHERE state = 'queued' ORDER BY id");
     found.into_iter().map(|(repair,)| repair).collect()
 }
 
@@ -38,16 +39,20 @@ fn rows<T>(url: &str, text: &'static str) -> Vec<T>
 where
     T: for<'r> FromRow<'r, SqliteRow> + for<'r> FromRow<'r, PgRow> + Send + Unpin,
 {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("build runtime");
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_all().build().expect("build runtime");
     runtime.block_on(async {
         if url.starts_with("sqlite:") {
             use sqlx::ConnectOptions as _;
-            let options = sqlx::sqlite::SqliteConnectOptions::from_str(url).expect("parse database URL").read_only(true);
+            let options = sqlx::sqlite::SqliteConnectOptions::from_str(url)
+                .expect("parse database URL")
+                .read_only(true);
             let mut connection = options.connect().await.expect("open SQLite file");
             sqlx::query_as(text).fetch_all(&mut connection).await.expect("rows")
         } else {
             use sqlx::Connection as _;
-            let mut connection = sqlx::PgConnection::connect(url).await.expect("connect to PostgreSQL");
+            let mut connection =
+                sqlx::PgConnection::connect(url).await.expect("connect to PostgreSQL");
             sqlx::query_as(text).fetch_all(&mut connection).await.expect("rows")
         }
     })
@@ -58,8 +63,10 @@ where
 /// time between them.
 pub fn assert_no_duplicate_evaluations(url: &str, schedule: &str) {
     let schedule = cron::Schedule::from_str(schedule).expect("parse schedule");
-    let text = "SELECT goal, began_at FROM evaluations WHERE error IS NULL ORDER BY goal, began_at";
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("build runtime");
+    let text =
+        "SELECT goal, started_at FROM evaluations WHERE error IS NULL ORDER BY goal, started_at";
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_all().build().expect("build runtime");
     let rows: Vec<(String, i64)> = runtime.block_on(async {
         use sqlx::Connection as _;
         let mut connection = sqlx::PgConnection::connect(url).await.expect("connect to PostgreSQL");
@@ -78,7 +85,8 @@ pub fn assert_no_duplicate_evaluations(url: &str, schedule: &str) {
         .filter(|pair| !["replicas-match", "replicas-verified"].contains(&pair[0].0.as_str()))
         .filter(|pair| pair[0].0 == pair[1].0 && same_slot(&pair[0].0, pair[0].1, pair[1].1))
         .collect();
-    let gaps = rows.windows(2).filter(|pair| pair[0].0 == pair[1].0).map(|pair| pair[1].1 - pair[0].1);
+    let gaps =
+        rows.windows(2).filter(|pair| pair[0].0 == pair[1].0).map(|pair| pair[1].1 - pair[0].1);
     let longest = gaps.max().unwrap_or(0);
     println!("{} evaluations, longest gap {longest} ms; duplicates: {duplicates:?}", rows.len());
     // A controller killed during an evaluation blocks the goal until its lease expires, and this
@@ -89,7 +97,11 @@ pub fn assert_no_duplicate_evaluations(url: &str, schedule: &str) {
     );
     assert!(rows.len() > 10, "too few evaluations");
     // A restarted controller evaluates overdue goals immediately, so allow a few early evaluations.
-    assert!(duplicates.len() * 50 <= rows.len(), "duplicate evaluations: {duplicates:?} of {}", rows.len());
+    assert!(
+        duplicates.len() * 50 <= rows.len(),
+        "duplicate evaluations: {duplicates:?} of {}",
+        rows.len()
+    );
 }
 
 /// Asserts that attempts on the same repository never overlapped and had distinct epochs.
@@ -97,8 +109,9 @@ pub fn assert_no_overlapping_attempts(attempts: &[FinishedAttempt]) {
     for (n, current) in attempts.iter().enumerate() {
         let Some(started) = current.started_at else { continue };
         for other in attempts[..n].iter().filter(|other| other.repository == current.repository) {
-            let overlaps =
-                other.started_at.is_some_and(|start| start < current.finished_at && started < other.finished_at);
+            let overlaps = other
+                .started_at
+                .is_some_and(|start| start < current.finished_at && started < other.finished_at);
             assert!(!overlaps, "overlapping attempts: {other:?} and {current:?}");
             assert!(
                 other.started_at.is_none() || other.epoch != current.epoch,

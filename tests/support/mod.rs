@@ -1,10 +1,9 @@
 //! Shared helpers for integration tests: repositories, processes and polling.
 
 pub mod browser;
-pub mod rng;
 pub mod corruption;
-pub mod fault_proxy;
 pub mod engine;
+pub mod fault_proxy;
 pub mod fleet;
 pub mod history;
 pub mod port;
@@ -12,6 +11,7 @@ pub mod postgres;
 pub mod process;
 pub mod proxy;
 pub mod redis;
+pub mod rng;
 pub mod source;
 pub mod up;
 
@@ -37,9 +37,14 @@ pub fn wait_until_with_diagnostics(
         match check() {
             Ok(()) => return,
             Err(last) if Instant::now() > deadline => {
-                panic!("timed out after {timeout:?} waiting until {what}; last result: {last}\n{}", diagnostics())
+                panic!(
+                    "timed out after {timeout:?} waiting until {what}; last result: {last}\n{}",
+                    diagnostics()
+                )
             }
-            Err(_) => std::thread::sleep((check_started.elapsed() * 9).clamp(Duration::from_millis(100), secs(1))),
+            Err(_) => std::thread::sleep(
+                (check_started.elapsed() * 9).clamp(Duration::from_millis(100), secs(1)),
+            ),
         }
     }
 }

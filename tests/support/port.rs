@@ -15,11 +15,15 @@ pub fn free_port() -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let (first, _) = RESERVED_RANGE.get_or_init(|| {
         let mut range_starts = (0..30).map(|range| 20_000 + range * RANGE_SIZE);
-        let try_reserve = |first| Some((first, TcpListener::bind((Ipv4Addr::LOCALHOST, first)).ok()?));
+        let try_reserve =
+            |first| Some((first, TcpListener::bind((Ipv4Addr::LOCALHOST, first)).ok()?));
         range_starts.find_map(try_reserve).expect("no free port range")
     });
     let next = || first + 1 + NEXT.fetch_add(1, Ordering::Relaxed) % (RANGE_SIZE - 1);
-    std::iter::repeat_with(next).take(RANGE_SIZE.into()).find(|port| is_free(*port)).expect("no free port")
+    std::iter::repeat_with(next)
+        .take(RANGE_SIZE.into())
+        .find(|port| is_free(*port))
+        .expect("no free port")
 }
 
 /// Checks a port by binding without listening. A child forked by another test inherits our sockets

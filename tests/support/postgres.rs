@@ -17,9 +17,13 @@ pub struct PostgresServer {
 
 /// Returns the `bin` directory of the newest installed PostgreSQL version.
 fn bin_dir() -> Option<PathBuf> {
-    let mut found: Vec<_> =
-        std::fs::read_dir("/usr/lib/postgresql").ok()?.filter_map(|item| Some(item.ok()?.path())).collect();
-    found.sort_by_key(|path| path.file_name().and_then(|name| name.to_string_lossy().parse::<u32>().ok()));
+    let mut found: Vec<_> = std::fs::read_dir("/usr/lib/postgresql")
+        .ok()?
+        .filter_map(|item| Some(item.ok()?.path()))
+        .collect();
+    found.sort_by_key(|path| {
+        path.file_name().and_then(|name| name.to_string_lossy().parse::<u32>().ok())
+    });
     found.into_iter().rev().map(|path| path.join("bin")).find(|path| path.join("initdb").is_file())
 }
 
@@ -152,11 +156,13 @@ impl PostgresServer {
     pub fn pause(&self, paused: bool) {
         let leader = self.process.as_ref().expect("postgres is not running").pid();
         let signal = if paused { "STOP" } else { "CONT" };
-        let sessions = Command::new("pgrep").args(["-P", &leader.to_string()]).output().expect("run pgrep");
+        let sessions =
+            Command::new("pgrep").args(["-P", &leader.to_string()]).output().expect("run pgrep");
         let sessions = String::from_utf8_lossy(&sessions.stdout).into_owned();
         super::process::signal(leader, signal);
         for pid in sessions.lines().filter_map(|line| line.parse().ok()) {
-            let _ = Command::new("kill").args([&format!("-{signal}"), &i32::to_string(&pid)]).status();
+            let _ =
+                Command::new("kill").args([&format!("-{signal}"), &i32::to_string(&pid)]).status();
         }
     }
 

@@ -13,7 +13,8 @@ pub fn program() -> std::ffi::OsString {
 
 /// Returns the path to libfaketime if it is installed.
 pub fn faketime() -> Option<String> {
-    let found = ["/usr/lib/x86_64-linux-gnu", "/usr/lib/aarch64-linux-gnu", "/usr/lib64", "/usr/lib"];
+    let found =
+        ["/usr/lib/x86_64-linux-gnu", "/usr/lib/aarch64-linux-gnu", "/usr/lib64", "/usr/lib"];
     let path = |directory: &str| format!("{directory}/faketime/libfaketime.so.1");
     found.into_iter().map(path).find(|path| std::path::Path::new(path).is_file())
 }
@@ -78,10 +79,17 @@ impl Process {
     /// Waits for a line that starts with "ready". A substring match would also accept "not ready
     /// after 10 s".
     pub fn wait_until_ready(&mut self, timeout: Duration) {
-        self.wait_for_output_matching("ready", timeout, |logs| logs.lines().any(|line| line.starts_with("ready")));
+        self.wait_for_output_matching("ready", timeout, |logs| {
+            logs.lines().any(|line| line.starts_with("ready"))
+        });
     }
 
-    fn wait_for_output_matching(&mut self, what: &str, timeout: Duration, matches: impl Fn(&str) -> bool) {
+    fn wait_for_output_matching(
+        &mut self,
+        what: &str,
+        timeout: Duration,
+        matches: impl Fn(&str) -> bool,
+    ) {
         super::wait_until(&format!("the process prints {what:?}"), timeout, || {
             let logs = self.logs();
             if matches(&logs) {
@@ -124,16 +132,22 @@ impl Process {
 
 /// Describes a hung process: its command line, each thread's wait state and its last output.
 fn describe_hung_process(pid: i32, logs: &str) -> String {
-    let read = |what: String| std::fs::read_to_string(format!("/proc/{pid}/{what}")).unwrap_or_default();
-    let threads =
-        std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten().map(|thread| {
+    let read =
+        |what: String| std::fs::read_to_string(format!("/proc/{pid}/{what}")).unwrap_or_default();
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task"))
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|thread| {
             let thread = thread.file_name();
-            let thread_file = |what: &str| read(format!("task/{}/{what}", thread.display())).trim().to_owned();
+            let thread_file =
+                |what: &str| read(format!("task/{}/{what}", thread.display())).trim().to_owned();
             format!("{} {}: {}", thread_file("comm"), thread_file("wchan"), thread_file("syscall"))
         });
     let lines: Vec<_> = logs.lines().collect();
     let last = lines[lines.len().saturating_sub(30)..].iter().map(ToString::to_string);
-    let report = std::iter::once(read("cmdline".to_owned()).replace('\0', " ")).chain(threads).chain(last);
+    let report =
+        std::iter::once(read("cmdline".to_owned()).replace('\0', " ")).chain(threads).chain(last);
     report.collect::<Vec<_>>().join("\n")
 }
 
@@ -160,9 +174,12 @@ pub fn signal(pid: i32, name: &str) {
 /// Whether any thread is neither stopped nor dead.
 fn is_running(pid: i32) -> bool {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
-    threads
-        .filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok())
-        .any(|stat| stat.rsplit_once(") ").is_some_and(|(_, state)| !state.starts_with(['T', 't', 'Z', 'X'])))
+    threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok()).any(
+        |stat| {
+            stat.rsplit_once(") ")
+                .is_some_and(|(_, state)| !state.starts_with(['T', 't', 'Z', 'X']))
+        },
+    )
 }
 
 #[allow(clippy::disallowed_methods, reason = "the reader thread exits when its pipe closes")]

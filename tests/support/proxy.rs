@@ -36,7 +36,9 @@ impl DelayProxy {
 fn connection(client: TcpStream, to: &str, delay_ms: &AtomicU64) {
     let Ok(server) = TcpStream::connect(to) else { return };
     let _ = (client.set_nodelay(true), server.set_nodelay(true));
-    let (Ok(client_clone), Ok(server_clone)) = (client.try_clone(), server.try_clone()) else { return };
+    let (Ok(client_clone), Ok(server_clone)) = (client.try_clone(), server.try_clone()) else {
+        return;
+    };
     std::thread::spawn(move || forward(client, server_clone, &AtomicU64::new(0)));
     forward(server, client_clone, delay_ms);
 }

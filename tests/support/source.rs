@@ -8,7 +8,11 @@ use std::process::{Command, Stdio};
 /// Runs Git and returns its stdout. Panics with its stderr on failure.
 pub fn git(repository: &Path, arguments: &[&str]) -> String {
     let output = git_command(repository, arguments).output().expect("run git");
-    assert!(output.status.success(), "git {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "git {arguments:?}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     String::from_utf8(output.stdout).expect("text").trim_end().to_owned()
 }
 
@@ -22,7 +26,14 @@ fn git_command(repository: &Path, arguments: &[&str]) -> Command {
     command
         .arg("-C")
         .arg(repository)
-        .args(["-c", "safe.directory=*", "-c", "user.name=Someone", "-c", "user.email=someone@example.org"])
+        .args([
+            "-c",
+            "safe.directory=*",
+            "-c",
+            "user.name=Someone",
+            "-c",
+            "user.email=someone@example.org",
+        ])
         .args(arguments)
         .env("GIT_CONFIG_NOSYSTEM", "1")
         .env("GIT_CONFIG_GLOBAL", "/dev/null")
@@ -99,7 +110,10 @@ pub fn references(repository: &Path) -> String {
 pub fn try_references(repository: &Path) -> Option<String> {
     let read = |arguments: &[&str]| {
         let output = git_command(repository, arguments).output().expect("run git");
-        output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim_end().to_owned())
+        output
+            .status
+            .success()
+            .then(|| String::from_utf8_lossy(&output.stdout).trim_end().to_owned())
     };
     let head = read(&["symbolic-ref", "-q", "HEAD"]).or_else(|| read(&["rev-parse", "HEAD"]))?;
     let all = read(&["for-each-ref", "--format=%(objectname) %(refname) %(symref)"])?;

@@ -31,7 +31,10 @@ impl LocalFleet {
     /// Starts or restarts the fleet.
     pub fn launch(&mut self) {
         let mut command = trued();
-        command.args(["up", "--listen", "127.0.0.1:0", "--data"]).arg(self.data()).args(&self.arguments);
+        command
+            .args(["up", "--listen", "127.0.0.1:0", "--data"])
+            .arg(self.data())
+            .args(&self.arguments);
         if !self.arguments.iter().any(|argument| argument == "--schedule") {
             command.args(["--schedule", "*/5 * * * * *"]);
         }
@@ -59,9 +62,14 @@ impl LocalFleet {
         use std::io::{Read as _, Write as _};
         let file = std::fs::read_to_string(self.data().join("up.json")).expect("read up.json");
         let up: Value = serde_json::from_str(&file).expect("JSON");
-        let address = up["url"].as_str().expect("missing url in up.json").trim_start_matches("http://").to_owned();
+        let address = up["url"]
+            .as_str()
+            .expect("missing url in up.json")
+            .trim_start_matches("http://")
+            .to_owned();
         let mut stream = std::net::TcpStream::connect(&address).expect("connect to the API");
-        write!(stream, "GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n").expect("sent");
+        write!(stream, "GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n")
+            .expect("sent");
         let mut text = String::new();
         stream.read_to_string(&mut text).expect("read response");
         text
@@ -130,7 +138,9 @@ impl LocalFleet {
         let started = std::time::Instant::now();
         let since = trued_runtime::clock::now();
         let check = || goals_met_since(&self.json(&["status"]), since);
-        wait_until_with_diagnostics("every goal is met", secs(timeout_secs), check, || self.diagnostics());
+        wait_until_with_diagnostics("every goal is met", secs(timeout_secs), check, || {
+            self.diagnostics()
+        });
         started.elapsed()
     }
 }
@@ -139,8 +149,9 @@ impl LocalFleet {
 pub fn goals_met_since(status: &Value, timestamp: i64) -> Result<(), String> {
     let goals = status["goals"].as_array().expect("goals");
     assert!(!goals.is_empty(), "no goal is listed");
-    let met =
-        |goal: &Value| goal["state"] == "met" && goal["evaluated_at"].as_i64().is_some_and(|at| at > timestamp);
+    let met = |goal: &Value| {
+        goal["state"] == "met" && goal["evaluated_at"].as_i64().is_some_and(|at| at > timestamp)
+    };
     if goals.iter().all(met) { Ok(()) } else { Err(format!("{status:#}")) }
 }
 
@@ -173,7 +184,8 @@ pub fn check_healthy(replicas: &[ReplicaInfo], source: &Path) -> Result<(), Stri
         let healthy = replica.state == "live"
             && replica.in_sync
             && super::source::git_succeeds(&replica.path, &["fsck", "--connectivity-only"])
-            && super::source::try_references(&replica.path) == super::source::try_references(source);
+            && super::source::try_references(&replica.path)
+                == super::source::try_references(source);
         if !healthy {
             return Err(format!("{replica:?}"));
         }
@@ -185,11 +197,19 @@ pub fn check_healthy(replicas: &[ReplicaInfo], source: &Path) -> Result<(), Stri
 /// and have the source's refs.
 pub fn assert_healthy(replicas: &[ReplicaInfo], source: &Path, replication_factor: usize) {
     assert_eq!(replicas.len(), replication_factor, "{replicas:#?}");
-    let racks: std::collections::BTreeSet<_> = replicas.iter().map(|replica| &replica.rack).collect();
+    let racks: std::collections::BTreeSet<_> =
+        replicas.iter().map(|replica| &replica.rack).collect();
     assert_eq!(racks.len(), replication_factor, "racks: {replicas:#?}");
     for replica in replicas {
         assert!(replica.state == "live" && replica.in_sync, "{replica:?}");
-        assert!(super::source::git_succeeds(&replica.path, &["fsck", "--connectivity-only"]), "{replica:?}");
-        assert_eq!(super::source::references(&replica.path), super::source::references(source), "{replica:?}");
+        assert!(
+            super::source::git_succeeds(&replica.path, &["fsck", "--connectivity-only"]),
+            "{replica:?}"
+        );
+        assert_eq!(
+            super::source::references(&replica.path),
+            super::source::references(source),
+            "{replica:?}"
+        );
     }
 }

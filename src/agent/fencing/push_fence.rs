@@ -3,14 +3,18 @@
 //! Setting a fence and starting a push are mutually exclusive. A push is therefore either rejected,
 //! or registered so that the fence cancels and awaits it.
 
-use super::{CANCEL_TIMEOUT, EpochRegistry, OwnedGuard, SlotHandle, RecordedEpochs, WriteGuard, busy, lock, reject_stale, wait_for};
-use trued_model::id::RepositoryId;
-use trued_model::wire::{RpcError, RpcErrorCode};
+use super::{
+    CANCEL_TIMEOUT, EpochRegistry, OwnedGuard, RecordedEpochs, SlotHandle, WriteGuard, busy,
+    reject_stale, wait_for,
+};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
+use trued_model::id::RepositoryId;
+use trued_model::wire::{RpcError, RpcErrorCode};
 
 /// How long a push waits for earlier work that changes refs.
 const REF_LOCK_TIMEOUT: Duration = Duration::from_secs(15);
@@ -31,6 +35,7 @@ pub(super) struct ActivePushes {
     removed: Notify,
 }
 
+/// A push that holds or awaits the ref lock.
 #[derive(Debug)]
 struct PushHolder {
     holder_id: u64,
@@ -41,13 +46,13 @@ struct PushHolder {
 impl ActivePushes {
     /// Unregisters a push and wakes waiters.
     pub(super) fn remove(&self, holder_id: u64) {
-        lock(&self.holders).retain(|holder| holder.holder_id != holder_id);
+        self.holders.lock().retain(|holder| holder.holder_id != holder_id);
         self.removed.notify_waiters();
     }
 
     /// Cancels pushes with this epoch or lower.
     fn cancel_up_to(&self, epoch: i64) {
-        for holder in lock(&self.holders).iter().filter(|holder| holder.epoch <= epoch) {
+        for holder in self.holders.lock().iter().filter(|holder| holder.epoch <= epoch) {
             holder.cancel.cancel();
         }
     }
@@ -58,7 +63,7 @@ impl ActivePushes {
             let removed = self.removed.notified();
             let mut removed = std::pin::pin!(removed);
             removed.as_mut().enable();
-            if !lock(&self.holders).iter().any(|holder| holder.epoch <= epoch) {
+            if !self.holders.lock().iter().any(|holder| holder.epoch <= epoch) {
                 return;
             }
             removed.await;
@@ -90,9 +95,15 @@ impl EpochRegistry {
             PushPurpose::Recover => Some(cancel_concurrent_work(&handle, &cancel).await?),
         };
         let reason = "its refs are being updated";
-        let references = wait_for(&handle.slot.references, REF_LOCK_TIMEOUT, &cancel, reason).await?;
+        let ref_lock = wait_for(&handle.slot.ref_lock, REF_LOCK_TIMEOUT, &cancel, reason).await?;
         let lock = self.lock_file(&handle.slot, id, false, &cancel).await?;
-        Ok(WriteGuard { cancel, _lock: lock, _references: Some(references), _gate: gate, _handle: handle })
+        Ok(WriteGuard {
+            cancel,
+            _lock: lock,
+            _ref_lock: Some(ref_lock),
+            _gate: gate,
+            _handle: handle,
+        })
     }
 
     /// Fences pushes with this epoch or lower: rejects new ones, cancels running ones and waits for
@@ -146,6 +157,7 @@ impl EpochRegistry {
         wait_for_fenced_pushes(&handle, stale_epoch).await
     }
 
+    /// Validates and records the push epoch, cancels earlier pushes and registers this one.
     async fn begin_push(
         &self,
         handle: &mut SlotHandle,
@@ -163,7 +175,7 @@ impl EpochRegistry {
                 format!("push epoch {epoch} is stale: it was fenced"),
             ));
         }
-        if lock(&slot.pushes.holders).iter().any(|holder| holder.epoch >= epoch) {
+        if slot.pushes.holders.lock().iter().any(|holder| holder.epoch >= epoch) {
             return Err(busy("the same push is already running"));
         }
         if epoch > recorded.pushed {
@@ -171,7 +183,7 @@ impl EpochRegistry {
         }
         slot.pushes.cancel_up_to(epoch);
         let holder_id = self.next_holder_id.fetch_add(1, Ordering::Relaxed);
-        lock(&slot.pushes.holders).push(PushHolder { holder_id, epoch, cancel: cancel.clone() });
+        slot.pushes.holders.lock().push(PushHolder { holder_id, epoch, cancel: cancel.clone() });
         handle.push_holder_id = Some(holder_id);
         Ok(())
     }
@@ -179,11 +191,15 @@ impl EpochRegistry {
 
 /// Cancels and awaits work that runs concurrently with pushes. No such work starts while the
 /// returned guard is held.
-async fn cancel_concurrent_work(handle: &SlotHandle, cancel: &CancellationToken) -> Result<OwnedGuard, RpcError> {
-    if let Some(holder) = lock(&handle.slot.holder).as_ref().filter(|holder| holder.allows_pushes) {
+async fn cancel_concurrent_work(
+    handle: &SlotHandle,
+    cancel: &CancellationToken,
+) -> Result<OwnedGuard, RpcError> {
+    if let Some(holder) = handle.slot.holder.lock().as_ref().filter(|holder| holder.allows_pushes) {
         holder.cancel.cancel();
     }
-    wait_for(&handle.slot.gate, REF_LOCK_TIMEOUT, cancel, "an earlier operation has not stopped").await
+    wait_for(&handle.slot.gate, REF_LOCK_TIMEOUT, cancel, "an earlier operation has not stopped")
+        .await
 }
 
 /// Waits, with a timeout, until no push with this epoch or lower remains.

@@ -13,7 +13,10 @@ fn epochs() -> (tempfile::TempDir, Arc<EpochRegistry>) {
     (directory, epochs)
 }
 
-async fn write(epochs: &Arc<EpochRegistry>, epoch: Option<i64>) -> Result<WriteGuard, RpcErrorCode> {
+async fn write(
+    epochs: &Arc<EpochRegistry>,
+    epoch: Option<i64>,
+) -> Result<WriteGuard, RpcErrorCode> {
     epochs.write(ID, epoch, &CancellationToken::new()).await.map_err(|error| error.code)
 }
 
@@ -50,7 +53,10 @@ async fn persists_epochs_on_full_disk() {
     assert_eq!(epochs.check(other, 8).await.unwrap_err().code, RpcErrorCode::StaleEpoch);
     assert!(!layout.spare_epochs().exists());
     drop(write(&epochs, Some(10)).await.unwrap());
-    assert!(layout.spare_epochs().exists(), "the spare file should be recreated once there is space");
+    assert!(
+        layout.spare_epochs().exists(),
+        "the spare file should be recreated once there is space"
+    );
 }
 
 #[tokio::test]
@@ -85,7 +91,7 @@ async fn same_epoch_is_busy_while_running() {
     assert!(!first.cancel.is_cancelled());
     drop(first);
     drop(write(&epochs, Some(5)).await.unwrap());
-    assert!(lock(&epochs.slots).is_empty(), "idle repositories should have no slot");
+    assert!(epochs.slots.lock().is_empty(), "idle repositories should have no slot");
 }
 
 #[tokio::test]
@@ -201,7 +207,7 @@ async fn dropped_waiter_leaves_no_slot() {
     }
     drop(low);
     drop(write(&epochs, Some(6)).await.unwrap());
-    assert!(lock(&epochs.slots).is_empty());
+    assert!(epochs.slots.lock().is_empty());
 }
 
 #[tokio::test]
@@ -215,7 +221,11 @@ async fn corrupt_journal_is_reset_and_rejects_stale_epochs() {
     drop(write(&epochs, Some(9)).await.unwrap());
 }
 
-async fn push(epochs: &Arc<EpochRegistry>, epoch: i64, purpose: PushPurpose) -> Result<WriteGuard, RpcErrorCode> {
+async fn push(
+    epochs: &Arc<EpochRegistry>,
+    epoch: i64,
+    purpose: PushPurpose,
+) -> Result<WriteGuard, RpcErrorCode> {
     epochs.push(ID, epoch, purpose, &CancellationToken::new()).await.map_err(|error| error.code)
 }
 
@@ -244,7 +254,7 @@ async fn push_runs_with_checks_but_waits_for_repairs() {
     assert!(!repair.cancel.is_cancelled(), "a push must not cancel a repair");
     drop(repair);
     drop(next.await.unwrap());
-    assert!(lock(&epochs.slots).is_empty());
+    assert!(epochs.slots.lock().is_empty());
 }
 
 #[tokio::test]
@@ -276,7 +286,7 @@ async fn recovery_cancels_concurrent_work_and_waits_for_repairs() {
     assert!(!repair.cancel.is_cancelled(), "recovery must not cancel a repair that changes refs");
     drop(repair);
     drop(recovering.await.unwrap());
-    assert!(lock(&epochs.slots).is_empty());
+    assert!(epochs.slots.lock().is_empty());
 }
 
 #[tokio::test]
@@ -296,9 +306,15 @@ async fn fence_cancels_and_awaits_stale_pushes() {
     fenced.unwrap();
     assert_eq!(push(&epochs, 5, PushPurpose::Prepare).await.unwrap_err(), RpcErrorCode::StaleEpoch);
     drop(push(&epochs, 6, PushPurpose::Recover).await.unwrap());
-    assert_eq!(epochs.fence_for_recovery(ID, 5, 5).await.unwrap_err().code, RpcErrorCode::StaleEpoch);
+    assert_eq!(
+        epochs.fence_for_recovery(ID, 5, 5).await.unwrap_err().code,
+        RpcErrorCode::StaleEpoch
+    );
     epochs.fence_for_recovery(ID, 8, 7).await.unwrap();
     assert_eq!(push(&epochs, 7, PushPurpose::Recover).await.unwrap_err(), RpcErrorCode::StaleEpoch);
-    assert_eq!(epochs.recorded(ID).await.unwrap(), RecordedEpochs { repair: 0, push: 7, pushed: 8 });
+    assert_eq!(
+        epochs.recorded(ID).await.unwrap(),
+        RecordedEpochs { repair: 0, push: 7, pushed: 8 }
+    );
     assert_eq!(epochs.highest().push, 8);
 }

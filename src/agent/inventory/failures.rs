@@ -4,12 +4,12 @@
 //! therefore check every object until one full check completes cleanly. After that, full checks are
 //! limited to one per hour, so that a client cannot trigger one per request by making git fail.
 
-use trued_model::Millis;
-use trued_model::id::RepositoryId;
 use std::collections::HashMap;
+use trued_model::id::RepositoryId;
+use trued_model::{DurationMs, Timestamp};
 
 /// Minimum time between a clean full check and the next one for the same repository.
-const MIN_CHECK_INTERVAL: Millis = 60 * 60 * 1000;
+const MIN_CHECK_INTERVAL: DurationMs = 60 * 60 * 1000;
 /// Maximum number of tracked repositories. Others are caught by their next failure or by a scrub.
 const MAX_TRACKED: usize = 10_000;
 
@@ -19,12 +19,13 @@ pub(super) struct FailureTracker {
     repositories: HashMap<RepositoryId, FailureState>,
 }
 
+/// The failure history of one repository.
 #[derive(Debug, Clone, Copy, Default)]
 struct FailureState {
     /// Failures not yet covered by a check. This is a count because a running check may miss the
     /// cause of a concurrent failure.
     failures: u64,
-    last_clean_check: Option<Millis>,
+    last_clean_check: Option<Timestamp>,
 }
 
 impl FailureTracker {
@@ -41,16 +42,25 @@ impl FailureTracker {
     }
 
     /// Whether a full object check is due.
-    pub(super) fn is_due(&mut self, id: RepositoryId, now: Millis) -> bool {
-        let interval_elapsed = |state: &FailureState| state.last_clean_check.is_none_or(|at| now - at >= MIN_CHECK_INTERVAL || now < at);
-        self.repositories.retain(|other_id, state| *other_id == id || state.failures > 0 || !interval_elapsed(state));
-        self.repositories.get(&id).is_some_and(|state| state.failures > 0 && interval_elapsed(state))
+    pub(super) fn is_due(&mut self, id: RepositoryId, now: Timestamp) -> bool {
+        let interval_elapsed = |state: &FailureState| {
+            state.last_clean_check.is_none_or(|at| now - at >= MIN_CHECK_INTERVAL || now < at)
+        };
+        self.repositories.retain(|other_id, state| {
+            *other_id == id || state.failures > 0 || !interval_elapsed(state)
+        });
+        self.repositories
+            .get(&id)
+            .is_some_and(|state| state.failures > 0 && interval_elapsed(state))
     }
 
     /// Records a clean full check, which covers the `failures` that existed when it started.
-    pub(super) fn record_clean_check(&mut self, id: RepositoryId, failures: u64, now: Millis) {
+    pub(super) fn record_clean_check(&mut self, id: RepositoryId, failures: u64, now: Timestamp) {
         if let Some(state) = self.repositories.get_mut(&id) {
-            *state = FailureState { failures: state.failures.saturating_sub(failures), last_clean_check: Some(now) };
+            *state = FailureState {
+                failures: state.failures.saturating_sub(failures),
+                last_clean_check: Some(now),
+            };
         }
     }
 
@@ -91,7 +101,10 @@ mod tests {
         tracker.record_clean_check(ID, before, 1_000);
         assert_eq!(tracker.count(ID), 1, "a failure during the check must remain");
         assert!(!tracker.is_due(ID, MIN_CHECK_INTERVAL), "too soon");
-        assert!(tracker.is_due(ID, MIN_CHECK_INTERVAL + 1_000), "the failure must not be forgotten");
+        assert!(
+            tracker.is_due(ID, MIN_CHECK_INTERVAL + 1_000),
+            "the failure must not be forgotten"
+        );
         tracker.record_clean_check(ID, 1, MIN_CHECK_INTERVAL + 1_000);
         tracker.is_due(RepositoryId(8), 9 * MIN_CHECK_INTERVAL);
         assert!(tracker.repositories.is_empty(), "expired entries should be removed");

@@ -9,6 +9,7 @@ use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use trued_git::io_error::is_transient;
 
 /// Maximum depth traversed under `refs/`. No valid ref name is this deep.
 const MAX_DEPTH: usize = 256;
@@ -44,8 +45,10 @@ pub(crate) fn inspect(repository: &Path) -> io::Result<Option<DiskSnapshot>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error),
     }
-    let mut inspector = Inspector { hasher: blake3::Hasher::new(), pack_bytes: 0, locks: Vec::new() };
-    for name in ["HEAD", "packed-refs", "config", "shallow", "commondir", "objects/info/alternates"] {
+    let mut inspector =
+        Inspector { hasher: blake3::Hasher::new(), pack_bytes: 0, locks: Vec::new() };
+    for name in ["HEAD", "packed-refs", "config", "shallow", "commondir", "objects/info/alternates"]
+    {
         inspector.hash_file(repository, name)?;
     }
     inspector.collect_locks(repository)?;
@@ -62,12 +65,6 @@ pub(crate) fn inspect(repository: &Path) -> io::Result<Option<DiskSnapshot>> {
 /// Whether an OS error concerns the file itself rather than a temporary resource shortage.
 pub(crate) fn is_permanent(error: &io::Error) -> bool {
     Errno::from_io_error(error).is_some() && !is_transient(error)
-}
-
-/// Whether an error is a temporary resource shortage, which says nothing about the file.
-pub(crate) fn is_transient(error: &io::Error) -> bool {
-    let transient = [Errno::MFILE, Errno::NFILE, Errno::NOMEM, Errno::INTR, Errno::AGAIN, Errno::TIMEDOUT];
-    Errno::from_io_error(error).is_some_and(|errno| transient.contains(&errno))
 }
 
 /// Maps a missing or unreadable file to `None`. Only transient errors, which say nothing about the
@@ -88,7 +85,7 @@ pub(crate) fn disk_usage(repository: &Path) -> io::Result<i64> {
         for entry in sorted_entries(&directory)? {
             match entry.metadata() {
                 Ok(metadata) if metadata.is_dir() => pending.push(entry.path()),
-                Ok(metadata) => bytes = bytes.saturating_add(size(&metadata)),
+                Ok(metadata) => bytes = bytes.saturating_add(file_size(&metadata)),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => return Err(error),
             }
@@ -97,6 +94,7 @@ pub(crate) fn disk_usage(repository: &Path) -> io::Result<i64> {
     Ok(bytes)
 }
 
+/// Accumulates a [`DiskSnapshot`] while walking a repository.
 struct Inspector {
     hasher: blake3::Hasher,
     pack_bytes: i64,
@@ -107,7 +105,7 @@ impl Inspector {
     fn hash_file(&mut self, repository: &Path, name: &str) -> io::Result<()> {
         match std::fs::symlink_metadata(repository.join(name)) {
             Ok(metadata) => self.hash_metadata(name.as_bytes(), &metadata),
-            Err(error) if is_absent(&error) => self.name(name.as_bytes()),
+            Err(error) if is_absent(&error) => self.hash_name(name.as_bytes()),
             Err(error) => return Err(error),
         }
         Ok(())
@@ -118,7 +116,7 @@ impl Inspector {
         match std::fs::symlink_metadata(directory) {
             Ok(metadata) => self.hash_metadata(b"/", &metadata),
             Err(error) if is_absent(&error) => {
-                self.name(b"/");
+                self.hash_name(b"/");
                 return Ok(());
             }
             Err(error) => return Err(error),
@@ -136,7 +134,7 @@ impl Inspector {
                 self.collect_if_lock(&entry, &metadata);
             }
         }
-        self.name(b"\0");
+        self.hash_name(b"\0");
         Ok(())
     }
 
@@ -149,9 +147,9 @@ impl Inspector {
                 Err(error) => return Err(error),
             };
             if [&b".pack"[..], b".idx"].iter().any(|suffix| name.as_bytes().ends_with(suffix)) {
-                self.name(name.as_bytes());
+                self.hash_name(name.as_bytes());
                 self.hasher.update(&metadata.len().to_le_bytes());
-                self.pack_bytes = self.pack_bytes.saturating_add(size(&metadata));
+                self.pack_bytes = self.pack_bytes.saturating_add(file_size(&metadata));
             }
             self.collect_if_lock(&entry, &metadata);
         }
@@ -174,17 +172,19 @@ impl Inspector {
         }
     }
 
-    fn name(&mut self, name: &[u8]) {
+    fn hash_name(&mut self, name: &[u8]) {
         self.hasher.update(&name.len().to_le_bytes()).update(name);
     }
 
     fn hash_metadata(&mut self, name: &[u8], metadata: &Metadata) {
-        self.name(name);
+        self.hash_name(name);
         // Directory sizes vary between file systems for the same contents. The timestamps are
         // sufficient.
         let size = if metadata.is_dir() { 0 } else { metadata.len() };
         self.hasher.update(&size.to_le_bytes()).update(&metadata.ino().to_le_bytes());
-        for part in [metadata.mtime(), metadata.mtime_nsec(), metadata.ctime(), metadata.ctime_nsec()] {
+        for part in
+            [metadata.mtime(), metadata.mtime_nsec(), metadata.ctime(), metadata.ctime_nsec()]
+        {
             self.hasher.update(&part.to_le_bytes());
         }
         self.hasher.update(&metadata.mode().to_le_bytes());
@@ -206,6 +206,6 @@ fn is_absent(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
 }
 
-fn size(metadata: &Metadata) -> i64 {
+fn file_size(metadata: &Metadata) -> i64 {
     i64::try_from(metadata.len()).unwrap_or(i64::MAX)
 }

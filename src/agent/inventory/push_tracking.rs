@@ -1,19 +1,19 @@
 //! Records the changes made by a push as expected, without hiding earlier external changes.
 
 use super::{Inventory, fingerprint};
-use trued_model::id::RepositoryId;
 use std::io;
+use trued_model::id::RepositoryId;
 
 impl Inventory {
     /// Whether the repository is known to match its expected fingerprint. Called before a push
     /// modifies it.
     pub(crate) fn is_as_expected(&self, id: RepositoryId) -> io::Result<bool> {
         // A second writer besides the push is a repack, whose changes are expected.
-        if self.lock().activity.get(&id).is_some_and(|marks| marks.writing > 1) {
+        if self.inner.lock().activity.get(&id).is_some_and(|marks| marks.writing > 1) {
             return Ok(true);
         }
         let snapshot = fingerprint::inspect(&self.layout.repository(id))?;
-        let known = self.lock().entries.get(&id).copied();
+        let known = self.inner.lock().entries.get(&id).copied();
         let expected = match known {
             Some(entry) if entry.changed => None,
             Some(entry) => entry.expected,
@@ -27,14 +27,15 @@ impl Inventory {
     /// repository matched its fingerprint before the push.
     pub(crate) fn record_push(&self, id: RepositoryId, as_expected: bool) -> io::Result<()> {
         let snapshot = fingerprint::inspect(&self.layout.repository(id))?;
-        let known = self.lock().entries.get(&id).copied();
+        let known = self.inner.lock().entries.get(&id).copied();
         if as_expected && known.is_none_or(|entry| !entry.changed) {
-            let generation = self.lock().generation;
+            let generation = self.inner.lock().generation;
             return self.record_expected(id, snapshot.as_ref(), generation).map(drop);
         }
         if known.is_some() {
-            let (current, version) = (snapshot.map(|snapshot| snapshot.digest), self.committed_version(id));
-            self.lock().entry(id, |entry| {
+            let (current, version) =
+                (snapshot.map(|snapshot| snapshot.digest), self.committed_version(id));
+            self.inner.lock().update_entry(id, |entry| {
                 entry.observed = current;
                 entry.changed = true;
                 entry.version = version;
@@ -60,9 +61,11 @@ mod tests {
         let path = layout.repository(ID);
         create_repository(&path);
         let inventory = Inventory::new(layout);
-        inventory.touched(ID).unwrap();
-        let push = |name: &str| fs::copy(path.join("refs/heads/loose"), path.join("refs/heads").join(name));
-        let changed = || inventory.lock().entries[&ID].changed;
+        inventory.record_write(ID).unwrap();
+        let push = |name: &str| {
+            fs::copy(path.join("refs/heads/loose"), path.join("refs/heads").join(name))
+        };
+        let changed = || inventory.inner.lock().entries[&ID].changed;
 
         let before = inventory.is_as_expected(ID).unwrap();
         push("one").unwrap();

@@ -1,7 +1,8 @@
 //! The inventory scan: periodically fingerprints every repository and records changes.
 //!
-//! The first scan runs at full speed because the fileserver does not count until it completes. So
-//! does the scan after an aborted one. Other scans are spread over their period.
+//! The first scan runs at full speed because the fileserver does not count towards replication
+//! until it completes. So does the scan after an aborted one. Other scans are spread over their
+//! period.
 //!
 //! An unreadable repository is flagged without affecting the others. A temporary lack of file
 //! descriptors or memory aborts the scan. If the root is unreadable or no longer belongs to this
@@ -9,17 +10,18 @@
 //! lost. The scan also removes lock files left by killed git processes, provided that the
 //! repository's lock shows that no git is running.
 
-use super::fingerprint::{DiskSnapshot, contents_if_readable, is_permanent, is_transient, inspect, disk_usage};
+use super::fingerprint::{DiskSnapshot, contents_if_readable, disk_usage, inspect, is_permanent};
 use super::{Inventory, PersistedEntry};
 use crate::fencing::EpochRegistry;
 use crate::root::{self, RootOwner};
-use trued_model::id::RepositoryId;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use trued_git::io_error::is_transient;
+use trued_model::id::RepositoryId;
 
 /// Shorter pauses are accumulated.
 const MIN_PAUSE: Duration = Duration::from_millis(20);
@@ -40,13 +42,18 @@ pub struct InventoryScanSettings {
 
 impl Default for InventoryScanSettings {
     fn default() -> Self {
-        Self { min_period: Duration::from_secs(5), per_repository: Duration::from_millis(6), max_period: Duration::from_mins(15) }
+        Self {
+            min_period: Duration::from_secs(5),
+            per_repository: Duration::from_millis(6),
+            max_period: Duration::from_mins(15),
+        }
     }
 }
 
 impl InventoryScanSettings {
     fn period(&self, repositories: usize) -> Duration {
-        let total = self.per_repository.saturating_mul(u32::try_from(repositories).unwrap_or(u32::MAX));
+        let total =
+            self.per_repository.saturating_mul(u32::try_from(repositories).unwrap_or(u32::MAX));
         total.min(self.max_period).max(self.min_period)
     }
 }
@@ -76,12 +83,20 @@ impl InventoryScanner {
     pub(crate) async fn run(self: Arc<Self>, cancel: CancellationToken) {
         // Continue the numbering after a panic restart: only the first scan after startup may
         // assume that no git is running.
-        let mut number = self.inventory.lock().entries.values().map(|entry| entry.last_scan).max().unwrap_or(0);
+        let mut number = self
+            .inventory
+            .inner
+            .lock()
+            .entries
+            .values()
+            .map(|entry| entry.last_scan)
+            .max()
+            .unwrap_or(0);
         let mut full_speed = true;
         while !cancel.is_cancelled() {
             number += 1;
             let started = Instant::now();
-            let expected = self.inventory.lock().entries.len();
+            let expected = self.inventory.inner.lock().entries.len();
             let period = self.settings.period(expected);
             let spread = (!full_speed).then_some(period);
             let pass = ScanPass { number, started, spread, expected, visited: 0 };
@@ -91,10 +106,15 @@ impl InventoryScanner {
             };
             // The error is reported until a scan completes, so retry soon and at full speed.
             full_speed = result.is_err();
-            let next = if full_speed { Instant::now() + self.settings.min_period } else { started + period };
-            let scan_error = result.err().map(|error| format!("cannot read the repositories: {error}"));
-            self.inventory.lock().complete |= !full_speed;
-            self.inventory.lock().scan_error = scan_error;
+            let next = if full_speed {
+                Instant::now() + self.settings.min_period
+            } else {
+                started + period
+            };
+            let scan_error =
+                result.err().map(|error| format!("cannot read the repositories: {error}"));
+            self.inventory.inner.lock().complete |= !full_speed;
+            self.inventory.inner.lock().scan_error = scan_error;
             tokio::select! {
                 () = tokio::time::sleep_until(next) => {}
                 () = cancel.cancelled() => {}
@@ -105,15 +125,22 @@ impl InventoryScanner {
     /// Runs one scan at full speed, as at startup.
     #[cfg(test)]
     pub(super) async fn scan_once(self: &Arc<Self>) -> io::Result<()> {
-        let expected = self.inventory.lock().entries.len();
-        self.scan(ScanPass { number: 1, started: Instant::now(), spread: None, expected, visited: 0 }).await
+        let expected = self.inventory.inner.lock().entries.len();
+        self.scan(ScanPass {
+            number: 1,
+            started: Instant::now(),
+            spread: None,
+            expected,
+            visited: 0,
+        })
+        .await
     }
 
     /// Scans all repositories on disk, then the known ones that were not found. After an error, the
     /// state of the remaining ones is unknown.
     async fn scan(self: &Arc<Self>, mut pass: ScanPass) -> io::Result<()> {
         self.check_root().await?;
-        for shard in self.shards().await? {
+        for shard in self.list_shards().await? {
             let this = Arc::clone(self);
             let ids = blocking(move || this.ids_in(&shard)).await?;
             for id in ids {
@@ -121,8 +148,9 @@ impl InventoryScanner {
             }
         }
         let unvisited: Vec<RepositoryId> = {
-            let inner = self.inventory.lock();
-            let unvisited = inner.entries.iter().filter(|(_, entry)| entry.last_scan != pass.number);
+            let inner = self.inventory.inner.lock();
+            let unvisited =
+                inner.entries.iter().filter(|(_, entry)| entry.last_scan != pass.number);
             unvisited.map(|(id, _)| *id).collect()
         };
         for id in unvisited {
@@ -139,16 +167,25 @@ impl InventoryScanner {
     }
 
     /// Scans one repository. An error concerns the root, not this repository.
-    pub(super) fn scan_repository(self: &Arc<Self>, id: RepositoryId, scan_number: u32) -> io::Result<()> {
-        self.scan_repository_with(id, scan_number, |before, persisted| self.inspect_repository(id, before, persisted))
+    pub(super) fn scan_repository(
+        self: &Arc<Self>,
+        id: RepositoryId,
+        scan_number: u32,
+    ) -> io::Result<()> {
+        self.scan_repository_with(id, scan_number, |before, persisted| {
+            self.inspect_repository(id, before, persisted)
+        })
     }
 
-    /// Like the previous method, with a custom inspection function.
+    /// Like [`Self::scan_repository`], with a custom inspection function.
     pub(super) fn scan_repository_with(
         &self,
         id: RepositoryId,
         scan_number: u32,
-        inspect_repository: impl FnOnce(PriorState, Option<PersistedEntry>) -> io::Result<(Option<DiskSnapshot>, Option<i64>)>,
+        inspect_repository: impl FnOnce(
+            PriorState,
+            Option<PersistedEntry>,
+        ) -> io::Result<(Option<DiskSnapshot>, Option<i64>)>,
     ) -> io::Result<()> {
         let Some(before) = self.inventory.begin_visit(id, scan_number) else { return Ok(()) };
         let persisted = if before.known { None } else { self.inventory.persisted(id)? };
@@ -159,7 +196,13 @@ impl InventoryScanner {
                 // If `fleet.json` is unreadable too, the fault is not in this repository.
                 self.check_owner()?;
                 // Flag the unreadable repository for verification and continue with the others.
-                if self.inventory.observe(id, before, Some(&DiskSnapshot::unreadable()), persisted, None) {
+                if self.inventory.observe(
+                    id,
+                    before,
+                    Some(&DiskSnapshot::unreadable()),
+                    persisted,
+                    None,
+                ) {
                     tracing::warn!(repository.id = id.0, %error, "cannot inspect repository");
                 }
                 return Ok(());
@@ -217,7 +260,7 @@ impl InventoryScanner {
                 }
             }
         }
-        self.inventory.lock().locks_removed += removed;
+        self.inventory.inner.lock().locks_removed += removed;
         removed > 0
     }
 
@@ -233,11 +276,11 @@ impl InventoryScanner {
         }
     }
 
-    async fn shards(self: &Arc<Self>) -> io::Result<Vec<PathBuf>> {
+    async fn list_shards(self: &Arc<Self>) -> io::Result<Vec<PathBuf>> {
         let top = self.inventory.layout.repositories();
         blocking(move || {
             let mut shards = Vec::new();
-            for high in children(&top)? {
+            for high in list_directory(&top)? {
                 shards.extend(list_shard(&high)?);
             }
             Ok(shards)
@@ -249,7 +292,9 @@ impl InventoryScanner {
     fn ids_in(&self, shard: &Path) -> io::Result<Vec<RepositoryId>> {
         let mut ids: Vec<RepositoryId> = list_shard(shard)?
             .iter()
-            .filter(|path| path.extension().is_some_and(|extension| extension == "git" || extension == "seen"))
+            .filter(|path| {
+                path.extension().is_some_and(|extension| extension == "git" || extension == "seen")
+            })
             .filter_map(|path| path.file_stem()?.to_str()?.parse().ok().map(RepositoryId))
             // Ignore misplaced entries: `1.git` in the shard of repository 2 is not repository 1.
             .filter(|id| self.inventory.layout.repository(*id).parent() == Some(shard))
@@ -266,9 +311,9 @@ impl ScanPass {
         let Some(spread) = self.spread else { return };
         let expected = u32::try_from(self.expected.max(1)).unwrap_or(u32::MAX);
         let visited = u32::try_from(self.visited).unwrap_or(u32::MAX).min(expected);
-        let turn = self.started + (spread / expected).saturating_mul(visited.saturating_sub(1));
-        if turn > Instant::now() + MIN_PAUSE {
-            tokio::time::sleep_until(turn).await;
+        let due_at = self.started + (spread / expected).saturating_mul(visited.saturating_sub(1));
+        if due_at > Instant::now() + MIN_PAUSE {
+            tokio::time::sleep_until(due_at).await;
         }
     }
 }
@@ -284,7 +329,7 @@ pub(super) struct PriorState {
 impl Inventory {
     /// Marks the repository as visited. Returns `None` if it is being written and must be skipped.
     fn begin_visit(&self, id: RepositoryId, scan_number: u32) -> Option<PriorState> {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         let writing = inner.is_being_written(id);
         let known = inner.entries.get_mut(&id).map(|entry| {
             entry.last_scan = scan_number;
@@ -304,7 +349,7 @@ impl Inventory {
         persisted: Option<PersistedEntry>,
         non_pack_bytes: Option<i64>,
     ) -> bool {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         let current = inner.entries.get(&id).map(|entry| entry.generation);
         let modified_since = current.unwrap_or_default() != before.generation;
         if modified_since || inner.is_being_written(id) {
@@ -315,7 +360,7 @@ impl Inventory {
         if before.known && old.observed == digest {
             return false;
         }
-        inner.entry(id, |entry| {
+        inner.update_entry(id, |entry| {
             if !before.known {
                 entry.expected = persisted.map(|persisted| persisted.expected);
                 entry.version = persisted.map_or(0, |persisted| persisted.version);
@@ -323,7 +368,8 @@ impl Inventory {
             entry.last_scan = before.scan_number;
             entry.observed = digest;
             entry.non_pack_bytes = non_pack_bytes.unwrap_or(entry.non_pack_bytes);
-            entry.bytes = snapshot.map_or(0, |snapshot| snapshot.pack_bytes.saturating_add(entry.non_pack_bytes));
+            entry.bytes = snapshot
+                .map_or(0, |snapshot| snapshot.pack_bytes.saturating_add(entry.non_pack_bytes));
             entry.changed = entry.changed || entry.expected != digest;
         });
         true
@@ -339,7 +385,7 @@ impl Inventory {
 /// Lists a shard directory. A permanently unreadable directory is treated as empty, so that the
 /// scan of the others continues.
 fn list_shard(directory: &Path) -> io::Result<Vec<PathBuf>> {
-    match children(directory) {
+    match list_directory(directory) {
         Err(error) if is_permanent(&error) => {
             tracing::warn!(path = %directory.display(), %error, "cannot read shard directory");
             Ok(Vec::new())
@@ -348,12 +394,14 @@ fn list_shard(directory: &Path) -> io::Result<Vec<PathBuf>> {
     }
 }
 
-fn children(directory: &Path) -> io::Result<Vec<PathBuf>> {
+fn list_directory(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut paths = match std::fs::read_dir(directory) {
         Ok(entries) => {
             entries.map(|entry| entry.map(|entry| entry.path())).collect::<io::Result<Vec<_>>>()?
         }
-        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+        Err(error)
+            if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) =>
+        {
             return Ok(Vec::new());
         }
         Err(error) => return Err(error),
@@ -371,6 +419,8 @@ fn is_older_than(path: &Path, age: Duration) -> bool {
         .is_ok_and(|at| at + age < SystemTime::UNIX_EPOCH + Duration::from_millis(now))
 }
 
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
 }

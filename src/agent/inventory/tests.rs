@@ -1,11 +1,11 @@
 //! Inventory tests with real repositories: external changes, the agent's own writes and restarts.
 
-use super::fingerprint::{contents_if_readable, is_permanent, inspect};
+use super::fingerprint::{contents_if_readable, inspect, is_permanent};
 use super::scan::{InventoryScanSettings, InventoryScanner};
 use super::*;
 use crate::fencing::EpochRegistry;
 use crate::root;
-use crate::testing::{credentials, eventually, create_repository};
+use crate::testing::{create_repository, credentials, eventually};
 use rustix::io::Errno;
 use std::fs;
 use std::path::PathBuf;
@@ -32,7 +32,7 @@ impl Fixture {
         fs::remove_dir(layout.repositories()).unwrap();
         fs::rename(directory.path().join("aside"), layout.repositories()).unwrap();
         let scanner = scanner(&layout, &root);
-        scanner.inventory.touched(ID).unwrap();
+        scanner.inventory.record_write(ID).unwrap();
         Self { directory, layout, scanner, root }
     }
 
@@ -69,7 +69,10 @@ fn scanner(layout: &RootLayout, root: &root::LockedRoot) -> Arc<InventoryScanner
         inventory: Inventory::new(layout.clone()),
         epochs: EpochRegistry::new(layout.clone()),
         owner: root.owner.clone(),
-        settings: InventoryScanSettings { min_period: Duration::from_millis(1), ..InventoryScanSettings::default() },
+        settings: InventoryScanSettings {
+            min_period: Duration::from_millis(1),
+            ..InventoryScanSettings::default()
+        },
     })
 }
 
@@ -82,16 +85,28 @@ async fn flags_each_external_change_once() {
         }),
         ("deleted ref", |fixture| fs::remove_file(fixture.path("refs/heads/loose")).unwrap()),
         ("ref overwritten in place", |fixture| {
-            fs::write(fixture.path("refs/heads/loose"), "0123456789012345678901234567890123456789\n").unwrap();
+            fs::write(
+                fixture.path("refs/heads/loose"),
+                "0123456789012345678901234567890123456789\n",
+            )
+            .unwrap();
         }),
-        ("changed HEAD", |fixture| fs::write(fixture.path("HEAD"), "ref: refs/heads/stray\n").unwrap()),
+        ("changed HEAD", |fixture| {
+            fs::write(fixture.path("HEAD"), "ref: refs/heads/stray\n").unwrap();
+        }),
         ("packed-refs truncated", |fixture| {
-            fs::File::options().write(true).open(fixture.path("packed-refs")).unwrap().set_len(10).unwrap();
+            fs::File::options()
+                .write(true)
+                .open(fixture.path("packed-refs"))
+                .unwrap()
+                .set_len(10)
+                .unwrap();
         }),
         ("packed-refs deleted", |fixture| fs::remove_file(fixture.path("packed-refs")).unwrap()),
         ("truncated pack", |fixture| {
             let pack = fixture.pack();
-            fs::set_permissions(&pack, std::os::unix::fs::PermissionsExt::from_mode(0o644)).unwrap();
+            fs::set_permissions(&pack, std::os::unix::fs::PermissionsExt::from_mode(0o644))
+                .unwrap();
             fs::File::options().write(true).open(pack).unwrap().set_len(20).unwrap();
         }),
         ("deleted pack", |fixture| fs::remove_file(fixture.pack()).unwrap()),
@@ -102,7 +117,10 @@ async fn flags_each_external_change_once() {
         assert!(before.present && !before.changed, "{name}: {before:?}");
         corrupt(&fixture);
         let after = fixture.scanned_entry().await;
-        assert!(after.present && after.changed && after.generation > before.generation, "{name}: {after:?}");
+        assert!(
+            after.present && after.changed && after.generation > before.generation,
+            "{name}: {after:?}"
+        );
         assert_eq!(fixture.scanned_entry().await, after, "{name}: should be reported only once");
     }
 }
@@ -110,7 +128,10 @@ async fn flags_each_external_change_once() {
 impl Fixture {
     fn pack(&self) -> PathBuf {
         let packs = fs::read_dir(self.path("objects/pack")).unwrap();
-        packs.map(|entry| entry.unwrap().path()).find(|path| path.extension().unwrap() == "pack").unwrap()
+        packs
+            .map(|entry| entry.unwrap().path())
+            .find(|path| path.extension().unwrap() == "pack")
+            .unwrap()
     }
 }
 
@@ -145,9 +166,10 @@ async fn detects_changes_made_while_agent_was_down() {
 async fn reports_version_after_restart() {
     let mut fixture = Fixture::new();
     assert_eq!(fixture.scanned_entry().await.version, 0, "there is no identity file");
-    let identity_json = r#"{"repository":7,"name":"r","object_format":"sha1","wanted":3,"version":41}"#;
+    let identity_json =
+        r#"{"repository":7,"name":"r","object_format":"sha1","wanted":3,"version":41}"#;
     fs::write(fixture.layout.identity(ID), identity_json).unwrap();
-    fixture.inventory().touched(ID).unwrap();
+    fixture.inventory().record_write(ID).unwrap();
     assert_eq!(fixture.entry().version, 41);
     fs::write(fixture.layout.identity(ID), identity_json.replace("41", "42")).unwrap();
     let expected = fixture.inventory().is_as_expected(ID).unwrap();
@@ -164,7 +186,7 @@ async fn own_writes_are_not_flagged() {
     let writing = fixture.inventory().mark_writing(ID);
     fs::copy(fixture.path("refs/heads/loose"), fixture.path("refs/heads/own")).unwrap();
     assert!(!fixture.scanned_entry().await.changed, "should not be flagged during the write");
-    let generation = fixture.inventory().touched(ID).unwrap();
+    let generation = fixture.inventory().record_write(ID).unwrap();
     drop(writing);
     let entry = fixture.scanned_entry().await;
     assert!(!entry.changed && entry.generation == generation, "{entry:?}");
@@ -186,9 +208,12 @@ async fn verification_covers_only_earlier_changes() {
     assert!(fixture.scanned_entry().await.changed);
 
     let (guard, aborted) = fixture.inventory().mark_verifying(ID).unwrap();
-    fixture.inventory().touched(ID).unwrap();
+    fixture.inventory().record_write(ID).unwrap();
     drop(guard);
-    assert!(fixture.scanned_entry().await.changed, "an aborted verification must not clear the flag");
+    assert!(
+        fixture.scanned_entry().await.changed,
+        "an aborted verification must not clear the flag"
+    );
     let _ = aborted;
 
     let flagged = fixture.entry().generation;
@@ -197,7 +222,10 @@ async fn verification_covers_only_earlier_changes() {
     let resolved = fixture.inventory().accept(ID, fingerprint).unwrap();
     drop(guard);
     let entry = fixture.scanned_entry().await;
-    assert!(entry.changed && flagged <= resolved && resolved < entry.generation, "{resolved} {entry:?}");
+    assert!(
+        entry.changed && flagged <= resolved && resolved < entry.generation,
+        "{resolved} {entry:?}"
+    );
 
     let (guard, fingerprint) = fixture.inventory().mark_verifying(ID).unwrap();
     let resolved = fixture.inventory().accept(ID, fingerprint).unwrap();
@@ -255,7 +283,10 @@ async fn transient_errors_flag_nothing() {
     let before = fixture.entry();
     for errno in [Errno::MFILE, Errno::NFILE, Errno::NOMEM] {
         fixture.scanner.scan_repository_with(ID, 2, |_, _| Err(errno.into())).unwrap_err();
-        assert!(contents_if_readable(Err(errno.into())).is_err(), "a transient error must not count as a missing file");
+        assert!(
+            contents_if_readable(Err(errno.into())).is_err(),
+            "a transient error must not count as a missing file"
+        );
     }
     assert_eq!(fixture.entry(), before);
     assert_eq!(contents_if_readable(Err(Errno::IO.into())).unwrap(), None);
@@ -267,12 +298,12 @@ async fn unreadable_root_flags_nothing() {
     fixture.scan().await;
     let before = fixture.entry();
     let owner = fixture.layout.fleet_file();
-    let aside = fixture.directory.path().join("fleet.aside");
-    fs::rename(&owner, &aside).unwrap();
+    let moved_path = fixture.directory.path().join("fleet.aside");
+    fs::rename(&owner, &moved_path).unwrap();
     std::os::unix::fs::symlink(&owner, &owner).unwrap();
     fixture.scanner.scan_repository_with(ID, 2, |_, _| Err(Errno::ACCESS.into())).unwrap_err();
     assert_eq!(fixture.entry(), before);
-    fs::rename(aside, owner).unwrap();
+    fs::rename(moved_path, owner).unwrap();
     fixture.scanner.scan_repository_with(ID, 3, |_, _| Err(Errno::ACCESS.into())).unwrap();
     assert!(fixture.entry().changed, "only this repository is unreadable");
 }
@@ -295,7 +326,8 @@ async fn first_scan_removes_locks_unless_repository_has_writer() {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, "").unwrap();
     }
-    let writer = fixture.scanner.epochs.write(ID, Some(1), &CancellationToken::new()).await.unwrap();
+    let writer =
+        fixture.scanner.epochs.write(ID, Some(1), &CancellationToken::new()).await.unwrap();
     fixture.scan().await;
     assert!(locks.iter().all(|path| path.exists()));
     drop(writer);
@@ -304,7 +336,7 @@ async fn first_scan_removes_locks_unless_repository_has_writer() {
         locks.iter().all(|path| !path.exists())
     };
     assert!(eventually(removed).await);
-    assert_eq!(fixture.inventory().lock().locks_removed, 8);
+    assert_eq!(fixture.inventory().inner.lock().locks_removed, 8);
 }
 
 #[tokio::test]
@@ -336,7 +368,8 @@ async fn later_scans_remove_stale_locks() {
     let file = fs::File::create(&lock).unwrap();
     let long_ago = std::time::SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(1);
     file.set_modified(long_ago).unwrap();
-    let writer = fixture.scanner.epochs.write(ID, Some(1), &CancellationToken::new()).await.unwrap();
+    let writer =
+        fixture.scanner.epochs.write(ID, Some(1), &CancellationToken::new()).await.unwrap();
     let scanner = Arc::clone(&fixture.scanner);
     tokio::task::spawn_blocking(move || scanner.scan_repository(ID, 2)).await.unwrap().unwrap();
     assert!(lock.exists(), "the repository has a writer");
@@ -353,14 +386,23 @@ async fn later_scans_remove_stale_locks() {
 fn pages_are_ordered_by_repository_id() {
     let inventory = Inventory::new(RootLayout::new("/nowhere"));
     for number in [5, 3, 9, 1] {
-        inventory.lock().entry(RepositoryId(number), |entry| entry.observed = Some([1; 16]));
+        inventory
+            .inner
+            .lock()
+            .update_entry(RepositoryId(number), |entry| entry.observed = Some([1; 16]));
     }
     let page = |since, after, limit| inventory.page("start", since, RepositoryId(after), limit);
-    let ids = |page: &InventoryPage| page.entries.iter().map(|entry| entry.repository.0).collect::<Vec<_>>();
+    let ids = |page: &InventoryPage| {
+        page.entries.iter().map(|entry| entry.repository.0).collect::<Vec<_>>()
+    };
     let first = page(0, 0, 3);
     assert_eq!((ids(&first), first.more, first.generation), (vec![1, 3, 5], true, 4));
     let second = page(0, 5, 3);
     assert_eq!((ids(&second), second.more), (vec![9], false));
-    assert_eq!(ids(&page(2, 0, 10)), vec![1, 9], "only entries after the generation should be listed");
+    assert_eq!(
+        ids(&page(2, 0, 10)),
+        vec![1, 9],
+        "only entries after the generation should be listed"
+    );
     assert_eq!(ids(&page(4, 0, 10)), Vec::<i64>::new());
 }

@@ -1,19 +1,20 @@
 //! The table of open push sessions, with their state transitions and expiry.
 
 use super::PushSettings;
-use super::finished::{FinishedPush, FinishedPushes};
+use super::{FinishedPush, FinishedPushes};
 use crate::storage::StagedObjects;
-use trued_model::id::RepositoryId;
-use trued_model::wire::push::{FinishResponse, IngestResponse, IngestRequest};
-use trued_model::wire::{RpcError, RpcErrorCode};
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use trued_model::id::RepositoryId;
+use trued_model::wire::push::{FinishResponse, IngestRequest, IngestResponse};
+use trued_model::wire::{RpcError, RpcErrorCode};
 
 /// Interval between checks for expired sessions.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(30);
@@ -31,6 +32,7 @@ pub(crate) struct PushSessions {
     finished: FinishedPushes,
 }
 
+/// One open push. `since` is the time of its last state change.
 #[derive(Debug)]
 struct PushSession {
     id: RepositoryId,
@@ -38,6 +40,7 @@ struct PushSession {
     state: SessionState,
 }
 
+/// The stage that a push has reached, in life cycle order.
 #[derive(Debug)]
 enum SessionState {
     Announced(Arc<IngestRequest>),
@@ -113,9 +116,12 @@ impl PushSessions {
         pushed: i64,
     ) -> Result<IngestResponse, RpcError> {
         drop(self.take_expired());
-        let mut sessions = self.lock();
+        let mut sessions = self.sessions.lock();
         if sessions.len() >= self.settings.max_sessions {
-            return Err(RpcError::new(RpcErrorCode::Busy, "too many pushes in progress on this fileserver"));
+            return Err(RpcError::new(
+                RpcErrorCode::Busy,
+                "too many pushes in progress on this fileserver",
+            ));
         }
         // IDs are unique across restarts, so a late caller cannot reach another push.
         let ingest = format!("{:x}-{:x}", self.start, self.next_id.fetch_add(1, Ordering::Relaxed));
@@ -134,24 +140,36 @@ impl PushSessions {
         ingest: &str,
         cancel: &CancellationToken,
     ) -> Result<ReceivingPush, RpcError> {
-        let mut sessions = self.lock();
-        let session = find(&mut sessions, id, ingest)?;
+        let mut sessions = self.sessions.lock();
+        let session = find_session(&mut sessions, id, ingest)?;
         let SessionState::Announced(request) = &session.state else {
-            return Err(RpcError::new(RpcErrorCode::Exists, "the pack for this push was already sent"));
+            return Err(RpcError::new(
+                RpcErrorCode::Exists,
+                "the pack for this push was already sent",
+            ));
         };
         let request = Arc::clone(request);
         session.state = SessionState::Receiving(cancel.clone());
         session.since = Instant::now();
-        Ok(ReceivingPush { pushes: Arc::clone(self), ingest: ingest.to_owned(), request, done: false })
+        Ok(ReceivingPush {
+            pushes: Arc::clone(self),
+            ingest: ingest.to_owned(),
+            request,
+            done: false,
+        })
     }
 
     /// Takes the objects of a ready push in order to prepare it.
     ///
     /// # Errors
     /// Returns `NotFound` if the push is unknown, or `BadRequest` if it is not ready.
-    pub(super) fn take(self: &Arc<Self>, id: RepositoryId, ingest: &str) -> Result<PreparingPush, RpcError> {
-        let mut sessions = self.lock();
-        let session = find(&mut sessions, id, ingest)?;
+    pub(super) fn take(
+        self: &Arc<Self>,
+        id: RepositoryId,
+        ingest: &str,
+    ) -> Result<PreparingPush, RpcError> {
+        let mut sessions = self.sessions.lock();
+        let session = find_session(&mut sessions, id, ingest)?;
         match std::mem::replace(&mut session.state, SessionState::Preparing { aborted: false }) {
             SessionState::Ready(ingested) => Ok(PreparingPush {
                 pushes: Arc::clone(self),
@@ -161,7 +179,10 @@ impl PushSessions {
             }),
             other => {
                 session.state = other;
-                Err(RpcError::new(RpcErrorCode::BadRequest, "this push is not ready to be prepared"))
+                Err(RpcError::new(
+                    RpcErrorCode::BadRequest,
+                    "this push is not ready to be prepared",
+                ))
             }
         }
     }
@@ -175,11 +196,12 @@ impl PushSessions {
         id: RepositoryId,
         ingest: &str,
     ) -> Result<Option<PathBuf>, RpcError> {
-        match &find(&mut self.lock(), id, ingest)?.state {
+        match &find_session(&mut self.sessions.lock(), id, ingest)?.state {
             SessionState::Ready(ingested) => Ok(ingested.objects().map(Path::to_owned)),
-            _ => {
-                Err(RpcError::new(RpcErrorCode::BadRequest, "the objects of this push are not readable in its current state"))
-            }
+            _ => Err(RpcError::new(
+                RpcErrorCode::BadRequest,
+                "the objects of this push are not readable in its current state",
+            )),
         }
     }
 
@@ -196,13 +218,15 @@ impl PushSessions {
         epoch: i64,
         commit: bool,
     ) -> Result<FinishTarget, RpcError> {
-        let mut sessions = self.lock();
-        let session = match find(&mut sessions, id, ingest) {
+        let mut sessions = self.sessions.lock();
+        let session = match find_session(&mut sessions, id, ingest) {
             Ok(session) => session,
             Err(unknown) => return self.finished.lookup(id, ingest, epoch).unwrap_or(Err(unknown)),
         };
         match &mut session.state {
-            SessionState::Prepared { epoch: prepared_epoch, decisions } if *prepared_epoch == epoch => {
+            SessionState::Prepared { epoch: prepared_epoch, decisions }
+                if *prepared_epoch == epoch =>
+            {
                 Ok(FinishTarget::Prepared(decisions.clone()))
             }
             SessionState::Ready(_) if !commit => {
@@ -215,7 +239,10 @@ impl PushSessions {
                 *aborted = true;
                 Err(super::aborted_error())
             }
-            _ => Err(RpcError::new(RpcErrorCode::BadRequest, "this push is not prepared under this epoch")),
+            _ => Err(RpcError::new(
+                RpcErrorCode::BadRequest,
+                "this push is not prepared under this epoch",
+            )),
         }
     }
 
@@ -224,11 +251,14 @@ impl PushSessions {
     /// # Errors
     /// Returns `Busy` if the push is prepared. It must be finished or time out.
     pub(crate) fn discard(&self, id: RepositoryId, ingest: &str) -> Result<(), RpcError> {
-        let mut sessions = self.lock();
-        let Ok(session) = find(&mut sessions, id, ingest) else { return Ok(()) };
+        let mut sessions = self.sessions.lock();
+        let Ok(session) = find_session(&mut sessions, id, ingest) else { return Ok(()) };
         match &session.state {
             SessionState::Preparing { .. } | SessionState::Prepared { .. } => {
-                return Err(RpcError::new(RpcErrorCode::Busy, "this push is prepared; commit or abort it instead"));
+                return Err(RpcError::new(
+                    RpcErrorCode::Busy,
+                    "this push is prepared; commit or abort it instead",
+                ));
             }
             SessionState::Receiving(cancel) => cancel.cancel(),
             SessionState::Announced(_) | SessionState::Ready(_) => {}
@@ -240,7 +270,7 @@ impl PushSessions {
     }
 
     fn release_pins(&self) {
-        for session in self.lock().values_mut() {
+        for session in self.sessions.lock().values_mut() {
             if let SessionState::Ready(ingested) = &mut session.state
                 && session.since.elapsed() >= self.settings.pin_timeout
             {
@@ -252,35 +282,35 @@ impl PushSessions {
     /// Removes and returns the expired sessions.
     fn take_expired(&self) -> Vec<PushSession> {
         self.finished.evict_expired(Instant::now());
-        let mut sessions = self.lock();
-        let PushSettings { announce_timeout: announced, ready_timeout: waits, .. } = self.settings;
+        let mut sessions = self.sessions.lock();
+        let PushSettings { announce_timeout, ready_timeout, .. } = self.settings;
         let is_expired = |session: &PushSession| match session.state {
-            SessionState::Announced(_) => session.since.elapsed() >= announced,
-            SessionState::Ready(_) => session.since.elapsed() > waits,
-            SessionState::Receiving(_) | SessionState::Preparing { .. } | SessionState::Prepared { .. } => false,
+            SessionState::Announced(_) => session.since.elapsed() >= announce_timeout,
+            SessionState::Ready(_) => session.since.elapsed() > ready_timeout,
+            SessionState::Receiving(_)
+            | SessionState::Preparing { .. }
+            | SessionState::Prepared { .. } => false,
         };
         sessions.extract_if(|_, session| is_expired(session)).map(|(_, session)| session).collect()
     }
 
     fn set_state(&self, ingest: &str, state: SessionState) {
-        if let Some(session) = self.lock().get_mut(ingest) {
+        if let Some(session) = self.sessions.lock().get_mut(ingest) {
             session.state = state;
             session.since = Instant::now();
         }
     }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, PushSession>> {
-        self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
-fn find<'a>(
+fn find_session<'a>(
     sessions: &'a mut HashMap<String, PushSession>,
     id: RepositoryId,
     ingest: &str,
 ) -> Result<&'a mut PushSession, RpcError> {
     let session = sessions.get_mut(ingest).filter(|session| session.id == id);
-    session.ok_or_else(|| RpcError::new(RpcErrorCode::NotFound, "push not found: it has finished or expired"))
+    session.ok_or_else(|| {
+        RpcError::new(RpcErrorCode::NotFound, "push not found: it has finished or expired")
+    })
 }
 
 /// A push whose pack is being uploaded.
@@ -300,11 +330,17 @@ impl ReceivingPush {
     /// # Errors
     /// Returns `Busy` on timeout.
     pub(crate) async fn acquire_permit(&self) -> Result<OwnedSemaphorePermit, RpcError> {
-        match tokio::time::timeout(PERMIT_TIMEOUT, Arc::clone(&self.pushes.upload_permits).acquire_owned()).await {
+        match tokio::time::timeout(
+            PERMIT_TIMEOUT,
+            Arc::clone(&self.pushes.upload_permits).acquire_owned(),
+        )
+        .await
+        {
             Ok(Ok(permit)) => Ok(permit),
-            Ok(Err(_)) | Err(_) => {
-                Err(RpcError::new(RpcErrorCode::Busy, "too many concurrent pack uploads on this fileserver"))
-            }
+            Ok(Err(_)) | Err(_) => Err(RpcError::new(
+                RpcErrorCode::Busy,
+                "too many concurrent pack uploads on this fileserver",
+            )),
         }
     }
 
@@ -318,7 +354,7 @@ impl ReceivingPush {
 impl Drop for ReceivingPush {
     fn drop(&mut self) {
         if !self.done {
-            let removed = self.pushes.lock().remove(&self.ingest);
+            let removed = self.pushes.sessions.lock().remove(&self.ingest);
             drop(removed);
         }
     }
@@ -344,11 +380,15 @@ impl PreparingPush {
     /// # Errors
     /// Returns `Failed` if they were moved out, which happens only once the push is prepared.
     pub(super) fn ingested(&mut self) -> Result<&mut StagedObjects, RpcError> {
-        self.ingested.as_mut().ok_or_else(super::lost_error)
+        self.ingested.as_mut().ok_or_else(super::no_result_error)
     }
 
     /// Marks the push as prepared and registers the channel for its decision.
-    pub(super) fn prepared(mut self, epoch: i64, decisions: mpsc::Sender<PushDecision>) -> PreparedSession {
+    pub(super) fn prepared(
+        mut self,
+        epoch: i64,
+        decisions: mpsc::Sender<PushDecision>,
+    ) -> PreparedSession {
         self.pushes.set_state(&self.ingest, SessionState::Prepared { epoch, decisions });
         PreparedSession {
             pushes: Arc::clone(&self.pushes),
@@ -364,7 +404,7 @@ impl PreparingPush {
 impl Drop for PreparingPush {
     fn drop(&mut self) {
         let Some(ingested) = self.ingested.take() else { return };
-        let mut sessions = self.pushes.lock();
+        let mut sessions = self.pushes.sessions.lock();
         let Some(session) = sessions.get_mut(&self.ingest) else { return };
         if matches!(session.state, SessionState::Preparing { aborted: true }) {
             sessions.remove(&self.ingest);
@@ -396,11 +436,12 @@ impl PreparedSession {
 impl Drop for PreparedSession {
     fn drop(&mut self) {
         let (id, ingest) = (self.id, self.ingest.clone());
-        let outcome = FinishedPush { id, ingest, epoch: self.epoch, response: self.response.take() };
+        let outcome =
+            FinishedPush { id, ingest, epoch: self.epoch, response: self.response.take() };
         // Record the outcome before removing the session, so that a concurrent request finds one of
         // the two.
         self.pushes.finished.insert(outcome, Instant::now());
-        let removed = self.pushes.lock().remove(&self.ingest);
+        let removed = self.pushes.sessions.lock().remove(&self.ingest);
         drop(removed);
     }
 }
@@ -424,7 +465,14 @@ mod tests {
             let ingest = begin(&pushes).unwrap();
             assert_eq!(begin(&pushes), Err(RpcErrorCode::Busy), "one push is already in progress");
             let (shared, name) = (Arc::clone(&pushes), ingest.clone());
-            let session = PreparedSession { pushes: shared, id: ID, ingest: name, epoch, response: None, _ingested: None };
+            let session = PreparedSession {
+                pushes: shared,
+                id: ID,
+                ingest: name,
+                epoch,
+                response: None,
+                _ingested: None,
+            };
             let checksum = Checksum { key: 1, sum: [0; 32] };
             session.complete(Some(FinishResponse { committed: true, checksum, bytes: epoch }));
             let retried = pushes.finish(ID, &ingest, epoch, true).unwrap();
@@ -434,7 +482,11 @@ mod tests {
 
     #[test]
     fn announced_push_expires_without_pack() {
-        let settings = PushSettings { max_sessions: 1, announce_timeout: Duration::ZERO, ..PushSettings::default() };
+        let settings = PushSettings {
+            max_sessions: 1,
+            announce_timeout: Duration::ZERO,
+            ..PushSettings::default()
+        };
         let pushes = PushSessions::new(settings);
         assert_ne!(begin(&pushes).unwrap(), begin(&pushes).unwrap());
     }

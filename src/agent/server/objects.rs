@@ -1,19 +1,12 @@
 //! Read handlers: ref lists, files for an initial transfer, and Git's smart HTTP protocol.
 
 use super::deadline;
-use super::{AgentState, RpcErrorResponse, query, parse_repository_id, acquire_permit, acquire_permit_within};
-use crate::storage;
-use crate::inventory::Inventory;
-use crate::inventory::fingerprint::is_transient;
-use crate::upload_pack::{self, GitReadRequest, ReadCaller, ReadOptions};
-use trued_model::Millis;
-use trued_model::grant::{Action, Grant};
-use trued_model::hidden_refs::HiddenRefs;
-use trued_model::id::RepositoryId;
-use trued_model::wire::read::{
-    FILTERS_HEADER, FRAMED_HEADER, FailureReport, CloneFilter, HIDE_REFS_HEADER, ReadService,
+use super::{
+    AgentState, RpcErrorResponse, acquire_permit, acquire_permit_within, parse_repository_id, query,
 };
-use trued_model::wire::{Manifest, RpcError, RpcErrorCode};
+use crate::inventory::Inventory;
+use crate::storage;
+use crate::upload_pack::{self, GitReadRequest, ReadCaller, ReadOptions};
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, State};
@@ -26,19 +19,28 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncSeekExt as _};
 use tokio_util::io::ReaderStream;
+use trued_git::io_error::is_transient;
+use trued_model::grant::{Action, Grant};
+use trued_model::hidden_refs::HiddenRefs;
+use trued_model::id::RepositoryId;
+use trued_model::wire::read::{
+    CloneFilter, FILTERS_HEADER, FRAMED_HEADER, FailureReport, HIDE_REFS_HEADER, ReadService,
+};
+use trued_model::wire::{Manifest, RpcError, RpcErrorCode};
+use trued_model::{DurationMs, Timestamp};
 
 /// Interval at which a pin is renewed during a transfer. The pin lasts fifteen times as long.
-const PIN_RENEWAL_INTERVAL: Millis = 60 * 1000;
+const PIN_RENEWAL_INTERVAL: DurationMs = 60 * 1000;
 
-pub(super) async fn references(
+pub(super) async fn list_refs(
     State(agent): State<Arc<AgentState>>,
     Path(id): Path<String>,
     headers: HeaderMap,
 ) -> Result<Response, RpcErrorResponse> {
     let id = parse_repository_id(&id)?;
     agent.authorize(&headers, Action::Read, Some(id))?;
-    let _turn = acquire_permit(&agent.check_permits, "checks").await?;
-    let list = storage::references(&agent.store, id).await?;
+    let _permit = acquire_permit(&agent.check_permits, "checks").await?;
+    let list = storage::list_refs(&agent.store, id).await?;
     Ok(([(header::CONTENT_TYPE, "application/octet-stream")], list).into_response())
 }
 
@@ -72,7 +74,10 @@ pub(super) async fn release(
     agent.authorize(&headers, Action::Read, Some(id))?;
     let released: ReleaseQuery = query(&uri)?;
     if released.corrupt {
-        tracing::warn!(repository.id = id.0, "a peer received corrupt data from this replica; replica flagged");
+        tracing::warn!(
+            repository.id = id.0,
+            "a peer received corrupt data from this replica; replica flagged"
+        );
         agent.store.inventory.flag(id);
     }
     storage::release_pin(&agent.store, id, &pin_id).await?;
@@ -88,14 +93,17 @@ pub(super) async fn file(
     let verified = agent.authorize(&headers, Action::Read, Some(id))?;
     let (mut file, size) = storage::open_file(&agent.store, id, &path).await?;
     let range_header = headers.get(header::RANGE).map(|value| value.to_str().unwrap_or_default());
-    let Some((first, last)) = range(range_header, size) else {
+    let Some((first, last)) = parse_range(range_header, size) else {
         let content_range = [(header::CONTENT_RANGE, format!("bytes */{size}"))];
         return Ok((StatusCode::RANGE_NOT_SATISFIABLE, content_range).into_response());
     };
     let length = last.saturating_sub(first);
-    file.seek(SeekFrom::Start(first))
-        .await
-        .map_err(|error| RpcErrorResponse(RpcError::new(RpcErrorCode::Failed, format!("cannot read {path}: {error}"))))?;
+    file.seek(SeekFrom::Start(first)).await.map_err(|error| {
+        RpcErrorResponse(RpcError::new(
+            RpcErrorCode::Failed,
+            format!("cannot read {path}: {error}"),
+        ))
+    })?;
     let body = throttled(&agent, file_body(&agent.store.inventory, id, file.take(length)));
     let body = renewing_pin(body, trued_runtime::clock::now, move |now| {
         if let Some(until) = storage::renew_pins(&agent.store, id, now) {
@@ -110,12 +118,17 @@ pub(super) async fn file(
     if range_header.is_none() {
         return Ok((headers, body).into_response());
     }
-    let content_range_header = [(header::CONTENT_RANGE, format!("bytes {first}-{}/{size}", last.saturating_sub(1)))];
+    let content_range_header =
+        [(header::CONTENT_RANGE, format!("bytes {first}-{}/{size}", last.saturating_sub(1)))];
     Ok((StatusCode::PARTIAL_CONTENT, headers, content_range_header, body).into_response())
 }
 
 /// Streams a file. A read error flags the replica, because pack trailers would not reveal it.
-fn file_body(inventory: &Arc<Inventory>, id: RepositoryId, file: impl AsyncRead + Send + 'static) -> Body {
+fn file_body(
+    inventory: &Arc<Inventory>,
+    id: RepositoryId,
+    file: impl AsyncRead + Send + 'static,
+) -> Body {
     let inventory = Arc::clone(inventory);
     let chunks = ReaderStream::with_capacity(file, 128 * 1024);
     Body::from_stream(chunks.inspect_err(move |error| {
@@ -128,10 +141,10 @@ fn file_body(inventory: &Arc<Inventory>, id: RepositoryId, file: impl AsyncRead 
 /// Renews the pin while the body is being sent, because one pack may take longer than a pin lasts.
 fn renewing_pin(
     body: Body,
-    now: impl Fn() -> Millis + Send + 'static,
-    mut renew: impl FnMut(Millis) + Send + 'static,
+    now: impl Fn() -> Timestamp + Send + 'static,
+    mut renew: impl FnMut(Timestamp) + Send + 'static,
 ) -> Body {
-    let mut next = Millis::MIN;
+    let mut next = Timestamp::MIN;
     Body::from_stream(body.into_data_stream().inspect_ok(move |_| {
         let now = now();
         if now >= next {
@@ -157,11 +170,12 @@ fn throttled(agent: &AgentState, body: Body) -> Body {
 
 /// Parses a `Range` header into a half-open byte range, or `None` if it is unsatisfiable. Supports
 /// only a single range with an explicit start.
-fn range(range_header: Option<&str>, size: u64) -> Option<(u64, u64)> {
+fn parse_range(range_header: Option<&str>, size: u64) -> Option<(u64, u64)> {
     let Some(range_header) = range_header else { return Some((0, size)) };
     let (first, last) = range_header.strip_prefix("bytes=")?.split_once('-')?;
     let first: u64 = first.parse().ok()?;
-    let last = if last.is_empty() { size } else { last.parse::<u64>().ok()?.saturating_add(1).min(size) };
+    let last =
+        if last.is_empty() { size } else { last.parse::<u64>().ok()?.saturating_add(1).min(size) };
     (first < last).then_some((first, last))
 }
 
@@ -203,7 +217,8 @@ pub(super) async fn upload_pack(
 ) -> Result<Response, RpcErrorResponse> {
     let id = parse_repository_id(&id)?;
     let verified = agent.authorize(&headers, Action::Read, Some(id))?;
-    serve_request(&agent, id, &headers, request, read_options(&verified.grant, &headers, None)).await
+    serve_request(&agent, id, &headers, request, read_options(&verified.grant, &headers, None))
+        .await
 }
 
 /// Serves `upload-pack` with a push's staged objects included.
@@ -228,8 +243,14 @@ pub(super) async fn upload_archive(
     let id = parse_repository_id(&id)?;
     let verified = agent.authorize(&headers, Action::Read, Some(id))?;
     let options = read_options(&verified.grant, &headers, None);
-    serve_request(&agent, id, &headers, request, ReadOptions { service: ReadService::UploadArchive, ..options })
-        .await
+    serve_request(
+        &agent,
+        id,
+        &headers,
+        request,
+        ReadOptions { service: ReadService::UploadArchive, ..options },
+    )
+    .await
 }
 
 /// Handles a router's report that a read failed on this replica.
@@ -254,7 +275,11 @@ pub(super) async fn read_failure(
     Ok(StatusCode::NO_CONTENT)
 }
 
-fn read_options(grant: &Grant, headers: &HeaderMap, staged_objects: Option<PathBuf>) -> ReadOptions {
+fn read_options(
+    grant: &Grant,
+    headers: &HeaderMap,
+    staged_objects: Option<PathBuf>,
+) -> ReadOptions {
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     let caller = if grant.source.is_some() {
         ReadCaller::Peer
@@ -302,14 +327,20 @@ async fn serve_request(
     };
     let (service, is_peer) = (options.service, options.caller == ReadCaller::Peer);
     if !header_is(header::CONTENT_TYPE, &[service.request_type()]) {
-        return Err(RpcError::new(RpcErrorCode::BadRequest, "the content type is not that of a git request").into());
+        return Err(RpcError::new(
+            RpcErrorCode::BadRequest,
+            "the content type is not that of a git request",
+        )
+        .into());
     }
     let gzip = header_is(header::CONTENT_ENCODING, &["gzip", "x-gzip"]);
     if !gzip && headers.contains_key(header::CONTENT_ENCODING) {
-        let error = RpcError::new(RpcErrorCode::BadRequest, "only gzip content encoding is supported");
+        let error =
+            RpcError::new(RpcErrorCode::BadRequest, "only gzip content encoding is supported");
         return Ok((StatusCode::UNSUPPORTED_MEDIA_TYPE, Json(error)).into_response());
     }
-    let body = run_git(agent, id, headers, GitReadRequest::Service { request, gzip }, options).await?;
+    let body =
+        run_git(agent, id, headers, GitReadRequest::Service { request, gzip }, options).await?;
     if !is_peer {
         agent.store.pack_checks.record_read(id);
     }
@@ -324,11 +355,17 @@ async fn run_git(
     request: GitReadRequest,
     options: ReadOptions,
 ) -> Result<Body, RpcError> {
-    let slots = if options.caller == ReadCaller::Peer { &agent.peer_read_permits } else { &agent.read_permits };
+    let permits = if options.caller == ReadCaller::Peer {
+        &agent.peer_read_permits
+    } else {
+        &agent.read_permits
+    };
     // `Busy` must arrive before the caller's deadline, because a timeout counts against the
     // fileserver.
-    let permit = acquire_permit_within(slots, "reads", deadline::permit_timeout(headers) * 3 / 4).await?;
-    upload_pack::serve(&agent.store, &agent.tasks, id, options, request, agent.reads.begin(permit)).await
+    let permit =
+        acquire_permit_within(permits, "reads", deadline::permit_timeout(headers) * 3 / 4).await?;
+    upload_pack::serve(&agent.store, &agent.tasks, id, options, request, agent.reads.begin(permit))
+        .await
 }
 
 fn git_response(kind: &'static str, body: Body) -> Response {
@@ -339,11 +376,11 @@ fn git_response(kind: &'static str, body: Body) -> Response {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::git::Git;
     use crate::layout::RootLayout;
     use crate::store::ReplicaStore;
-    use crate::testing::{credentials, create_repository};
+    use crate::testing::{create_repository, credentials};
     use std::sync::atomic::{AtomicI64, Ordering};
+    use trued_git::Git;
 
     #[tokio::test]
     async fn read_error_triggers_full_check() {
@@ -356,17 +393,19 @@ mod tests {
 
     #[tokio::test]
     async fn pin_is_renewed_during_transfer() {
-        const MINUTE: Millis = 60 * 1000;
+        const MINUTE: DurationMs = 60 * 1000;
         let (id, root) = (RepositoryId(7), tempfile::tempdir().unwrap());
         let layout = RootLayout::new(root.path());
         create_repository(&layout.repository(id));
         let git = Git::find(root.path()).unwrap();
-        let store = Arc::new(ReplicaStore::new(layout, git, &credentials("fleet", "alpha"), None).unwrap());
+        let store =
+            Arc::new(ReplicaStore::new(layout, git, &credentials("fleet", "alpha"), None).unwrap());
         let until = storage::pin(&store, id, storage::PinOwner::Reader).await.unwrap().until;
         // Each chunk takes ten minutes.
         let clock = AtomicI64::new(until - 15 * MINUTE);
         let chunks = futures::stream::iter((0..6).map(|_| Ok::<_, std::io::Error>(vec![0_u8; 10])));
-        let (now, renewed) = (move || clock.fetch_add(10 * MINUTE, Ordering::Relaxed), Arc::clone(&store));
+        let (now, renewed) =
+            (move || clock.fetch_add(10 * MINUTE, Ordering::Relaxed), Arc::clone(&store));
         let body = renewing_pin(Body::from_stream(chunks), now, move |now| {
             assert!(storage::renew_pins(&renewed, id, now).is_some(), "the pin expired");
         });
@@ -376,13 +415,13 @@ mod tests {
 
     #[test]
     fn parses_single_range_within_file() {
-        assert_eq!(range(None, 10), Some((0, 10)));
-        assert_eq!(range(None, 0), Some((0, 0)));
-        assert_eq!(range(Some("bytes=4-"), 10), Some((4, 10)));
-        assert_eq!(range(Some("bytes=4-5"), 10), Some((4, 6)));
-        assert_eq!(range(Some("bytes=4-99"), 10), Some((4, 10)));
+        assert_eq!(parse_range(None, 10), Some((0, 10)));
+        assert_eq!(parse_range(None, 0), Some((0, 0)));
+        assert_eq!(parse_range(Some("bytes=4-"), 10), Some((4, 10)));
+        assert_eq!(parse_range(Some("bytes=4-5"), 10), Some((4, 6)));
+        assert_eq!(parse_range(Some("bytes=4-99"), 10), Some((4, 10)));
         for invalid in ["bytes=10-", "bytes=5-4", "bytes=-3", "bytes=0-1,3-4", "lines=1-2", ""] {
-            assert_eq!(range(Some(invalid), 10), None, "{invalid}");
+            assert_eq!(parse_range(Some(invalid), 10), None, "{invalid}");
         }
     }
 }

@@ -1,18 +1,14 @@
 //! Push handlers: upload objects, prepare and vote, commit or abort. Also serves recovery of a push
 //! whose router has died.
 
-use super::repairs::{UPLOAD_IDLE_TIMEOUT, drain_body, check_same_repository, source};
-use super::{AgentState, RpcErrorResponse, MAX_BODY_SIZE, MAX_PUSH_BODY_SIZE, body, parse_repository_id, acquire_permit};
+use super::repairs::{UPLOAD_IDLE_TIMEOUT, check_same_repository, drain_body, source};
+use super::{
+    AgentState, MAX_BODY_SIZE, MAX_PUSH_BODY_SIZE, RpcErrorResponse, acquire_permit, body,
+    parse_repository_id,
+};
 use crate::auth::VerifiedGrant;
 use crate::fencing::PushPurpose;
-use crate::{storage, operation, push};
-use trued_runtime::body::with_idle_timeout;
-use trued_model::grant::Action;
-use trued_model::id::RepositoryId;
-use trued_model::wire::push::{
-    FenceResponse, FenceRequest, FinishResponse, FinishRequest, IngestResponse, IngestRequest, PrepareRequest, Vote,
-};
-use trued_model::wire::{RpcError, RpcErrorCode, ResyncRequest};
+use crate::{operation, push, storage};
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, State};
@@ -20,6 +16,14 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use std::sync::Arc;
 use tokio_util::io::{ReaderStream, StreamReader};
+use trued_model::grant::Action;
+use trued_model::id::RepositoryId;
+use trued_model::wire::push::{
+    FenceRequest, FenceResponse, FinishRequest, FinishResponse, IngestRequest, IngestResponse,
+    PrepareRequest, Vote,
+};
+use trued_model::wire::{ResyncRequest, RpcError, RpcErrorCode};
+use trued_runtime::body::with_idle_timeout;
 
 pub(super) async fn begin(
     State(agent): State<Arc<AgentState>>,
@@ -49,9 +53,11 @@ pub(super) async fn pack(
     let blocks = with_idle_timeout(pack.into_data_stream(), UPLOAD_IDLE_TIMEOUT);
     let store = Arc::clone(&agent.store);
     Ok(operation::ndjson_stream(&agent.tasks, cancel, move |work| async move {
-        let _turn = permit;
+        let _permit = permit;
         let mut pack = StreamReader::new(blocks);
-        match storage::ingest(&store, id, &receiving.ingest, &receiving.request, &mut pack, &work).await {
+        match storage::ingest(&store, id, &receiving.ingest, &receiving.request, &mut pack, &work)
+            .await
+        {
             Ok((ingested, ready)) => {
                 receiving.ready(ingested);
                 Ok(ready)
@@ -75,7 +81,10 @@ pub(super) async fn staged_pack(
     agent.authorize(&headers, Action::Push, Some(id))?;
     let Some(objects) = agent.pushes.objects(id, &ingest)? else { return Ok(Body::empty()) };
     let pack = open_pack(&objects.join("pack")).await.map_err(|error| {
-        RpcError::new(RpcErrorCode::Failed, format!("cannot open the staged pack of push {ingest}: {error}"))
+        RpcError::new(
+            RpcErrorCode::Failed,
+            format!("cannot open the staged pack of push {ingest}: {error}"),
+        )
     })?;
     Ok(Body::from_stream(ReaderStream::with_capacity(pack, 128 * 1024)))
 }
@@ -132,7 +141,7 @@ pub(super) async fn fence(
     let (id, _, epoch) = authorize_with_epoch(&agent, &id, &headers, Action::RecoverPush)?;
     let request: FenceRequest = body(bytes, MAX_BODY_SIZE).await?;
     agent.epochs.fence_for_recovery(id, epoch, request.epoch).await?;
-    let _turn = acquire_permit(&agent.check_permits, "checks").await?;
+    let _permit = acquire_permit(&agent.check_permits, "checks").await?;
     let found = storage::checksum(&agent.store, id).await?;
     Ok(Json(FenceResponse { checksum: found.checksum, journal_version: found.journal_version }))
 }
@@ -151,11 +160,11 @@ pub(super) async fn resync_for_recovery(
         agent.epochs.fence_for_recovery(id, epoch, fence).await?;
     }
     let writer = agent.epochs.push(id, epoch, PushPurpose::Recover, &agent.tasks.token()).await?;
-    let permit = acquire_permit(&agent.transfer_permits, "copies").await?;
+    let permit = acquire_permit(&agent.transfer_permits, "transfers").await?;
     let store = Arc::clone(&agent.store);
     let guards = (store.inventory.mark_writing(id), writer, permit);
     Ok(operation::ndjson_stream(&agent.tasks, guards.1.cancel.clone(), move |work| async move {
-        let _held = guards;
+        let _guards = guards;
         storage::resync(&store, id, &source, &request, &work).await
     }))
 }
@@ -169,7 +178,10 @@ fn authorize_with_epoch(
     let id = parse_repository_id(id)?;
     let verified = agent.authorize(headers, action, Some(id))?;
     let epoch = verified.grant.epoch.ok_or_else(|| {
-        RpcError::new(RpcErrorCode::Forbidden, format!("a {action} grant must include the push epoch"))
+        RpcError::new(
+            RpcErrorCode::Forbidden,
+            format!("a {action} grant must include the push epoch"),
+        )
     })?;
     Ok((id, verified, epoch))
 }

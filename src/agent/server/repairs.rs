@@ -1,34 +1,41 @@
-//! Handlers for verify, resync, salvage, replicate and import. Each excludes other repairs of the
-//! repository and runs in a task that outlives the request.
+//! Handlers for verify, resync, salvage, replicate, import, scrub and repack. Each excludes other
+//! repairs of the repository and runs in a task that outlives the request.
+//!
+//! The quarantine and purge handlers take exclusive access to the repository, under an epoch that
+//! is persisted before any rename.
 
-use super::{AgentState, RpcErrorResponse, MAX_BODY_SIZE, MAX_IMPORT_BODY_SIZE, body, query, parse_repository_id, acquire_permit};
-use crate::auth::VerifiedGrant;
-use crate::storage;
-use crate::fencing::WriteGuard;
-use crate::inventory::Fingerprint;
-use crate::inventory::ActivityGuard;
-use crate::inventory::fingerprint::is_permanent;
-use crate::operation;
-use crate::store::SourceReplica;
-use trued_runtime::body::with_idle_timeout;
-use trued_model::fleet::ObjectFormat;
-use trued_model::grant::{Action, Grant};
-use trued_model::id::RepositoryId;
-use trued_model::wire::{
-    ChecksumRequest, ImportResponse, ImportRequest, PackResponse, RpcError, RpcErrorCode, ReplicateRequest,
-    ResyncRequest, SalvageRequest,
-};
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, Uri};
 use axum::response::Response;
 use serde::Deserialize;
-use std::io;
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio_util::io::StreamReader;
+use trued_model::fleet::ObjectFormat;
+use trued_model::grant::{Action, Grant};
+use trued_model::id::RepositoryId;
+use trued_model::wire::{
+    ChecksumRequest, ImportRequest, ImportResponse, PackResponse, PurgeRequest, QuarantinePage,
+    QuarantineRequest, QuarantineResponse, ReplicateRequest, ResyncRequest, RpcError, RpcErrorCode,
+    SalvageRequest,
+};
+use trued_runtime::body::with_idle_timeout;
+
+use super::{
+    AgentState, MAX_BODY_SIZE, MAX_IMPORT_BODY_SIZE, RpcErrorResponse, acquire_permit, body,
+    parse_repository_id, query,
+};
+use crate::auth::VerifiedGrant;
+use crate::fencing::WriteGuard;
+use crate::inventory::fingerprint::is_permanent;
+use crate::inventory::{ActivityGuard, Fingerprint};
+use crate::store::SourceReplica;
+use crate::{operation, storage};
 
 /// Idle timeout for a pack upload. It exceeds the time that the client waits for its slowest
 /// replica; otherwise one hung replica would make the others time out.
@@ -46,14 +53,15 @@ pub(super) async fn verify(
     let verified = agent.authorize(&headers, Action::Verify, Some(id))?;
     let request: ChecksumRequest = body(bytes, MAX_BODY_SIZE).await?;
     fence(&agent, id, &verified.grant, request.fence).await?;
-    let writer = agent.epochs.write_concurrent(id, verified.grant.epoch, &agent.tasks.token()).await?;
-    let permit = acquire_permit(&agent.transfer_permits, "copies").await?;
+    let writer =
+        agent.epochs.write_concurrent(id, verified.grant.epoch, &agent.tasks.token()).await?;
+    let permit = acquire_permit(&agent.transfer_permits, "transfers").await?;
     let (verify_mark, fingerprint) = begin_verification(&agent, id).await?;
     let store = Arc::clone(&agent.store);
     // Git failed while serving this replica, and refs and pack trailers may not reveal the cause.
     let deep = store.inventory.needs_full_check(id, trued_runtime::clock::now());
     Ok(operation::ndjson_stream(&agent.tasks, writer.cancel.clone(), move |work| async move {
-        let _held = (verify_mark, permit, writer);
+        let _guards = (verify_mark, permit, writer);
         let mut response = if deep {
             storage::scrub(&store, id, &work).await?
         } else {
@@ -78,7 +86,7 @@ pub(super) async fn resync(
     let guards = lock_exclusive(&agent, id, &verified.grant).await?;
     let store = Arc::clone(&agent.store);
     Ok(operation::ndjson_stream(&agent.tasks, guards.1.cancel.clone(), move |work| async move {
-        let _held = guards;
+        let _guards = guards;
         storage::resync(&store, id, &source, &request, &work).await
     }))
 }
@@ -105,7 +113,7 @@ pub(super) async fn salvage(
     let guards = lock_exclusive(&agent, id, &verified.grant).await?;
     let store = Arc::clone(&agent.store);
     Ok(operation::ndjson_stream(&agent.tasks, guards.1.cancel.clone(), move |work| async move {
-        let _held = guards;
+        let _guards = guards;
         storage::salvage(&store, &sources, &request, &work).await
     }))
 }
@@ -123,7 +131,7 @@ pub(super) async fn replicate(
     let guards = lock_exclusive(&agent, id, &verified.grant).await?;
     let store = Arc::clone(&agent.store);
     Ok(operation::ndjson_stream(&agent.tasks, guards.1.cancel.clone(), move |work| async move {
-        let _held = guards;
+        let _guards = guards;
         storage::replicate(&store, id, &source, &request, &work).await
     }))
 }
@@ -147,15 +155,17 @@ pub(super) async fn import_pack(
     let (guards, pack) = lock_or_drain(&agent, id, &verified.grant, pack).await?;
     let blocks = with_idle_timeout(pack.into_data_stream(), UPLOAD_IDLE_TIMEOUT);
     let store = Arc::clone(&agent.store);
-    let response = operation::run_detached(&agent.tasks, guards.1.cancel.clone(), move |work| async move {
-        let mut pack = StreamReader::new(blocks);
-        let response = storage::import_pack(&store, id, format.object_format, &mut pack, &work).await;
-        drop(guards);
-        if response.is_err() {
-            drain_body(&mut pack).await;
-        }
-        response
-    });
+    let response =
+        operation::run_detached(&agent.tasks, guards.1.cancel.clone(), move |work| async move {
+            let mut pack = StreamReader::new(blocks);
+            let response =
+                storage::import_pack(&store, id, format.object_format, &mut pack, &work).await;
+            drop(guards);
+            if response.is_err() {
+                drain_body(&mut pack).await;
+            }
+            response
+        });
     Ok(Json(response.await?))
 }
 
@@ -173,23 +183,28 @@ pub(super) async fn import_finish(
     let request: ImportRequest = body(bytes, MAX_IMPORT_BODY_SIZE).await?;
     check_same_repository(id, request.identity.repository)?;
     let store = Arc::clone(&agent.store);
-    let response = operation::run_detached(&agent.tasks, guards.1.cancel.clone(), move |_| async move {
-        let _held = guards;
-        storage::import_finish(&store, id, &request).await
-    });
+    let response =
+        operation::run_detached(&agent.tasks, guards.1.cancel.clone(), move |_| async move {
+            let _guards = guards;
+            storage::import_finish(&store, id, &request).await
+        });
     Ok(Json(response.await?))
 }
 
 /// Marks the start of a verification and returns the current fingerprint. An unreadable replica is
 /// reported as corrupt so that it gets rebuilt.
-pub(super) async fn begin_verification(agent: &AgentState, id: RepositoryId) -> Result<(ActivityGuard, Fingerprint), RpcError> {
+pub(super) async fn begin_verification(
+    agent: &AgentState,
+    id: RepositoryId,
+) -> Result<(ActivityGuard, Fingerprint), RpcError> {
     let inventory = Arc::clone(&agent.store.inventory);
     tokio::task::spawn_blocking(move || inventory.mark_verifying(id))
         .await
         .map_err(io::Error::other)
         .flatten()
         .map_err(|error| {
-            let code = if is_permanent(&error) { RpcErrorCode::Corrupt } else { RpcErrorCode::Failed };
+            let code =
+                if is_permanent(&error) { RpcErrorCode::Corrupt } else { RpcErrorCode::Failed };
             RpcError::new(code, format!("cannot inspect repository {id}: {error}"))
         })
 }
@@ -197,10 +212,15 @@ pub(super) async fn begin_verification(agent: &AgentState, id: RepositoryId) -> 
 /// The guards held by a writer, in drop order.
 pub(super) type WriterGuards = (ActivityGuard, WriteGuard, tokio::sync::OwnedSemaphorePermit);
 
-pub(super) async fn lock_exclusive(agent: &AgentState, id: RepositoryId, grant: &Grant) -> Result<WriterGuards, RpcError> {
+/// Acquires exclusive write access under the grant's epoch, then a transfer permit.
+pub(super) async fn lock_exclusive(
+    agent: &AgentState,
+    id: RepositoryId,
+    grant: &Grant,
+) -> Result<WriterGuards, RpcError> {
     // Take the write lock first: a higher epoch cancels the work whose permit it may need.
     let writer = agent.epochs.write(id, grant.epoch, &agent.tasks.token()).await?;
-    let permit = acquire_permit(&agent.transfer_permits, "copies").await?;
+    let permit = acquire_permit(&agent.transfer_permits, "transfers").await?;
     Ok((agent.store.inventory.mark_writing(id), writer, permit))
 }
 
@@ -215,7 +235,11 @@ async fn lock_or_drain(
     match lock_exclusive(agent, id, grant).await {
         Ok(guards) => Ok((guards, request_body)),
         Err(error) => {
-            drain_body(&mut StreamReader::new(with_idle_timeout(request_body.into_data_stream(), UPLOAD_IDLE_TIMEOUT))).await;
+            drain_body(&mut StreamReader::new(with_idle_timeout(
+                request_body.into_data_stream(),
+                UPLOAD_IDLE_TIMEOUT,
+            )))
+            .await;
             Err(error)
         }
     }
@@ -229,9 +253,13 @@ pub(super) async fn drain_body(rest: &mut (impl AsyncRead + Unpin)) {
 }
 
 /// Like [`lock_exclusive`], for work that runs concurrently with pushes.
-pub(super) async fn lock_concurrent(agent: &AgentState, id: RepositoryId, grant: &Grant) -> Result<WriterGuards, RpcError> {
+pub(super) async fn lock_concurrent(
+    agent: &AgentState,
+    id: RepositoryId,
+    grant: &Grant,
+) -> Result<WriterGuards, RpcError> {
     let writer = agent.epochs.write_concurrent(id, grant.epoch, &agent.tasks.token()).await?;
-    let permit = acquire_permit(&agent.transfer_permits, "copies").await?;
+    let permit = acquire_permit(&agent.transfer_permits, "transfers").await?;
     Ok((agent.store.inventory.mark_writing(id), writer, permit))
 }
 
@@ -266,16 +294,130 @@ pub(super) fn authorize_repair(
 /// Returns the source named in the grant. Peer addresses come only from grants.
 pub(super) fn source(verified: &VerifiedGrant) -> Result<SourceReplica, RpcError> {
     let endpoint = verified.grant.source.as_ref();
-    let endpoint = endpoint.ok_or_else(|| RpcError::new(RpcErrorCode::Forbidden, "the grant names no source"))?;
+    let endpoint = endpoint
+        .ok_or_else(|| RpcError::new(RpcErrorCode::Forbidden, "the grant names no source"))?;
     if endpoint.name == verified.grant.destination.name {
         return Err(RpcError::new(RpcErrorCode::BadRequest, "a replica cannot be its own source"));
     }
-    Ok(SourceReplica { name: endpoint.name.clone(), url: endpoint.url.clone(), grant: verified.text.clone() })
+    Ok(SourceReplica {
+        name: endpoint.name.clone(),
+        url: endpoint.url.clone(),
+        grant: verified.text.clone(),
+    })
 }
 
-pub(super) fn check_same_repository(path: RepositoryId, body: RepositoryId) -> Result<(), RpcError> {
+pub(super) fn check_same_repository(
+    path: RepositoryId,
+    body: RepositoryId,
+) -> Result<(), RpcError> {
     if path == body {
         return Ok(());
     }
-    Err(RpcError::new(RpcErrorCode::BadRequest, format!("the path names repository {path}, but the body names {body}")))
+    Err(RpcError::new(
+        RpcErrorCode::BadRequest,
+        format!("the path names repository {path}, but the body names {body}"),
+    ))
+}
+
+pub(super) async fn scrub(
+    State(agent): State<Arc<AgentState>>,
+    Path(id): Path<String>,
+    headers: HeaderMap,
+    bytes: Body,
+) -> Result<Response, RpcErrorResponse> {
+    let id = parse_repository_id(&id)?;
+    let verified = agent.authorize(&headers, Action::Verify, Some(id))?;
+    let request: ChecksumRequest = body(bytes, MAX_BODY_SIZE).await?;
+    fence(&agent, id, &verified.grant, request.fence).await?;
+    let writer =
+        agent.epochs.write_concurrent(id, verified.grant.epoch, &agent.tasks.token()).await?;
+    let permit = acquire_permit(&agent.transfer_permits, "transfers").await?;
+    let (verify_mark, fingerprint) = begin_verification(&agent, id).await?;
+    let store = Arc::clone(&agent.store);
+    Ok(operation::ndjson_stream(&agent.tasks, writer.cancel.clone(), move |work| async move {
+        let _guards = (verify_mark, permit, writer);
+        let mut response = storage::scrub(&store, id, &work).await?;
+        response.generation = store.accept(id, fingerprint).await;
+        Ok(response)
+    }))
+}
+
+pub(super) async fn repack(
+    State(agent): State<Arc<AgentState>>,
+    Path(id): Path<String>,
+    headers: HeaderMap,
+) -> Result<Response, RpcErrorResponse> {
+    let (id, verified) = authorize_repair(&agent, &id, &headers)?;
+    let guards = lock_concurrent(&agent, id, &verified.grant).await?;
+    let recorded = agent.epochs.recorded(id).await?;
+    // A fenced epoch is stale even if no later push has arrived.
+    storage::release_stale_pins(
+        &agent.store,
+        id,
+        recorded.repair,
+        recorded.pushed.max(recorded.push.saturating_add(1)),
+    );
+    let store = Arc::clone(&agent.store);
+    Ok(operation::ndjson_stream(&agent.tasks, guards.1.cancel.clone(), move |work| async move {
+        let _guards = guards;
+        storage::repack(&store, id, &work).await
+    }))
+}
+
+pub(super) async fn quarantine(
+    State(agent): State<Arc<AgentState>>,
+    Path(id): Path<String>,
+    headers: HeaderMap,
+    bytes: Body,
+) -> Result<Json<QuarantineResponse>, RpcErrorResponse> {
+    let (id, verified) = authorize_repair(&agent, &id, &headers)?;
+    let request: QuarantineRequest = body(bytes, MAX_BODY_SIZE).await?;
+    let guards = lock_exclusive(&agent, id, &verified.grant).await?;
+    let store = Arc::clone(&agent.store);
+    let result =
+        operation::run_detached(&agent.tasks, guards.1.cancel.clone(), move |_| async move {
+            let _guards = guards;
+            storage::quarantine(&store, id, &request).await
+        });
+    Ok(Json(result.await?))
+}
+
+pub(super) async fn purge(
+    State(agent): State<Arc<AgentState>>,
+    Path(id): Path<String>,
+    headers: HeaderMap,
+    bytes: Body,
+) -> Result<Response, RpcErrorResponse> {
+    let (id, verified) = authorize_repair(&agent, &id, &headers)?;
+    let request: PurgeRequest = body(bytes, MAX_BODY_SIZE).await?;
+    let guards = lock_exclusive(&agent, id, &verified.grant).await?;
+    let store = Arc::clone(&agent.store);
+    Ok(operation::ndjson_stream(&agent.tasks, guards.1.cancel.clone(), move |_| async move {
+        let _guards = guards;
+        storage::purge(&store, id, &request).await
+    }))
+}
+
+/// Pagination parameters for the quarantine list.
+#[derive(Debug, Deserialize)]
+#[serde(default)]
+pub(super) struct QuarantinePageQuery {
+    after: String,
+    limit: usize,
+}
+
+impl Default for QuarantinePageQuery {
+    fn default() -> Self {
+        Self { after: String::new(), limit: 1_000 }
+    }
+}
+
+pub(super) async fn list_quarantine(
+    State(agent): State<Arc<AgentState>>,
+    headers: HeaderMap,
+    uri: Uri,
+) -> Result<Json<QuarantinePage>, RpcErrorResponse> {
+    agent.authorize(&headers, Action::Observe, None)?;
+    let params: QuarantinePageQuery = query(&uri)?;
+    Ok(Json(storage::list_quarantined(&agent.store, params.after, params.limit).await?))
 }

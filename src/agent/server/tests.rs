@@ -2,24 +2,24 @@
 
 mod connections;
 mod contents;
+mod end_to_end;
 mod pushes;
 mod reads;
 mod roles;
-mod end_to_end;
 
-use super::super::testing::{credentials, grant, key, create_repository, component};
-use super::super::{AgentError, Listen, AgentOptions, InventoryScanSettings, operation, run};
+use super::super::testing::{component, create_repository, credentials, grant, key};
+use super::super::{AgentError, AgentOptions, InventoryScanSettings, Listen, operation, run};
 use super::*;
 use crate::layout::RootLayout;
-use trued_model::grant::{Endpoint, Grant, Role};
-use trued_model::wire::read::DEADLINE_HEADER;
-use trued_model::wire::{InventoryPage, TrustedComponents, OperationProgress, AgentStatus};
 use reqwest::Method;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
+use trued_model::grant::{Endpoint, Grant, Role};
+use trued_model::wire::read::DEADLINE_HEADER;
+use trued_model::wire::{AgentStatus, InventoryPage, OperationProgress, TrustedComponents};
 
 const ID: RepositoryId = RepositoryId(7);
 
@@ -33,7 +33,10 @@ struct TestAgent {
 fn options(root: &Path) -> AgentOptions {
     let any = Listen::At(SocketAddr::from(([127, 0, 0, 1], 0)));
     let mut options = AgentOptions::new(credentials("fleet", "alpha"), root, any);
-    options.sweep = InventoryScanSettings { min_period: Duration::from_millis(50), ..InventoryScanSettings::default() };
+    options.inventory_scan = InventoryScanSettings {
+        min_period: Duration::from_millis(50),
+        ..InventoryScanSettings::default()
+    };
     options
 }
 
@@ -43,7 +46,9 @@ async fn start(options: AgentOptions) -> TestAgent {
     let (ready, address) = oneshot::channel();
     let stopped = stop.clone();
     let task =
-        tokio::spawn(async move { run(options, stopped, |address| ready.send(address).unwrap()).await });
+        tokio::spawn(
+            async move { run(options, stopped, |address| ready.send(address).unwrap()).await },
+        );
     let url = format!("http://{}", address.await.expect("the agent should start"));
     TestAgent { url, stop, task }
 }
@@ -54,7 +59,13 @@ impl TestAgent {
         self.task.await.unwrap().unwrap();
     }
 
-    async fn request(&self, method: Method, path: &str, grant: &Grant, body: &str) -> reqwest::Response {
+    async fn request(
+        &self,
+        method: Method,
+        path: &str,
+        grant: &Grant,
+        body: &str,
+    ) -> reqwest::Response {
         reqwest::Client::new()
             .request(method, format!("{}{path}", self.url))
             .header(GRANT_HEADER, grant.sign(&key(&grant.component)))
@@ -120,10 +131,10 @@ async fn startup_errors_have_distinct_kinds() {
     let mut wrong = options(root.path());
     wrong.credentials = credentials("fleet", "beta");
     assert!(matches!(start_error(wrong).await, AgentError::WrongRoot { .. }));
-    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let mut at_taken = options(&root.path().join("new"));
-    at_taken.listen = Listen::At(taken.local_addr().unwrap());
-    assert!(matches!(start_error(at_taken).await, AgentError::PortInUse { .. }));
+    let occupied = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let mut conflicting_options = options(&root.path().join("new"));
+    conflicting_options.listen = Listen::At(occupied.local_addr().unwrap());
+    assert!(matches!(start_error(conflicting_options).await, AgentError::PortInUse { .. }));
     assert!(!root.path().join("new").exists(), "the root must not be created");
     let mut not_an_agent = options(root.path());
     not_an_agent.credentials.component.role = Role::Worker;
@@ -134,14 +145,17 @@ async fn startup_errors_have_distinct_kinds() {
 async fn trusted_keys_update_takes_effect_immediately() {
     let root = tempfile::tempdir().unwrap();
     let agent = start(options(root.path())).await;
-    let list = TrustedComponents { components: vec![component("controller", Role::Controller), component("new", Role::Router)] };
+    let list = TrustedComponents {
+        components: vec![component("controller", Role::Controller), component("new", Role::Router)],
+    };
     let configure = grant(Role::Controller, Action::Configure, None, "alpha");
     let body = serde_json::to_string(&list).unwrap();
     assert_eq!(agent.request(Method::PUT, "/v1/parts", &configure, &body).await.status(), 204);
     assert_eq!(agent.status().await.components_digest, list.digest());
     let worker = grant(Role::Worker, Action::Observe, None, "alpha");
     assert_eq!(agent.request(Method::GET, "/v1/status", &worker, "").await.status(), 403);
-    let new = Grant { component: "new".into(), ..grant(Role::Router, Action::Observe, None, "alpha") };
+    let new =
+        Grant { component: "new".into(), ..grant(Role::Router, Action::Observe, None, "alpha") };
     assert_eq!(agent.request(Method::GET, "/v1/status", &new, "").await.status(), 200);
     agent.stop().await;
 }
@@ -151,9 +165,19 @@ async fn rejects_non_canonical_repository_ids() {
     let root = tempfile::tempdir().unwrap();
     let agent = start(options(root.path())).await;
     let grant = grant(Role::Worker, Action::Read, Some(ID), "alpha");
-    for name in
-        ["..", "%2e%2e", "07", "+7", "7.git", "0", "-1", "7%00", "99999999999999999999", "7%2f..", "x"]
-    {
+    for name in [
+        "..",
+        "%2e%2e",
+        "07",
+        "+7",
+        "7.git",
+        "0",
+        "-1",
+        "7%00",
+        "99999999999999999999",
+        "7%2f..",
+        "x",
+    ] {
         let path = format!("/v1/repositories/{name}/references");
         let status = agent.request(Method::GET, &path, &grant, "").await.status();
         assert_eq!(status, 404, "{name}");
@@ -176,7 +200,12 @@ async fn inventory_detects_changes_while_serving() {
 }
 
 /// Runs the system git as a client of the agent.
-async fn git(agent: &TestAgent, grant: &Grant, arguments: &[&str], settings: &[&str]) -> std::process::Output {
+async fn git(
+    agent: &TestAgent,
+    grant: &Grant,
+    arguments: &[&str],
+    settings: &[&str],
+) -> std::process::Output {
     let mut command = Command::new("git");
     command.env("GIT_CONFIG_GLOBAL", "/dev/null").env("GIT_CONFIG_NOSYSTEM", "1");
     let header = format!("http.extraHeader={GRANT_HEADER}: {}", grant.sign(&key(&grant.component)));
@@ -199,16 +228,32 @@ async fn clones_with_every_protocol_version() {
         let name = format!("refs/heads/many-{number}");
         let git_dir = format!("--git-dir={}", layout.repository(ID).display());
         // Use distinct commits so that the request has a `want` for each.
-        let tree = Command::new("git").args([&git_dir, "rev-parse", "main^{tree}"]).output().unwrap().stdout;
+        let tree = Command::new("git")
+            .args([&git_dir, "rev-parse", "main^{tree}"])
+            .output()
+            .unwrap()
+            .stdout;
         let tree = String::from_utf8(tree).unwrap();
         let commit = Command::new("git")
-            .args(["-c", "user.name=n", "-c", "user.email=e@localhost", &git_dir, "commit-tree", tree.trim()])
+            .args([
+                "-c",
+                "user.name=n",
+                "-c",
+                "user.email=e@localhost",
+                &git_dir,
+                "commit-tree",
+                tree.trim(),
+            ])
             .args(["-m", &name])
             .output()
             .unwrap();
         let commit = String::from_utf8(commit.stdout).unwrap();
         assert!(
-            Command::new("git").args([&git_dir, "update-ref", &name, commit.trim()]).status().unwrap().success()
+            Command::new("git")
+                .args([&git_dir, "update-ref", &name, commit.trim()])
+                .status()
+                .unwrap()
+                .success()
         );
     }
     let agent = start(options(root.path())).await;
@@ -216,7 +261,8 @@ async fn clones_with_every_protocol_version() {
     for version in ["protocol.version=0", "protocol.version=1", "protocol.version=2"] {
         let to = root.path().join(version);
         let cloned =
-            git(&agent, &read, &["clone", "--mirror", "URL", to.to_str().unwrap()], &[version]).await;
+            git(&agent, &read, &["clone", "--mirror", "URL", to.to_str().unwrap()], &[version])
+                .await;
         assert!(cloned.status.success(), "{version}: {}", String::from_utf8_lossy(&cloned.stderr));
         let heads = std::fs::read_to_string(to.join("packed-refs")).unwrap();
         assert_eq!(heads.matches("refs/heads/").count(), 202, "{version}");
@@ -234,7 +280,8 @@ async fn destination_reads_from_source_with_repair_grant() {
     create_repository(&RootLayout::new(root.path()).repository(ID));
     let agent = start(options(root.path())).await;
     let source = Some(Endpoint { name: "alpha".into(), url: agent.url.clone() });
-    let repair_grant = Grant { source, epoch: Some(3), ..grant(Role::Worker, Action::Repair, Some(ID), "beta") };
+    let repair_grant =
+        Grant { source, epoch: Some(3), ..grant(Role::Worker, Action::Repair, Some(ID), "beta") };
     assert!(git(&agent, &repair_grant, &["ls-remote", "URL"], &[]).await.status.success());
     let without_source = Grant { source: None, ..repair_grant };
     assert!(!git(&agent, &without_source, &["ls-remote", "URL"], &[]).await.status.success());
@@ -255,7 +302,10 @@ async fn git_failure_returns_error_and_flags_replica() {
     let response = agent.request(Method::GET, path, &read, "").await;
     assert_eq!(response.status(), 500);
     let error: RpcError = response.json().await.unwrap();
-    assert!(error.code == RpcErrorCode::Corrupt && error.message.contains("packed-refs"), "{error}");
+    assert!(
+        error.code == RpcErrorCode::Corrupt && error.message.contains("packed-refs"),
+        "{error}"
+    );
     assert!(agent.inventory().await.entries[0].changed);
     let pushed = agent.request(Method::GET, &path.replace("upload", "receive"), &read, "").await;
     assert_eq!(pushed.status(), 400);
@@ -291,7 +341,10 @@ async fn rejects_stale_epoch_after_restart() {
     assert_eq!(response.status(), 409);
     assert_eq!(response.json::<RpcError>().await.unwrap().code, RpcErrorCode::StaleEpoch);
     let none = Grant { epoch: None, ..old };
-    assert_eq!(agent.request(Method::POST, path, &none, r#"{"reason":"test"}"#).await.status(), 403);
+    assert_eq!(
+        agent.request(Method::POST, path, &none, r#"{"reason":"test"}"#).await.status(),
+        403
+    );
     agent.stop().await;
 }
 
@@ -307,7 +360,8 @@ async fn rejects_expired_deadline() {
         ("900", 404, RpcErrorCode::NotFound),
     ] {
         let request = reqwest::Client::new().get(&refs).header(DEADLINE_HEADER, remaining);
-        let response = request.header(GRANT_HEADER, read.sign(&key(&read.component))).send().await.unwrap();
+        let response =
+            request.header(GRANT_HEADER, read.sign(&key(&read.component))).send().await.unwrap();
         assert_eq!(response.status(), status, "{remaining}");
         assert_eq!(response.json::<RpcError>().await.unwrap().code, code, "{remaining}");
     }
@@ -322,13 +376,21 @@ async fn http1_disconnect_cancels_operation() {
     let routes = Router::new().route(
         "/work",
         post(async move || {
-            operation::ndjson_stream::<u8, _, _>(&owner, CancellationToken::new(), move |work| async move {
-                sender.send("began").await.unwrap();
-                (work.progress)(OperationProgress { phase: "working".into(), bytes: 1, total: 2 });
-                work.cancel.cancelled().await;
-                sender.send("ended").await.unwrap();
-                Err(RpcError::new(RpcErrorCode::Cancelled, "the caller disconnected"))
-            })
+            operation::ndjson_stream::<u8, _, _>(
+                &owner,
+                CancellationToken::new(),
+                move |work| async move {
+                    sender.send("began").await.unwrap();
+                    (work.progress)(OperationProgress {
+                        phase: "working".into(),
+                        bytes: 1,
+                        total: 2,
+                    });
+                    work.cancel.cancelled().await;
+                    sender.send("ended").await.unwrap();
+                    Err(RpcError::new(RpcErrorCode::Cancelled, "the caller disconnected"))
+                },
+            )
         }),
     );
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -363,14 +425,32 @@ async fn stalled_reader_terminates_git() {
     let file = root.path().join("large");
     std::fs::write(&file, bytes).unwrap();
     let git_dir = format!("--git-dir={}", repository.display());
-    let blob = Command::new("git").args([&git_dir, "hash-object", "-w"]).arg(file).output().unwrap().stdout;
+    let blob = Command::new("git")
+        .args([&git_dir, "hash-object", "-w"])
+        .arg(file)
+        .output()
+        .unwrap()
+        .stdout;
     let blob = String::from_utf8(blob).unwrap();
     let blob = blob.trim();
-    let tagged = Command::new("git").args([&git_dir, "update-ref", "refs/tags/large", blob]).status().unwrap();
+    let tagged = Command::new("git")
+        .args([&git_dir, "update-ref", "refs/tags/large", blob])
+        .status()
+        .unwrap();
     assert!(tagged.success());
     // Store the blob uncompressed so that serving it only copies bytes.
     let packed = Command::new("git")
-        .args([&git_dir, "-c", "pack.compression=0", "repack", "-q", "-a", "-d", "-F", "--window=0"])
+        .args([
+            &git_dir,
+            "-c",
+            "pack.compression=0",
+            "repack",
+            "-q",
+            "-a",
+            "-d",
+            "-F",
+            "--window=0",
+        ])
         .status();
     assert!(packed.unwrap().success());
     let agent = start(options(root.path())).await;

@@ -6,17 +6,21 @@
 //! deleted, and a later repack recreates it.
 
 use super::{disk, packs};
-use trued_model::fleet::ObjectFormat;
-use trued_model::wire::{RpcError, RpcErrorCode};
 use std::fs;
 use std::path::Path;
+use trued_git::io_error::read_error;
+use trued_model::fleet::ObjectFormat;
+use trued_model::wire::{RpcError, RpcErrorCode};
 
 const GRAPH: &str = "objects/info/commit-graph";
 const SPLIT_GRAPH: &str = "objects/info/commit-graphs";
 
 /// Deletes derived files that fail their checksum and returns their paths, relative to
 /// `repository`. Blocks.
-pub(super) fn remove_corrupt(repository: &Path, format: ObjectFormat) -> Result<Vec<String>, RpcError> {
+pub(super) fn remove_corrupt(
+    repository: &Path,
+    format: ObjectFormat,
+) -> Result<Vec<String>, RpcError> {
     let entries = fs::read_dir(repository.join("objects/pack")).into_iter().flatten().flatten();
     let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
     let names = names.filter(|name| is_derived(name)).map(|name| format!("objects/pack/{name}"));
@@ -24,7 +28,8 @@ pub(super) fn remove_corrupt(repository: &Path, format: ObjectFormat) -> Result<
     for name in names.chain([GRAPH.to_owned()]) {
         let path = repository.join(&name);
         if path.is_file() && !packs::has_valid_checksum(&path, format)? {
-            fs::remove_file(&path).map_err(|error| disk::io_error("cannot delete", &path, &error))?;
+            fs::remove_file(&path)
+                .map_err(|error| disk::io_error("cannot delete", &path, &error))?;
             removed.push(name);
         }
     }
@@ -45,13 +50,16 @@ pub(super) fn remove_corrupt(repository: &Path, format: ObjectFormat) -> Result<
 }
 
 fn is_derived(name: &str) -> bool {
-    name == "multi-pack-index" || matches!(name.split_once('.'), Some((_, "bitmap" | "rev" | "mtimes")))
+    name == "multi-pack-index"
+        || matches!(name.split_once('.'), Some((_, "bitmap" | "rev" | "mtimes")))
 }
 
 /// The chain file has no checksum. It is valid if every line names a valid graph file.
 fn check_split_graph(directory: &Path, format: ObjectFormat) -> Result<(), RpcError> {
     let chain = fs::read_to_string(directory.join("commit-graph-chain"))
-        .map_err(|error| disk::read_error("cannot read the commit-graph chain", &error))?;
+        .map_err(|error| read_error("cannot read the commit-graph chain", &error))?;
     let mut hashes = chain.trim_end_matches('\n').split('\n');
-    hashes.try_for_each(|hash| packs::verify_checksum(&directory.join(format!("graph-{hash}.graph")), format))
+    hashes.try_for_each(|hash| {
+        packs::verify_checksum(&directory.join(format!("graph-{hash}.graph")), format)
+    })
 }

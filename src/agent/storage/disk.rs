@@ -1,10 +1,10 @@
 //! File system helpers: synced writes, sizes and classification of I/O errors.
 
-use crate::inventory::fingerprint::is_transient;
-use trued_model::wire::{RpcError, RpcErrorCode};
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::Path;
+use trued_git::io_error::is_transient;
+use trued_model::wire::{RpcError, RpcErrorCode};
 
 /// Runs blocking work on the blocking thread pool.
 pub(super) async fn blocking<T: Send + 'static>(
@@ -12,7 +12,10 @@ pub(super) async fn blocking<T: Send + 'static>(
 ) -> Result<T, RpcError> {
     match tokio::task::spawn_blocking(work).await {
         Ok(result) => result,
-        Err(join_error) => Err(RpcError::new(RpcErrorCode::Failed, format!("file operation aborted: {join_error}"))),
+        Err(join_error) => Err(RpcError::new(
+            RpcErrorCode::Failed,
+            format!("file operation aborted: {join_error}"),
+        )),
     }
 }
 
@@ -27,13 +30,6 @@ pub(super) fn io_error(operation: &str, path: &Path, error: &io::Error) -> RpcEr
         RpcErrorCode::Failed
     };
     RpcError::new(code, format!("{operation} {}: {error}", path.display()))
-}
-
-/// Maps a read error in a replica to corruption, or to `Busy` if it is transient, such as a lack of
-/// file descriptors or memory.
-pub(super) fn read_error(context: &str, error: &io::Error) -> RpcError {
-    let code = if is_transient(error) { RpcErrorCode::Busy } else { RpcErrorCode::Corrupt };
-    RpcError::new(code, format!("{context}: {error}"))
 }
 
 /// Syncs a directory so that its entries are durable.
@@ -65,7 +61,10 @@ pub(super) fn usage(path: &Path) -> i64 {
 }
 
 /// Visits a tree's files before their directory. Skips symlinks.
-fn walk(path: &Path, visit: &mut dyn FnMut(&Path, &fs::Metadata) -> io::Result<()>) -> io::Result<()> {
+fn walk(
+    path: &Path,
+    visit: &mut dyn FnMut(&Path, &fs::Metadata) -> io::Result<()>,
+) -> io::Result<()> {
     for entry in fs::read_dir(path)? {
         let entry = entry?;
         let kind = entry.file_type()?;
@@ -115,7 +114,10 @@ pub(super) fn create_directories(root: &Path, path: &Path) -> Result<(), RpcErro
 /// Syncs the ancestors of `path` up to `root`. An existing directory may be unsynced if its creator
 /// crashed or is still running.
 pub(super) fn sync_ancestors(root: &Path, path: &Path) -> Result<(), RpcError> {
-    path.ancestors().skip(1).take_while(|ancestor| ancestor.starts_with(root)).try_for_each(sync_directory)
+    path.ancestors()
+        .skip(1)
+        .take_while(|ancestor| ancestor.starts_with(root))
+        .try_for_each(sync_directory)
 }
 
 /// Renames a directory and syncs both parents. Fails with `AlreadyExists` instead of replacing the
@@ -143,7 +145,9 @@ pub(super) fn rename_no_replace(from: &Path, to: &Path) -> io::Result<()> {
 /// Removes a tree if it exists.
 pub(super) fn remove_tree(path: &Path) -> Result<(), RpcError> {
     match fs::remove_dir_all(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error("cannot remove", path, &error)),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(io_error("cannot remove", path, &error))
+        }
         _ => Ok(()),
     }
 }
@@ -152,6 +156,7 @@ pub(super) fn remove_tree(path: &Path) -> Result<(), RpcError> {
 mod tests {
     use super::*;
     use rustix::io::Errno;
+    use trued_git::io_error::read_error;
 
     #[test]
     fn transient_errors_are_not_corruption() {
@@ -159,7 +164,9 @@ mod tests {
         for transient in [Errno::MFILE, Errno::NFILE, Errno::NOMEM] {
             assert_eq!(code(transient.into()), RpcErrorCode::Busy, "{transient}");
         }
-        for permanent in [Errno::IO.into(), Errno::NOENT.into(), io::ErrorKind::UnexpectedEof.into()] {
+        for permanent in
+            [Errno::IO.into(), Errno::NOENT.into(), io::ErrorKind::UnexpectedEof.into()]
+        {
             assert_eq!(code(permanent), RpcErrorCode::Corrupt);
         }
     }

@@ -1,10 +1,19 @@
-//! The identity file next to each replica. Unknown keys are preserved on write.
+//! The identity file and removal marker next to each replica. Unknown keys in the identity file are
+//! preserved on write.
+//!
+//! A separate file stores the [`RemovalMarker`]. Only `trued inventory import` acts on it.
+
+use std::path::Path;
+
+use parking_lot::Mutex;
+use serde_json::{Map, Value};
+use trued_model::contents::RemovalMarker;
+use trued_model::id::RepositoryId;
+use trued_model::wire::{ReplicaIdentity, RpcError, RpcErrorCode};
 
 use super::disk;
 use crate::inventory::fingerprint::contents_if_readable;
-use trued_model::wire::{ReplicaIdentity, RpcError, RpcErrorCode};
-use serde_json::{Map, Value};
-use std::path::Path;
+use crate::store::ReplicaStore;
 
 /// Key of the optional checksum. Without it, a bit flip in `version` would look like a database
 /// rollback and block repairs.
@@ -12,7 +21,9 @@ const CRC_KEY: &str = "crc32";
 
 fn crc(identity: &ReplicaIdentity) -> u32 {
     let mut crc = flate2::Crc::new();
-    crc.update(format!("{} {} {}", identity.repository, identity.version, identity.name).as_bytes());
+    crc.update(
+        format!("{} {} {}", identity.repository, identity.version, identity.name).as_bytes(),
+    );
     crc.sum()
 }
 
@@ -32,7 +43,8 @@ pub(crate) fn read(path: &Path) -> Option<ReplicaIdentity> {
 /// Reads the file for callers that act on the result. A transient error is returned instead of
 /// being treated as a missing file.
 pub(super) fn try_read(path: &Path) -> Result<Option<ReplicaIdentity>, RpcError> {
-    let text = contents_if_readable(std::fs::read(path)).map_err(|error| disk::io_error("cannot read", path, &error))?;
+    let text = contents_if_readable(std::fs::read(path))
+        .map_err(|error| disk::io_error("cannot read", path, &error))?;
     Ok(text.and_then(|text| parse(&text)))
 }
 
@@ -46,7 +58,10 @@ pub(super) fn write(path: &Path, identity: &ReplicaIdentity) -> Result<(), RpcEr
     let found = std::fs::read(path).ok().and_then(|text| serde_json::from_slice(&text).ok());
     let mut fields: Map<String, Value> = found.unwrap_or_default();
     let encode_error = |error: &serde_json::Error| {
-        RpcError::new(RpcErrorCode::Failed, format!("cannot encode the replica's identity: {error}"))
+        RpcError::new(
+            RpcErrorCode::Failed,
+            format!("cannot encode the replica's identity: {error}"),
+        )
     };
     let new = serde_json::to_value(identity).map_err(|error| encode_error(&error))?;
     if let Value::Object(new) = new {
@@ -55,4 +70,48 @@ pub(super) fn write(path: &Path, identity: &ReplicaIdentity) -> Result<(), RpcEr
     fields.insert(CRC_KEY.to_owned(), crc(identity).into());
     let text = serde_json::to_vec_pretty(&fields).map_err(|error| encode_error(&error))?;
     disk::write_atomic(path, &text)
+}
+
+/// Makes comparing and replacing a marker atomic. Removals are rare, so one lock covers all
+/// repositories.
+static MARKER_LOCK: Mutex<()> = Mutex::new(());
+
+/// Returns the marker, or `None` if it is absent or corrupt.
+pub(crate) async fn read_removal_marker(
+    store: &ReplicaStore,
+    id: RepositoryId,
+) -> Result<Option<RemovalMarker>, RpcError> {
+    let path = store.layout.removal_marker(id);
+    disk::blocking(move || read_marker_file(&path)).await
+}
+
+/// Stores the marker durably, unless a newer one exists or the replica is gone.
+pub(crate) async fn write_removal_marker(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    marker: RemovalMarker,
+) -> Result<(), RpcError> {
+    let (path, replica) = (store.layout.removal_marker(id), store.layout.repository(id));
+    disk::blocking(move || {
+        let _guard = MARKER_LOCK.lock();
+        let exists = replica
+            .try_exists()
+            .map_err(|error| disk::io_error("cannot read", &replica, &error))?;
+        if !exists
+            || read_marker_file(&path)?.is_some_and(|stored| stored.changed_at > marker.changed_at)
+        {
+            return Ok(());
+        }
+        let json = serde_json::to_vec(&marker).map_err(|error| {
+            RpcError::new(RpcErrorCode::Failed, format!("cannot encode a removal marker: {error}"))
+        })?;
+        disk::write_atomic(&path, &json)
+    })
+    .await
+}
+
+fn read_marker_file(path: &Path) -> Result<Option<RemovalMarker>, RpcError> {
+    let json = contents_if_readable(std::fs::read(path))
+        .map_err(|error| disk::io_error("cannot read", path, &error))?;
+    Ok(json.and_then(|json| serde_json::from_slice(&json).ok()))
 }

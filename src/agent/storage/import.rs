@@ -4,24 +4,26 @@
 //! requirement is that everything reachable from a ref is present.
 
 use super::objects::{self, GitContext};
-use super::refs::RefSnapshot;
 use super::staging::StagingDir;
-use super::{disk, ref_writer, replica_dir, packs};
-use crate::git::RunningGit;
-use crate::store::{Reservation, ReplicaStore, OperationContext};
-use trued_runtime::clock;
-use trued_model::checksum::Checksum;
-use trued_model::fleet::ObjectFormat;
-use trued_model::grant::Receipt;
-use trued_model::id::RepositoryId;
-use trued_model::wire::{ImportResponse, ImportRequest, PackResponse, OperationProgress, RpcError, RpcErrorCode};
+use super::{disk, packs, ref_writer, replica_dir};
+use crate::store::{OperationContext, ReplicaStore, Reservation};
 use base64::Engine as _;
 use std::ffi::OsString;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_util::sync::CancellationToken;
+use trued_git::RunningGit;
+use trued_git::refs::RefSnapshot;
+use trued_model::checksum::Checksum;
+use trued_model::fleet::ObjectFormat;
+use trued_model::grant::Receipt;
+use trued_model::id::RepositoryId;
+use trued_model::wire::{
+    ImportRequest, ImportResponse, OperationProgress, PackResponse, RpcError, RpcErrorCode,
+};
+use trued_runtime::clock;
 
 /// Suffix of an import's staging directory.
-const KIND: &str = "import";
+const STAGING_SUFFIX: &str = "import";
 
 /// Streams a pack into staging.
 pub(super) async fn pack(
@@ -32,10 +34,13 @@ pub(super) async fn pack(
     work: &OperationContext,
 ) -> Result<PackResponse, RpcError> {
     if tokio::fs::symlink_metadata(store.layout.repository(id)).await.is_ok() {
-        return Err(RpcError::new(RpcErrorCode::Exists, format!("repository {id} already exists on this fileserver")));
+        return Err(RpcError::new(
+            RpcErrorCode::Exists,
+            format!("repository {id} already exists on this fileserver"),
+        ));
     }
-    let staging = StagingDir::begin(store, id, KIND, format).await?;
-    match index(store, &staging, pack, work).await {
+    let staging = StagingDir::begin(store, id, STAGING_SUFFIX, format).await?;
+    match index_pack(store, &staging, pack, work).await {
         Ok(bytes) => {
             let path = staging.path().to_path_buf();
             let objects = disk::blocking(move || packs::count_packed(&path)).await?;
@@ -51,7 +56,7 @@ pub(super) async fn pack(
 }
 
 /// Streams into `index-pack`, which hashes every object and writes the index.
-async fn index(
+async fn index_pack(
     store: &ReplicaStore,
     staging: &StagingDir,
     pack: impl AsyncRead + Send + Unpin,
@@ -63,23 +68,31 @@ async fn index(
         .command(Some(staging.path()), arguments)
         .spawn()
         .map_err(|error| objects::process_error(&error))?;
-    let fed = tokio::select! {
+    let feed_result = tokio::select! {
         biased;
         () = work.cancel.cancelled() => Err(super::peer::cancelled()),
-        fed = feed(store, &mut git, pack, work) => fed,
+        feed_result = feed(store, &mut git, pack, work) => feed_result,
     };
-    let (bytes, _room) = match fed {
-        Ok(fed) => fed,
-        Err(refusal) => {
+    let (bytes, _reservation) = match feed_result {
+        Ok(feed_result) => feed_result,
+        Err(failure) => {
             git.terminate().await;
-            return Err(refusal);
+            return Err(failure);
         }
     };
     (work.progress)(OperationProgress { phase: "indexing".to_owned(), bytes, total: bytes });
-    let output = git.finish(objects::GIT_TIMEOUT, &work.cancel).await.map_err(|error| objects::process_error(&error))?;
-    if output.ok() { Ok(bytes) } else { Err(objects::exit_error(RpcErrorCode::BadRequest, &output)) }
+    let output = git
+        .finish(objects::GIT_TIMEOUT, &work.cancel)
+        .await
+        .map_err(|error| objects::process_error(&error))?;
+    if output.ok() {
+        Ok(bytes)
+    } else {
+        Err(objects::exit_error(RpcErrorCode::BadRequest, &output))
+    }
 }
 
+/// Copies the pack to git's stdin. Returns its size and the space reserved for it.
 async fn feed(
     store: &ReplicaStore,
     git: &mut RunningGit,
@@ -118,16 +131,16 @@ pub(super) async fn finish(
     if request.identity.repository != id {
         return Err(bad_request("the request body and path name different repositories"));
     }
-    let references = decode_refs(request)?;
-    let checksum = references.checksum(&store.key, format);
+    let refs = decode_refs(request)?;
+    let checksum = refs.checksum(&store.key, format);
     if tokio::fs::symlink_metadata(store.layout.repository(id)).await.is_ok() {
         return confirm_existing(store, id, checksum).await;
     }
-    let staging = match StagingDir::resume(store, id, KIND) {
+    let staging = match StagingDir::resume(store, id, STAGING_SUFFIX) {
         Some(staging) => staging,
-        None => StagingDir::begin(store, id, KIND, format).await?,
+        None => StagingDir::begin(store, id, STAGING_SUFFIX, format).await?,
     };
-    build(store, &staging, &references, format).await?;
+    check_and_write_refs(store, &staging, &refs, format).await?;
     staging.publish(store, &request.identity).await?;
     store.record_write(id).await;
     build_response(store, id, checksum, false).await
@@ -136,38 +149,52 @@ pub(super) async fn finish(
 /// Decodes the request's ref list and checks it against the request's HEAD.
 fn decode_refs(request: &ImportRequest) -> Result<RefSnapshot, RpcError> {
     let text = base64::engine::general_purpose::STANDARD.decode(&request.refs);
-    let text = text.map_err(|error| bad_request(&format!("the ref list is not valid base64: {error}")))?;
-    let references = RefSnapshot::parse(&text, request.identity.object_format).map_err(|message| bad_request(&message))?;
-    if references.head == request.head {
-        Ok(references)
+    let text =
+        text.map_err(|error| bad_request(&format!("the ref list is not valid base64: {error}")))?;
+    let refs = RefSnapshot::parse(&text, request.identity.object_format)
+        .map_err(|error| bad_request(&error.to_string()))?;
+    if refs.head == request.head {
+        Ok(refs)
     } else {
         Err(bad_request("HEAD does not match the ref list"))
     }
 }
 
-async fn build(
+async fn check_and_write_refs(
     store: &ReplicaStore,
     staging: &StagingDir,
-    references: &RefSnapshot,
+    refs: &RefSnapshot,
     format: ObjectFormat,
 ) -> Result<(), RpcError> {
     // A disconnect does not cancel this. The next request would only have to redo the work.
     let cancel = CancellationToken::new();
-    let context = GitContext { git: &store.git, repository: staging.path(), lock: None, cancel: &cancel, on_progress: None };
-    let tips = references.tips();
+    let context = GitContext {
+        git: &store.git,
+        repository: staging.path(),
+        lock: None,
+        cancel: &cancel,
+        on_progress: None,
+    };
+    let tips = refs.tips();
     let missing = objects::missing(context, &tips).await?;
     if let Some(first) = missing.first() {
         return Err(bad_request(&format!("a ref points to object {first}, which was not sent")));
     }
     objects::check_connectivity(context, &tips).await.map_err(|error| match error.code {
-        RpcErrorCode::Corrupt => bad_request(&format!("the uploaded pack is incomplete: {}", error.message)),
+        RpcErrorCode::Corrupt => {
+            bad_request(&format!("the uploaded pack is incomplete: {}", error.message))
+        }
         _ => error,
     })?;
-    ref_writer::write_initial(context, references, format).await
+    ref_writer::write_initial(context, refs, format).await
 }
 
 /// Handles a repeated import: succeeds if the existing replica has the same content.
-async fn confirm_existing(store: &ReplicaStore, id: RepositoryId, expected: Checksum) -> Result<ImportResponse, RpcError> {
+async fn confirm_existing(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    expected: Checksum,
+) -> Result<ImportResponse, RpcError> {
     let replica = replica_dir::open(store, id).await?;
     let (path, format) = (replica.path, replica.format);
     let found = disk::blocking(move || RefSnapshot::read(&path, format)).await?;

@@ -4,20 +4,20 @@
 //! A pin is an in-memory lease. A restarted agent deletes nothing until transfers have had time to
 //! pin again. An unreleased pin ends early when a higher epoch shows that its holder is stale.
 
-use super::{disk, replica_dir, packs};
+use super::{disk, packs, replica_dir};
 use crate::store::ReplicaStore;
-use trued_runtime::clock;
-use trued_model::Millis;
-use trued_model::grant::{Action, Grant};
-use trued_model::id::RepositoryId;
-use trued_model::wire::{Manifest, RpcError, RpcErrorCode};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
+use trued_model::grant::{Action, Grant};
+use trued_model::id::RepositoryId;
+use trued_model::wire::{Manifest, RpcError, RpcErrorCode};
+use trued_model::{DurationMs, Timestamp};
+use trued_runtime::clock;
 
 /// Lifetime of a pin unless it is renewed.
-const PIN_TTL: Millis = 15 * 60 * 1000;
+const PIN_TTL: DurationMs = 15 * 60 * 1000;
 /// Maximum number of pins. Exceeds every transfer concurrency limit.
 const MAX_PINS: usize = 10_000;
 
@@ -46,13 +46,18 @@ impl From<&Grant> for PinOwner {
     }
 }
 
+/// A lease that prevents the deletion of a replica's object files.
 struct TransferPin {
     owner: PinOwner,
-    expires_at: Millis,
+    expires_at: Timestamp,
 }
 
 /// Lists and pins the files of an initial transfer.
-pub(super) async fn pin(store: &ReplicaStore, id: RepositoryId, owner: PinOwner) -> Result<Manifest, RpcError> {
+pub(super) async fn pin(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    owner: PinOwner,
+) -> Result<Manifest, RpcError> {
     let replica = replica_dir::open(store, id).await?;
     let now = clock::now();
     let pin = format!("{now:x}-{:x}", NEXT_PIN_ID.fetch_add(1, Ordering::Relaxed));
@@ -65,41 +70,54 @@ pub(super) async fn pin(store: &ReplicaStore, id: RepositoryId, owner: PinOwner)
     let path = replica.path.clone();
     let listed = disk::blocking(move || {
         if std::fs::symlink_metadata(path.join("objects/info/alternates")).is_ok() {
-            let message = "the replica borrows objects from another repository and cannot be copied";
+            let message =
+                "the replica borrows objects from another repository and cannot be copied";
             return Err(RpcError::new(RpcErrorCode::Corrupt, message));
         }
         packs::scan(&path)
     })
     .await;
     match listed {
-        Ok(objects) => {
-            Ok(Manifest { hold: pin, until: now + PIN_TTL, object_format: replica.format, files: objects.files })
-        }
+        Ok(objects) => Ok(Manifest {
+            hold: pin,
+            until: now + PIN_TTL,
+            object_format: replica.format,
+            files: objects.files,
+        }),
         Err(error) => {
-            pins().remove(&(replica.path, pin));
+            PINS.lock().remove(&(replica.path, pin));
             Err(error)
         }
     }
 }
 
-fn register(path: &std::path::Path, pin: &str, owner: PinOwner, now: Millis) -> Result<(), RpcError> {
-    let mut pins = pins();
+fn register(
+    path: &std::path::Path,
+    pin: &str,
+    owner: PinOwner,
+    now: Timestamp,
+) -> Result<(), RpcError> {
+    let mut pins = PINS.lock();
     pins.retain(|_, lease| lease.expires_at > now);
     if pins.len() >= MAX_PINS {
-        return Err(RpcError::new(RpcErrorCode::Busy, "too many concurrent transfers from this fileserver"));
+        return Err(RpcError::new(
+            RpcErrorCode::Busy,
+            "too many concurrent transfers from this fileserver",
+        ));
     }
-    pins.insert((path.to_path_buf(), pin.to_owned()), TransferPin { owner, expires_at: now + PIN_TTL });
+    pins.insert(
+        (path.to_path_buf(), pin.to_owned()),
+        TransferPin { owner, expires_at: now + PIN_TTL },
+    );
     Ok(())
 }
 
-fn pins() -> std::sync::MutexGuard<'static, BTreeMap<(PathBuf, String), TransferPin>> {
-    PINS.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Whether a transfer has pinned this replica. If so, none of its files may be deleted.
-pub(super) fn is_pinned(store: &ReplicaStore, id: RepositoryId, now: Millis) -> bool {
+pub(super) fn is_pinned(store: &ReplicaStore, id: RepositoryId, now: Timestamp) -> bool {
     let path = store.layout.repository(id);
-    pins().iter().any(|((pinned_path, _), lease)| *pinned_path == path && lease.expires_at > now)
+    PINS.lock()
+        .iter()
+        .any(|((pinned_path, _), lease)| *pinned_path == path && lease.expires_at > now)
 }
 
 /// Opens an object file. This indicates an active transfer, so it also renews the repository's
@@ -109,8 +127,12 @@ pub(super) async fn open_file(
     id: RepositoryId,
     path: &str,
 ) -> Result<(tokio::fs::File, u64), RpcError> {
-    let not_found =
-        || RpcError::new(RpcErrorCode::NotFound, format!("repository {id} has no object file {path:?}"));
+    let not_found = || {
+        RpcError::new(
+            RpcErrorCode::NotFound,
+            format!("repository {id} has no object file {path:?}"),
+        )
+    };
     if !packs::is_object_path(path) {
         return Err(not_found());
     }
@@ -122,15 +144,16 @@ pub(super) async fn open_file(
         return Err(not_found());
     }
     let file = tokio::fs::File::open(&full).await.map_err(|_| not_found())?;
-    let size = file.metadata().await.map_err(|error| disk::io_error("cannot read", &full, &error))?.len();
+    let size =
+        file.metadata().await.map_err(|error| disk::io_error("cannot read", &full, &error))?.len();
     Ok((file, size))
 }
 
 /// Extends a repository's unexpired pins. Returns the new expiry time, or `None` if there are none.
-pub(super) fn renew(store: &ReplicaStore, id: RepositoryId, now: Millis) -> Option<Millis> {
+pub(super) fn renew(store: &ReplicaStore, id: RepositoryId, now: Timestamp) -> Option<Timestamp> {
     let (repository, end) = (store.layout.repository(id), now + PIN_TTL);
     let mut renewed = None;
-    for ((pinned_path, _), lease) in pins().iter_mut() {
+    for ((pinned_path, _), lease) in PINS.lock().iter_mut() {
         if *pinned_path == repository && lease.expires_at > now {
             lease.expires_at = end;
             renewed = Some(end);
@@ -142,7 +165,7 @@ pub(super) fn renew(store: &ReplicaStore, id: RepositoryId, now: Millis) -> Opti
 /// Releases a pin.
 pub(super) fn release(store: &ReplicaStore, id: RepositoryId, pin: &str) -> Result<(), RpcError> {
     let key = (store.layout.repository(id), pin.to_owned());
-    match pins().remove(&key) {
+    match PINS.lock().remove(&key) {
         Some(_) => Ok(()),
         None => Err(RpcError::new(RpcErrorCode::NotFound, format!("pin {pin:?} does not exist"))),
     }
@@ -156,5 +179,6 @@ pub(super) fn release_stale(store: &ReplicaStore, id: RepositoryId, repair: i64,
         PinOwner::Recovery(epoch) => epoch < push,
         PinOwner::Reader => false,
     };
-    pins().retain(|(pinned_path, _), lease| *pinned_path != repository || !is_stale(lease.owner));
+    PINS.lock()
+        .retain(|(pinned_path, _), lease| *pinned_path != repository || !is_stale(lease.owner));
 }

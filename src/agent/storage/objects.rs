@@ -2,15 +2,15 @@
 
 use super::peer::PeerClient;
 use super::{disk, packs};
-use crate::git::{Git, GitCommand, GitError, GitOutput};
-use trued_model::fleet::ObjectFormat;
-use trued_model::id::RepositoryId;
-use trued_model::wire::{RpcError, RpcErrorCode};
 use std::ffi::OsString;
 use std::path::Path;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_util::sync::CancellationToken;
+use trued_git::{Git, GitCommand, GitError, GitOutput};
+use trued_model::fleet::ObjectFormat;
+use trued_model::id::RepositoryId;
+use trued_model::wire::{RpcError, RpcErrorCode};
 
 /// Upper limit for one git command; callers cancel stalled work earlier. On the largest
 /// repositories, checking two million refs or writing a commit-graph takes hours.
@@ -52,7 +52,12 @@ impl GitContext<'_> {
         if output.ok() { Ok(()) } else { Err(exit_error(code, &output)) }
     }
 
-    async fn run(&self, arguments: Vec<OsString>, input: &[u8], max_output: usize) -> Result<GitOutput, RpcError> {
+    async fn run(
+        &self,
+        arguments: Vec<OsString>,
+        input: &[u8],
+        max_output: usize,
+    ) -> Result<GitOutput, RpcError> {
         let mut command = self.git.command(Some(self.repository), arguments);
         if let Some(lock) = self.lock {
             command = command.inherit_lock(lock.to_path_buf());
@@ -60,10 +65,18 @@ impl GitContext<'_> {
         self.run_command(command, input, max_output).await
     }
 
-    async fn run_command(&self, command: GitCommand, input: &[u8], max_output: usize) -> Result<GitOutput, RpcError> {
+    async fn run_command(
+        &self,
+        command: GitCommand,
+        input: &[u8],
+        max_output: usize,
+    ) -> Result<GitOutput, RpcError> {
         let git = command.spawn().map_err(|error| process_error(&error))?;
         let result = match self.on_progress {
-            Some(on_progress) => git.finish_with_progress(input, max_output, GIT_TIMEOUT, self.cancel, on_progress).await,
+            Some(on_progress) => {
+                git.finish_with_progress(input, max_output, GIT_TIMEOUT, self.cancel, on_progress)
+                    .await
+            }
             None => git.communicate(input, max_output, GIT_TIMEOUT, self.cancel).await,
         };
         result.map_err(|error| process_error(&error))
@@ -90,17 +103,23 @@ pub(super) fn process_error(error: &GitError) -> RpcError {
         GitError::Cancelled => RpcErrorCode::Cancelled,
         _ => RpcErrorCode::Failed,
     };
-    let source = std::error::Error::source(error).map(|source| format!(": {source}")).unwrap_or_default();
+    let source =
+        std::error::Error::source(error).map(|source| format!(": {source}")).unwrap_or_default();
     RpcError::new(code, format!("{error}{source}"))
 }
 
 /// Returns the objects that do not exist. Uses one process and does not read object contents.
-pub(super) async fn missing(context: GitContext<'_>, oids: &[String]) -> Result<Vec<String>, RpcError> {
+pub(super) async fn missing(
+    context: GitContext<'_>,
+    oids: &[String],
+) -> Result<Vec<String>, RpcError> {
     if oids.is_empty() {
         return Ok(Vec::new());
     }
     let max_output = oids.iter().map(|oid| oid.len() + 16).sum();
-    let output = context.output(&["cat-file", "--batch-check=%(objectname)"], lines(oids).as_bytes(), max_output).await?;
+    let output = context
+        .output(&["cat-file", "--batch-check=%(objectname)"], lines(oids).as_bytes(), max_output)
+        .await?;
     if !output.ok() {
         return Err(exit_error(RpcErrorCode::Corrupt, &output));
     }
@@ -110,15 +129,23 @@ pub(super) async fn missing(context: GitContext<'_>, oids: &[String]) -> Result<
 }
 
 /// Checks that every object reachable from `tips` exists.
-pub(super) async fn check_connectivity(context: GitContext<'_>, tips: &[String]) -> Result<(), RpcError> {
+pub(super) async fn check_connectivity(
+    context: GitContext<'_>,
+    tips: &[String],
+) -> Result<(), RpcError> {
     // A commit-graph could hide missing commits.
     let arguments = ["-c", "core.commitGraph=false", "rev-list", "--objects", "--stdin", "--quiet"];
-    let output = context.run(arguments.map(OsString::from).to_vec(), lines(tips).as_bytes(), 1 << 20).await?;
+    let output = context
+        .run(arguments.map(OsString::from).to_vec(), lines(tips).as_bytes(), 1 << 20)
+        .await?;
     if output.ok() { Ok(()) } else { Err(exit_error(RpcErrorCode::Corrupt, &output)) }
 }
 
 /// Verifies the checksum of every pack, index and loose object, and deletes corrupt derived files.
-pub(super) async fn verify_files(context: GitContext<'_>, format: ObjectFormat) -> Result<(), RpcError> {
+pub(super) async fn verify_files(
+    context: GitContext<'_>,
+    format: ObjectFormat,
+) -> Result<(), RpcError> {
     let path = context.repository.to_path_buf();
     let objects = disk::blocking(move || packs::verify_pack_files(&path, format)).await?;
     let loose: Vec<String> = objects.loose_paths().cloned().collect();
@@ -134,7 +161,11 @@ async fn verify_loose(context: GitContext<'_>, files: &[String]) -> Result<(), R
     let oids: Vec<String> =
         files.iter().map(|file| file.trim_start_matches("objects/").replacen('/', "", 1)).collect();
     let arguments = ["cat-file", "--batch", "--buffer"].map(OsString::from).to_vec();
-    let mut git = context.git.command(Some(context.repository), arguments).spawn().map_err(|error| process_error(&error))?;
+    let mut git = context
+        .git
+        .command(Some(context.repository), arguments)
+        .spawn()
+        .map_err(|error| process_error(&error))?;
     let (stdin, stdout) = (git.stdin.take(), git.stdout.take());
     let text = lines(&oids);
     let feed = async {
@@ -153,8 +184,13 @@ async fn verify_loose(context: GitContext<'_>, files: &[String]) -> Result<(), R
         _ = async { tokio::join!(feed, drain) } => {}
         () = context.cancel.cancelled() => {}
     }
-    let output = git.finish(GIT_TIMEOUT, context.cancel).await.map_err(|error| process_error(&error))?;
-    if output.ok() && output.stderr.is_empty() { Ok(()) } else { Err(exit_error(RpcErrorCode::Corrupt, &output)) }
+    let output =
+        git.finish(GIT_TIMEOUT, context.cancel).await.map_err(|error| process_error(&error))?;
+    if output.ok() && output.stderr.is_empty() {
+        Ok(())
+    } else {
+        Err(exit_error(RpcErrorCode::Corrupt, &output))
+    }
 }
 
 /// Fetches objects and their history from a peer without changing any ref.
@@ -238,7 +274,10 @@ mod tests {
     fn remote_disk_full_is_a_source_failure() {
         // Messages from git 2.47, which pads remote lines with spaces.
         let full = "fatal: unable to write loose object file: No space left on device";
-        assert_eq!(error_code(&format!("{full}\nfatal: unpack-objects failed\n")), RpcErrorCode::DiskFull);
+        assert_eq!(
+            error_code(&format!("{full}\nfatal: unpack-objects failed\n")),
+            RpcErrorCode::DiskFull
+        );
         assert_eq!(error_code(&format!("remote: {full}        \n")), RpcErrorCode::SourceFailed);
     }
 
@@ -247,9 +286,18 @@ mod tests {
         let out_of_memory = "fatal: Out of memory, malloc failed\n";
         let aborted = "remote: aborting due to possible repository corruption on the remote side.\n\
                           fatal: protocol error: bad pack header\n";
-        assert_eq!(error_code(&format!("remote: {out_of_memory}{aborted}")), RpcErrorCode::SourceFailed);
-        assert_eq!(error_code("fatal: remote error: Too many open files\n"), RpcErrorCode::SourceFailed);
-        assert_eq!(error_code(&format!("remote: Counting objects: 3\r{out_of_memory}")), RpcErrorCode::Failed);
+        assert_eq!(
+            error_code(&format!("remote: {out_of_memory}{aborted}")),
+            RpcErrorCode::SourceFailed
+        );
+        assert_eq!(
+            error_code("fatal: remote error: Too many open files\n"),
+            RpcErrorCode::SourceFailed
+        );
+        assert_eq!(
+            error_code(&format!("remote: Counting objects: 3\r{out_of_memory}")),
+            RpcErrorCode::Failed
+        );
         assert_eq!(
             error_code("fatal: bad object 12ab\n"),
             RpcErrorCode::SourceFailed,

@@ -5,15 +5,15 @@
 //! a marker is ignored; one without a marker is corruption.
 
 use super::disk;
-use trued_model::wire::RpcError;
-use trued_runtime::shutdown::failpoint;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
+use trued_model::wire::RpcError;
+use trued_runtime::shutdown::failpoint;
 
-/// Directory for new packs. Git does not search it, and leftovers are removed with git's temporary
-/// files.
+/// Directory for new packs. Git does not search it, and abandoned files in it are removed with
+/// git's temporary files.
 pub(super) const REPACK_TMP_DIR: &str = "objects/tmp_repack";
 /// Extension of the marker for a pack that is being installed or deleted.
 const MOVING: &str = "moving";
@@ -24,7 +24,7 @@ const DELETION_ORDER: &[&str] = &["idx", "bitmap", "rev", "mtimes", "keep", "pac
 
 /// Installs packs whose files are already synced, indexes last, and syncs the directory.
 pub(super) fn install(from: &Path, to: &Path) -> Result<(), RpcError> {
-    let mut files = names(from)?;
+    let mut files = list_names(from)?;
     // Git discovers packs by their indexes, so move those last.
     files.sort_by_key(|name| match name.rsplit_once('.') {
         Some((_, "pack")) => 0,
@@ -32,11 +32,11 @@ pub(super) fn install(from: &Path, to: &Path) -> Result<(), RpcError> {
         _ => 1,
     });
     let packs = stems_with_extension(&files, "pack");
-    mark(to, &packs, MOVING)?;
+    create_markers(to, &packs, MOVING)?;
     // The same pack may already exist. If it was a cruft pack, its timestamps no longer apply. If
     // it was marked as replaced, it is needed again.
     for extension in ["mtimes", REPLACED] {
-        remove(to, &packs, extension)?;
+        remove_with_extension(to, &packs, extension)?;
     }
     for name in &files {
         let target = to.join(name);
@@ -47,45 +47,46 @@ pub(super) fn install(from: &Path, to: &Path) -> Result<(), RpcError> {
         }
         failpoint("packs.coming");
     }
-    remove(to, &packs, MOVING)?;
+    remove_with_extension(to, &packs, MOVING)?;
     disk::sync_directory(to)
 }
 
 /// Deletes packs that are no longer read or needed.
 pub(super) fn delete(directory: &Path, packs: &BTreeSet<String>) -> Result<(), RpcError> {
-    mark(directory, packs, MOVING)?;
+    create_markers(directory, packs, MOVING)?;
     disk::sync_directory(directory)?;
     for extension in DELETION_ORDER {
-        remove(directory, packs, extension)?;
+        remove_with_extension(directory, packs, extension)?;
         failpoint("packs.going");
     }
     disk::sync_directory(directory)?;
-    remove(directory, packs, MOVING)
+    remove_with_extension(directory, packs, MOVING)
 }
 
 /// Cleans up after a crash: unmarks complete packs and deletes incomplete ones. Requires exclusive
 /// access, because a pack that a push is installing looks the same.
 pub(super) fn clean_up(directory: &Path) -> Result<(), RpcError> {
-    let names = names(directory)?;
+    let names = list_names(directory)?;
     delete(directory, &incomplete(&names))?;
-    remove(directory, &stems_with_extension(&names, MOVING), MOVING)
+    remove_with_extension(directory, &stems_with_extension(&names, MOVING), MOVING)
 }
 
 /// Marks packs as replaced by newer ones.
 pub(super) fn mark_replaced(directory: &Path, packs: &BTreeSet<String>) -> Result<(), RpcError> {
-    mark(directory, packs, REPLACED)?;
+    create_markers(directory, packs, REPLACED)?;
     disk::sync_directory(directory)
 }
 
 /// Returns the packs marked as replaced.
 pub(super) fn replaced(directory: &Path) -> Result<BTreeSet<String>, RpcError> {
-    Ok(stems_with_extension(&names(directory)?, REPLACED))
+    Ok(stems_with_extension(&list_names(directory)?, REPLACED))
 }
 
 /// Returns the incomplete packs that have a marker, which are not part of the replica. `names` is
 /// the sorted directory listing.
 pub(super) fn incomplete(names: &[String]) -> BTreeSet<String> {
-    let exists = |stem: &str, extension: &str| names.binary_search(&format!("{stem}.{extension}")).is_ok();
+    let exists =
+        |stem: &str, extension: &str| names.binary_search(&format!("{stem}.{extension}")).is_ok();
     let moving = stems_with_extension(names, MOVING).into_iter();
     moving.filter(|stem| !exists(stem, "pack") || !exists(stem, "idx")).collect()
 }
@@ -96,7 +97,7 @@ fn stems_with_extension(names: &[String], extension: &str) -> BTreeSet<String> {
     split.filter(|(_, found)| *found == extension).map(|(stem, _)| stem.to_owned()).collect()
 }
 
-fn mark(directory: &Path, packs: &BTreeSet<String>, mark: &str) -> Result<(), RpcError> {
+fn create_markers(directory: &Path, packs: &BTreeSet<String>, mark: &str) -> Result<(), RpcError> {
     for stem in packs {
         let path = directory.join(format!("{stem}.{mark}"));
         File::create(&path).map_err(|error| disk::io_error("cannot create", &path, &error))?;
@@ -104,7 +105,11 @@ fn mark(directory: &Path, packs: &BTreeSet<String>, mark: &str) -> Result<(), Rp
     Ok(())
 }
 
-fn remove(directory: &Path, packs: &BTreeSet<String>, extension: &str) -> Result<(), RpcError> {
+fn remove_with_extension(
+    directory: &Path,
+    packs: &BTreeSet<String>,
+    extension: &str,
+) -> Result<(), RpcError> {
     for stem in packs {
         let path = directory.join(format!("{stem}.{extension}"));
         match fs::remove_file(&path) {
@@ -118,7 +123,7 @@ fn remove(directory: &Path, packs: &BTreeSet<String>, extension: &str) -> Result
 }
 
 /// Lists a directory in sorted order.
-fn names(directory: &Path) -> Result<Vec<String>, RpcError> {
+fn list_names(directory: &Path) -> Result<Vec<String>, RpcError> {
     let entries = fs::read_dir(directory);
     let entries = entries.map_err(|error| disk::io_error("cannot list", directory, &error))?;
     let mut names: Vec<String> =
@@ -142,17 +147,21 @@ mod tests {
         let pack_count = || packs::scan(temp.path()).unwrap().packs.len();
         for (present, lost) in [("pack", "idx"), ("idx", "pack")] {
             fs::write(file(present), "").unwrap();
-            assert_eq!(pack_count(), 1, "a pack without its {lost} must be listed so that checks detect it");
+            assert_eq!(
+                pack_count(),
+                1,
+                "a pack without its {lost} must be listed so that checks detect it"
+            );
             fs::write(file(MOVING), "").unwrap();
             assert_eq!(pack_count(), 0);
             fs::write(file(lost), "").unwrap();
             assert_eq!(pack_count(), 1, "the pack is complete");
             clean_up(&directory).unwrap();
-            assert_eq!(names(&directory).unwrap().len(), 2, "a complete pack must be kept");
+            assert_eq!(list_names(&directory).unwrap().len(), 2, "a complete pack must be kept");
             fs::write(file(MOVING), "").unwrap();
             fs::remove_file(file(lost)).unwrap();
             clean_up(&directory).unwrap();
-            assert_eq!(names(&directory).unwrap().len(), 0);
+            assert_eq!(list_names(&directory).unwrap().len(), 0);
         }
     }
 

@@ -5,12 +5,13 @@
 //! byte against the trailer and is used after a transfer.
 
 use super::{derived, disk, pack_moves};
-use trued_model::fleet::ObjectFormat;
-use trued_model::wire::{ManifestFile, RpcError, RpcErrorCode};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::Path;
+use trued_git::io_error::read_error;
+use trued_model::fleet::ObjectFormat;
+use trued_model::wire::{ManifestFile, RpcError, RpcErrorCode};
 
 /// Extensions of the files that belong to a pack and are transferred with it.
 const PACK_EXTENSIONS: &[&str] = &["pack", "idx", "rev", "bitmap", "mtimes"];
@@ -44,9 +45,9 @@ impl ObjectListing {
 /// transfer.
 pub(super) fn is_object_path(path: &str) -> bool {
     if let Some(name) = path.strip_prefix("objects/pack/") {
-        return name
-            .split_once('.')
-            .is_some_and(|(stem, extension)| PACK_EXTENSIONS.contains(&extension) && is_pack_name(stem));
+        return name.split_once('.').is_some_and(|(stem, extension)| {
+            PACK_EXTENSIONS.contains(&extension) && is_pack_name(stem)
+        });
     }
     let rest = path.strip_prefix("objects/").and_then(|rest| rest.split_once('/'));
     rest.is_some_and(|(prefix, suffix)| {
@@ -67,7 +68,7 @@ pub(super) fn scan(repository: &Path) -> Result<ObjectListing, RpcError> {
     let mut objects = ObjectListing::default();
     let root = repository.join("objects");
     let mut fanout_dirs = Vec::new();
-    for name in names(&root)? {
+    for name in list_names(&root)? {
         if name == "pack" {
             scan_directory(repository, "objects/pack", &mut objects)?;
         } else if name.len() == 2 && is_hex(&name) {
@@ -78,19 +79,24 @@ pub(super) fn scan(repository: &Path) -> Result<ObjectListing, RpcError> {
     for fanout_dir in fanout_dirs {
         scan_directory(repository, &fanout_dir, &mut objects)?;
     }
-    objects.indexed = has_commit_graph(&root) && objects.files.iter().any(|file| file.path.ends_with(".bitmap"));
+    objects.indexed =
+        has_commit_graph(&root) && objects.files.iter().any(|file| file.path.ends_with(".bitmap"));
     Ok(objects)
 }
 
 /// Whether a single or split commit-graph exists.
 pub(super) fn has_commit_graph(objects: &Path) -> bool {
-    ["info/commit-graph", "info/commit-graphs/commit-graph-chain"]
-        .iter()
-        .any(|name| fs::symlink_metadata(objects.join(name)).is_ok_and(|metadata| metadata.is_file()))
+    ["info/commit-graph", "info/commit-graphs/commit-graph-chain"].iter().any(|name| {
+        fs::symlink_metadata(objects.join(name)).is_ok_and(|metadata| metadata.is_file())
+    })
 }
 
-fn scan_directory(repository: &Path, directory: &str, into: &mut ObjectListing) -> Result<(), RpcError> {
-    let mut files = names(&repository.join(directory))?;
+fn scan_directory(
+    repository: &Path,
+    directory: &str,
+    into: &mut ObjectListing,
+) -> Result<(), RpcError> {
+    let mut files = list_names(&repository.join(directory))?;
     files.sort();
     let incomplete = pack_moves::incomplete(&files);
     for name in files {
@@ -99,9 +105,10 @@ fn scan_directory(repository: &Path, directory: &str, into: &mut ObjectListing) 
         }
         let path = format!("{directory}/{name}");
         if !is_object_path(&path) {
-            let is_misnamed_pack = Path::new(&name).extension().is_some_and(|extension| extension == "pack");
+            let is_misnamed_pack =
+                Path::new(&name).extension().is_some_and(|extension| extension == "pack");
             if is_misnamed_pack {
-                return Err(corrupt(format!("{path} is not a valid pack name")));
+                return Err(corrupt_error(format!("{path} is not a valid pack name")));
             }
             continue;
         }
@@ -109,25 +116,26 @@ fn scan_directory(repository: &Path, directory: &str, into: &mut ObjectListing) 
         let metadata = match fs::symlink_metadata(&full) {
             Ok(metadata) => metadata,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
-            Err(error) => return Err(disk::read_error(&format!("cannot inspect {path}"), &error)),
+            Err(error) => return Err(read_error(&format!("cannot inspect {path}"), &error)),
         };
         if !metadata.is_file() {
-            return Err(corrupt(format!("{path} is not a regular file")));
+            return Err(corrupt_error(format!("{path} is not a regular file")));
         }
         match path.strip_prefix("objects/pack/").and_then(|name| name.split_once('.')) {
             Some((stem, "pack" | "idx")) => drop(into.packs.insert(stem.to_owned())),
             Some(_) => {}
             None => into.loose += 1,
         }
-        into.files.push(ManifestFile { path, bytes: i64::try_from(metadata.len()).unwrap_or(i64::MAX) });
+        into.files
+            .push(ManifestFile { path, bytes: i64::try_from(metadata.len()).unwrap_or(i64::MAX) });
     }
     Ok(())
 }
 
-fn names(directory: &Path) -> Result<Vec<String>, RpcError> {
+fn list_names(directory: &Path) -> Result<Vec<String>, RpcError> {
     let entries = fs::read_dir(directory);
-    let entries =
-        entries.map_err(|error| disk::read_error(&format!("cannot list {}", directory.display()), &error))?;
+    let entries = entries
+        .map_err(|error| read_error(&format!("cannot list {}", directory.display()), &error))?;
     Ok(entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()).collect())
 }
 
@@ -138,29 +146,38 @@ pub(super) fn check_trailers(
     format: ObjectFormat,
 ) -> Result<(), RpcError> {
     for stem in packs {
-        check_pair(&repository.join("objects/pack"), stem, format)
+        check_pack_against_index(&repository.join("objects/pack"), stem, format)
             .map_err(|error| with_subject(&format!("{stem}:"), &error))?;
     }
     Ok(())
 }
 
-fn check_pair(directory: &Path, stem: &str, format: ObjectFormat) -> Result<(), RpcError> {
+fn check_pack_against_index(
+    directory: &Path,
+    stem: &str,
+    format: ObjectFormat,
+) -> Result<(), RpcError> {
     let length = format.hex_len() / 2;
     let index = directory.join(format!("{stem}.idx"));
-    verify_checksum(&index, format).map_err(|refusal| with_subject("the index", &refusal))?;
+    verify_checksum(&index, format).map_err(|failure| with_subject("the index", &failure))?;
     let (recorded, count) =
-        read_index(&index, length).map_err(|error| disk::read_error("cannot read the index", &error))?;
+        read_index(&index, length).map_err(|error| read_error("cannot read the index", &error))?;
     let pack = directory.join(format!("{stem}.pack"));
     let (trailer, header) =
-        read_pack(&pack, length).map_err(|error| disk::read_error("cannot read the pack", &error))?;
+        read_pack(&pack, length).map_err(|error| read_error("cannot read the pack", &error))?;
     if header[..4] != *b"PACK" || !matches!(header[4..8], [0, 0, 0, 2 | 3]) {
-        return Err(corrupt("invalid pack header".to_owned()));
+        return Err(corrupt_error("invalid pack header".to_owned()));
     }
     if header[8..12] != count {
-        return Err(corrupt("the pack and its index have different object counts".to_owned()));
+        return Err(corrupt_error(
+            "the pack and its index have different object counts".to_owned(),
+        ));
     }
     if trailer != recorded {
-        return Err(corrupt("the pack trailer does not match the index: the pack is truncated or was replaced".to_owned()));
+        return Err(corrupt_error(
+            "the pack trailer does not match the index: the pack is truncated or was replaced"
+                .to_owned(),
+        ));
     }
     Ok(())
 }
@@ -181,6 +198,7 @@ fn read_index(path: &Path, length: usize) -> std::io::Result<(Vec<u8>, [u8; 4])>
     Ok((recorded, count))
 }
 
+/// Reads a pack's trailer of `length` bytes and its header.
 fn read_pack(path: &Path, length: usize) -> std::io::Result<(Vec<u8>, [u8; 12])> {
     let mut file = File::open(path)?;
     let mut header = [0; 12];
@@ -208,18 +226,19 @@ pub(super) fn has_valid_checksum(path: &Path, format: ObjectFormat) -> Result<bo
 }
 
 fn verify_checksum_with<D: sha1::Digest>(path: &Path) -> Result<(), RpcError> {
-    let unreadable = |error: std::io::Error| disk::read_error("cannot be read", &error);
+    let unreadable = |error: std::io::Error| read_error("cannot be read", &error);
     let mut file = File::open(path).map_err(unreadable)?;
     let length = <D as sha1::Digest>::output_size();
     let size = file.metadata().map_err(unreadable)?.len();
-    let mut remaining = size.checked_sub(length as u64).ok_or_else(|| corrupt("is truncated".to_owned()))?;
+    let mut remaining =
+        size.checked_sub(length as u64).ok_or_else(|| corrupt_error("is truncated".to_owned()))?;
     let mut hasher = D::new();
     let mut buffer = vec![0; 256 * 1024];
     while remaining > 0 {
         let chunk_size = usize::try_from(remaining).unwrap_or(usize::MAX).min(buffer.len());
         let count = file.read(&mut buffer[..chunk_size]).map_err(unreadable)?;
         if count == 0 {
-            return Err(corrupt("shrank while being read".to_owned()));
+            return Err(corrupt_error("shrank while being read".to_owned()));
         }
         hasher.update(&buffer[..count]);
         remaining -= count as u64;
@@ -229,17 +248,21 @@ fn verify_checksum_with<D: sha1::Digest>(path: &Path) -> Result<(), RpcError> {
     if hasher.finalize()[..] == trailer[..] {
         Ok(())
     } else {
-        Err(corrupt("does not match its checksum".to_owned()))
+        Err(corrupt_error("does not match its checksum".to_owned()))
     }
 }
 
 /// Deletes corrupt derived files, verifies the checksums of all other pack files, and compares
 /// packs with their indexes.
-pub(super) fn verify_pack_files(repository: &Path, format: ObjectFormat) -> Result<ObjectListing, RpcError> {
+pub(super) fn verify_pack_files(
+    repository: &Path,
+    format: ObjectFormat,
+) -> Result<ObjectListing, RpcError> {
     derived::remove_corrupt(repository, format)?;
     let objects = scan(repository)?;
     for file in objects.files.iter().filter(|file| file.path.starts_with("objects/pack/")) {
-        verify_checksum(&repository.join(&file.path), format).map_err(|error| with_subject(&file.path, &error))?;
+        verify_checksum(&repository.join(&file.path), format)
+            .map_err(|error| with_subject(&file.path, &error))?;
     }
     check_trailers(repository, &objects.packs, format)?;
     Ok(objects)
@@ -250,7 +273,8 @@ pub(super) fn count_packed(repository: &Path) -> Result<i64, RpcError> {
     let mut count = 0;
     for stem in scan(repository)?.packs {
         let path = repository.join(format!("objects/pack/{stem}.pack"));
-        let (_, header) = read_pack(&path, 0).map_err(|error| disk::io_error("cannot read", &path, &error))?;
+        let (_, header) =
+            read_pack(&path, 0).map_err(|error| disk::io_error("cannot read", &path, &error))?;
         let [.., a, b, c, d] = header;
         count += i64::from(u32::from_be_bytes([a, b, c, d]));
     }
@@ -262,7 +286,7 @@ fn with_subject(text: &str, error: &RpcError) -> RpcError {
     RpcError::new(error.code, format!("{text} {}", error.message))
 }
 
-fn corrupt(text: String) -> RpcError {
+fn corrupt_error(text: String) -> RpcError {
     RpcError::new(RpcErrorCode::Corrupt, text)
 }
 

@@ -5,19 +5,19 @@
 
 use super::disk;
 use super::packs;
-use super::refs::RefSnapshot;
-use crate::store::{SourceReplica, ReplicaStore};
-use trued_model::fleet::ObjectFormat;
-use trued_model::grant::GRANT_HEADER;
-use trued_model::id::RepositoryId;
-use trued_model::wire::{Manifest, ManifestFile, RpcError, RpcErrorCode};
-use trued_runtime::telemetry::traces;
+use crate::store::{ReplicaStore, SourceReplica};
 use futures::StreamExt as _;
 use reqwest::{Method, Response, StatusCode};
 use std::path::Path;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt as _;
 use tokio_util::sync::CancellationToken;
+use trued_git::refs::RefSnapshot;
+use trued_model::fleet::ObjectFormat;
+use trued_model::grant::GRANT_HEADER;
+use trued_model::id::RepositoryId;
+use trued_model::wire::{Manifest, ManifestFile, RpcError, RpcErrorCode};
+use trued_runtime::telemetry::traces;
 
 /// Idle timeout for a peer.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -39,7 +39,11 @@ pub(super) struct PeerClient<'a> {
 
 impl<'a> PeerClient<'a> {
     /// Creates a client for `source`.
-    pub(super) fn new(store: &'a ReplicaStore, source: &'a SourceReplica, cancel: &'a CancellationToken) -> Self {
+    pub(super) fn new(
+        store: &'a ReplicaStore,
+        source: &'a SourceReplica,
+        cancel: &'a CancellationToken,
+    ) -> Self {
         Self { http: &store.http, source, cancel }
     }
 
@@ -60,36 +64,46 @@ impl<'a> PeerClient<'a> {
 
     /// Returns the trace header for git to send, if a trace is active.
     pub(super) fn trace_header() -> Option<String> {
-        traces::here().map(|trace_context| format!("{}: {trace_context}", traces::HEADER))
+        traces::current().map(|trace_context| format!("{}: {trace_context}", traces::HEADER))
     }
 
     /// Fetches the source's HEAD and refs.
-    pub(super) async fn references(
+    pub(super) async fn list_refs(
         &self,
         id: RepositoryId,
         format: ObjectFormat,
     ) -> Result<RefSnapshot, RpcError> {
-        let text = self.body(Method::GET, &self.url(id, "references")).await?;
+        let text = self.fetch_body(Method::GET, &self.url(id, "references")).await?;
         let parsed = disk::blocking(move || Ok(RefSnapshot::parse(&text, format))).await?;
-        parsed.map_err(|message| self.source_error(&message))
+        parsed.map_err(|error| self.source_error(&error.to_string()))
     }
 
     /// Pins the source's object files and returns their manifest. Rejects invalid paths.
-    pub(super) async fn pin(&self, id: RepositoryId, format: ObjectFormat) -> Result<Manifest, RpcError> {
-        let text = self.body(Method::POST, &self.url(id, "hold")).await?;
+    pub(super) async fn pin(
+        &self,
+        id: RepositoryId,
+        format: ObjectFormat,
+    ) -> Result<Manifest, RpcError> {
+        let text = self.fetch_body(Method::POST, &self.url(id, "hold")).await?;
         let manifest: Manifest = serde_json::from_slice(&text)
             .map_err(|error| self.source_error(&format!("invalid manifest: {error}")))?;
         if manifest.object_format != format {
-            return Err(
-                self.source_error(&format!("the object format is {}, not {format}", manifest.object_format))
-            );
+            return Err(self.source_error(&format!(
+                "the object format is {}, not {format}",
+                manifest.object_format
+            )));
         }
         if manifest.files.len() > MAX_FILES {
-            return Err(self.source_error(&format!("the manifest lists more than {MAX_FILES} files")));
+            return Err(
+                self.source_error(&format!("the manifest lists more than {MAX_FILES} files"))
+            );
         }
-        let invalid = manifest.files.iter().find(|file| !packs::is_object_path(&file.path) || file.bytes < 0);
+        let invalid =
+            manifest.files.iter().find(|file| !packs::is_object_path(&file.path) || file.bytes < 0);
         match invalid {
-            Some(invalid) => Err(self.source_error(&format!("invalid manifest entry {:?}", invalid.path))),
+            Some(invalid) => {
+                Err(self.source_error(&format!("invalid manifest entry {:?}", invalid.path)))
+            }
             None => Ok(manifest),
         }
     }
@@ -99,7 +113,7 @@ impl<'a> PeerClient<'a> {
     pub(super) async fn release(&self, id: RepositoryId, pin: &str, corrupt: bool) {
         let url = self.url(id, &format!("hold/{pin}"));
         if corrupt {
-            let _ = self.body(Method::DELETE, &format!("{url}?damaged=true")).await;
+            let _ = self.fetch_body(Method::DELETE, &format!("{url}?damaged=true")).await;
         } else {
             let _ = self.send(Method::DELETE, &url, 0).await;
         }
@@ -126,13 +140,16 @@ impl<'a> PeerClient<'a> {
         while offset != size {
             let before = offset;
             total_attempts += 1;
-            let reason = self.stream(id, file, &mut output, &mut offset, &on_chunk).await?;
+            let reason = self.try_download(id, file, &mut output, &mut offset, &on_chunk).await?;
             if offset == size {
                 break;
             }
             attempts = if offset > before { 0 } else { attempts + 1 };
             if offset > size || attempts >= MAX_ATTEMPTS || total_attempts >= MAX_TOTAL_ATTEMPTS {
-                return Err(self.source_error(&format!("{}: {reason} after {offset} of {size} bytes", file.path)));
+                return Err(self.source_error(&format!(
+                    "{}: {reason} after {offset} of {size} bytes",
+                    file.path
+                )));
             }
             self.backoff(attempts).await?;
         }
@@ -142,7 +159,7 @@ impl<'a> PeerClient<'a> {
 
     /// Makes one download attempt from the current offset. Returns a description of how the stream
     /// ended.
-    async fn stream<F: Future<Output = ()>>(
+    async fn try_download<F: Future<Output = ()>>(
         &self,
         id: RepositoryId,
         file: &ManifestFile,
@@ -150,14 +167,18 @@ impl<'a> PeerClient<'a> {
         offset: &mut u64,
         on_chunk: &impl Fn(usize) -> F,
     ) -> Result<String, RpcError> {
-        let response = match self.send(Method::GET, &self.url(id, &format!("files/{}", file.path)), *offset).await
+        let response = match self
+            .send(Method::GET, &self.url(id, &format!("files/{}", file.path)), *offset)
+            .await
         {
             Ok(response) => response,
             Err(RequestFailure::Permanent(rpc_error)) => return Err(rpc_error),
             Err(RequestFailure::Retryable(reason)) => return Ok(reason),
         };
         if *offset > 0 && response.status() != StatusCode::PARTIAL_CONTENT {
-            return Err(self.source_error(&format!("{}: the range request was not honoured", file.path)));
+            return Err(
+                self.source_error(&format!("{}: the range request was not honoured", file.path))
+            );
         }
         let size = u64::try_from(file.bytes).unwrap_or(0);
         let mut stream = response.bytes_stream();
@@ -181,20 +202,23 @@ impl<'a> PeerClient<'a> {
         }
     }
 
-    async fn body(&self, method: Method, url: &str) -> Result<Vec<u8>, RpcError> {
+    /// Sends a request and returns the whole response body, retrying temporary failures.
+    async fn fetch_body(&self, method: Method, url: &str) -> Result<Vec<u8>, RpcError> {
         let mut attempts = 1;
         loop {
-            match self.try_body(method.clone(), url).await {
+            match self.try_fetch_body(method.clone(), url).await {
                 Ok(body) => return Ok(body),
                 Err(RequestFailure::Permanent(rpc_error)) => return Err(rpc_error),
-                Err(RequestFailure::Retryable(reason)) if attempts >= MAX_ATTEMPTS => return Err(self.source_error(&reason)),
+                Err(RequestFailure::Retryable(reason)) if attempts >= MAX_ATTEMPTS => {
+                    return Err(self.source_error(&reason));
+                }
                 Err(RequestFailure::Retryable(_)) => self.backoff(attempts).await?,
             }
             attempts += 1;
         }
     }
 
-    async fn try_body(&self, method: Method, url: &str) -> Result<Vec<u8>, RequestFailure> {
+    async fn try_fetch_body(&self, method: Method, url: &str) -> Result<Vec<u8>, RequestFailure> {
         let response = self.send(method, url, 0).await?;
         let mut stream = response.bytes_stream();
         let mut body = Vec::new();
@@ -202,7 +226,9 @@ impl<'a> PeerClient<'a> {
             match self.with_idle_timeout(stream.next()).await? {
                 None => return Err(RequestFailure::Retryable("the response timed out".to_owned())),
                 Some(None) => return Ok(body),
-                Some(Some(Err(error))) => return Err(RequestFailure::Retryable(error_chain(&error))),
+                Some(Some(Err(error))) => {
+                    return Err(RequestFailure::Retryable(error_chain(&error)));
+                }
                 Some(Some(Ok(chunk))) if body.len() + chunk.len() > MAX_LIST_BYTES => {
                     return Err(self.source_error("the response exceeds the size limit").into());
                 }
@@ -213,7 +239,7 @@ impl<'a> PeerClient<'a> {
 
     async fn send(&self, method: Method, url: &str, from: u64) -> Result<Response, RequestFailure> {
         let mut request = self.http.request(method, url).header(GRANT_HEADER, &self.source.grant);
-        if let Some(trace_context) = traces::here() {
+        if let Some(trace_context) = traces::current() {
             request = request.header(traces::HEADER, trace_context.to_string());
         }
         if from > 0 {
@@ -228,17 +254,26 @@ impl<'a> PeerClient<'a> {
             return Ok(response);
         }
         let status = response.status();
-        let text = self.with_idle_timeout(response.bytes()).await?.and_then(Result::ok).unwrap_or_default();
+        let text = self
+            .with_idle_timeout(response.bytes())
+            .await?
+            .and_then(Result::ok)
+            .unwrap_or_default();
         let rpc_error: Option<RpcError> = serde_json::from_slice(&text).ok();
         match rpc_error {
-            Some(rpc_error) if rpc_error.code == RpcErrorCode::Busy => Err(RequestFailure::Retryable(rpc_error.message)),
+            Some(rpc_error) if rpc_error.code == RpcErrorCode::Busy => {
+                Err(RequestFailure::Retryable(rpc_error.message))
+            }
             Some(rpc_error) => Err(self.source_error(&rpc_error.to_string()).into()),
             None => Err(self.source_error(&format!("HTTP status {status}")).into()),
         }
     }
 
     /// Awaits a future with the idle timeout, unless cancelled. Returns `None` on timeout.
-    async fn with_idle_timeout<T>(&self, pending: impl Future<Output = T>) -> Result<Option<T>, RpcError> {
+    async fn with_idle_timeout<T>(
+        &self,
+        pending: impl Future<Output = T>,
+    ) -> Result<Option<T>, RpcError> {
         tokio::select! {
             biased;
             () = self.cancel.cancelled() => Err(cancelled()),

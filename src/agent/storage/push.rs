@@ -8,19 +8,16 @@
 
 mod commit;
 mod connectivity;
-mod fsck;
 mod ingest;
-mod loose;
 mod prepare;
-mod record;
 mod transaction;
 
 pub use commit::recover_push;
-pub use fsck::{SeverityError, severities};
+pub use commit::{has_too_many_loose_refs, pack_loose_refs};
+pub use ingest::{SeverityError, severities};
 pub use ingest::{StagedObjects, ingest};
-pub use loose::{has_too_many_loose_refs, pack_loose_refs};
+pub use prepare::interrupted_pushes;
 pub use prepare::{PreparedPush, prepare};
-pub use record::interrupted_pushes;
 
 use trued_model::wire::{RpcError, RpcErrorCode};
 

@@ -1,22 +1,26 @@
-//! Quarantines a replica by renaming it, with a metadata file that records the reason.
+//! Quarantines, lists and purges replicas. A replica is quarantined by renaming it, with a metadata
+//! file that records the reason.
 //!
 //! The metadata is written first, and both directories are synced after the rename. After a crash,
 //! the replica is complete in one of the two locations. Every quarantined replica has metadata,
 //! unless the disk was full and it was about to be purged. Quarantined replicas are never served.
 
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+use trued_model::Timestamp;
+use trued_model::id::RepositoryId;
+use trued_model::wire::{
+    PurgeRequest, PurgeResponse, PurgeTarget, QuarantineEntry, QuarantinePage, QuarantineRequest,
+    QuarantineResponse, ReplicaIdentity, RpcError, RpcErrorCode,
+};
+use trued_runtime::clock;
+use trued_runtime::shutdown::failpoint;
+
 use super::{disk, identity};
 use crate::durable::{self, Durability};
 use crate::layout::RootLayout;
 use crate::store::ReplicaStore;
-use trued_runtime::clock;
-use trued_model::Millis;
-use trued_model::id::RepositoryId;
-use trued_model::wire::{
-    ReplicaIdentity, QuarantineResponse, QuarantineEntry, QuarantinePage, QuarantineRequest, RpcError, RpcErrorCode,
-};
-use trued_runtime::shutdown::failpoint;
-use serde::{Deserialize, Serialize};
-use std::path::Path;
 
 /// Maximum number of entries in a page.
 const MAX_PAGE_SIZE: usize = 5_000;
@@ -27,7 +31,7 @@ const PATH_PREFIX: &str = "quarantine/";
 #[derive(Debug, Serialize, Deserialize)]
 struct QuarantineMetadata {
     repository: RepositoryId,
-    at: Millis,
+    at: Timestamp,
     reason: String,
     #[serde(default)]
     bytes: i64,
@@ -53,7 +57,9 @@ pub(super) async fn move_to_quarantine(
     disposition: Disposition,
 ) -> Result<QuarantineResponse, RpcError> {
     let (layout, reason, now) = (store.layout.clone(), reason.to_owned(), clock::now());
-    let response = disk::blocking(move || rename(&layout, id, reason, disposition, now)).await?;
+    let response =
+        disk::blocking(move || rename_into_quarantine(&layout, id, reason, disposition, now))
+            .await?;
     store.record_write(id).await;
     Ok(response)
 }
@@ -73,20 +79,30 @@ pub(super) async fn quarantine_replica(
             return Ok(response);
         }
         let found = latest_entry(&layout, id)?;
-        Ok(found.map_or(response, |entry| QuarantineResponse { path: Some(entry.path), bytes: entry.bytes }))
+        Ok(found.map_or(response, |entry| QuarantineResponse {
+            path: Some(entry.path),
+            bytes: entry.bytes,
+        }))
     })
     .await
 }
 
 /// Rejects the operation if the replica's version is ahead of the database, because it may hold the
 /// only record of lost pushes.
-pub(super) fn reject_if_ahead(layout: &RootLayout, id: RepositoryId, version: Option<i64>) -> Result<(), RpcError> {
+pub(super) fn reject_if_ahead(
+    layout: &RootLayout,
+    id: RepositoryId,
+    version: Option<i64>,
+) -> Result<(), RpcError> {
     let exists = std::fs::symlink_metadata(layout.repository(id)).is_ok();
     let committed = identity::version(&layout.identity(id))?;
     match version {
         Some(version) if exists && committed > version => Err(RpcError::new(
             RpcErrorCode::DatabaseBehind,
-            format!("the replica of repository {id} has version {committed}, ahead of version {version}"),
+            format!(
+                "the replica of repository {id} has version {committed}, ahead of version \
+                 {version}"
+            ),
         )),
         _ => Ok(()),
     }
@@ -108,12 +124,12 @@ pub(super) fn remove_identity(layout: &RootLayout, id: RepositoryId) -> Result<(
     Ok(())
 }
 
-fn rename(
+fn rename_into_quarantine(
     layout: &RootLayout,
     id: RepositoryId,
     reason: String,
     disposition: Disposition,
-    now: Millis,
+    now: Timestamp,
 ) -> Result<QuarantineResponse, RpcError> {
     let from = layout.repository(id);
     if std::fs::symlink_metadata(&from).is_err() {
@@ -122,8 +138,13 @@ fn rename(
     let bytes = disk::usage(&from);
     let quarantine = layout.quarantine();
     disk::create_directories(layout.root(), &quarantine)?;
-    let metadata =
-        QuarantineMetadata { repository: id, at: now, reason, bytes, identity: identity::try_read(&layout.identity(id))? };
+    let metadata = QuarantineMetadata {
+        repository: id,
+        at: now,
+        reason,
+        bytes,
+        identity: identity::try_read(&layout.identity(id))?,
+    };
     let text = serde_json::to_vec_pretty(&metadata).map_err(|error| {
         RpcError::new(RpcErrorCode::Failed, format!("cannot encode quarantine metadata: {error}"))
     })?;
@@ -131,18 +152,20 @@ fn rename(
     let metadata_path = quarantine.join(format!("{name}.json"));
     let written = durable::write(&metadata_path, &text, Durability::Durable);
     match written.map_err(|error| disk::io_error("cannot write", &metadata_path, &error)) {
-        Err(refusal) if disposition == Disposition::Purge && refusal.code == RpcErrorCode::DiskFull => {}
+        Err(failure)
+            if disposition == Disposition::Purge && failure.code == RpcErrorCode::DiskFull => {}
         written => written?,
     }
     failpoint("quarantine.noted");
     let to = quarantine.join(format!("{name}.git"));
-    disk::rename_no_replace(&from, &to).map_err(|error| disk::io_error("cannot quarantine", &from, &error))?;
+    disk::rename_no_replace(&from, &to)
+        .map_err(|error| disk::io_error("cannot quarantine", &from, &error))?;
     failpoint("quarantine.renamed");
     Ok(QuarantineResponse { path: Some(format!("{PATH_PREFIX}{name}.git")), bytes })
 }
 
 /// Returns an unused name of the form `<id>-<time>`, adding a millisecond on each collision.
-fn unused_name(quarantine: &Path, id: RepositoryId, now: Millis) -> String {
+fn unused_name(quarantine: &Path, id: RepositoryId, now: Timestamp) -> String {
     let names = (now..).map(|time| format!("{id}-{time}"));
     let mut free = names.filter(|name| !quarantine.join(format!("{name}.git")).exists());
     free.next().unwrap_or_else(|| format!("{id}-{now}"))
@@ -150,7 +173,7 @@ fn unused_name(quarantine: &Path, id: RepositoryId, now: Millis) -> String {
 
 /// Parses a quarantine entry's name into its repository ID and timestamp. Returns `None` for other
 /// names.
-pub(super) fn parse_name(name: &str) -> Option<(RepositoryId, Millis)> {
+pub(super) fn parse_name(name: &str) -> Option<(RepositoryId, Timestamp)> {
     let (id, time) = name.strip_suffix(".git")?.split_once('-')?;
     let (id, time) = (id.parse().ok()?, time.parse().ok()?);
     (format!("{id}-{time}.git") == name).then_some((RepositoryId(id), time))
@@ -163,22 +186,26 @@ pub(super) fn entry_name(path: &str, id: RepositoryId) -> Option<&str> {
 }
 
 /// Lists one page of quarantined replicas.
-pub(super) async fn page(store: &ReplicaStore, after: String, limit: usize) -> Result<QuarantinePage, RpcError> {
+pub(super) async fn page(
+    store: &ReplicaStore,
+    after: String,
+    limit: usize,
+) -> Result<QuarantinePage, RpcError> {
     let layout = store.layout.clone();
     disk::blocking(move || {
-        let mut names = names(&layout)?;
+        let mut names = list_names(&layout)?;
         names.sort_unstable();
         let after = after.strip_prefix(PATH_PREFIX).unwrap_or(&after);
         let begin = names.partition_point(|name| name.as_str() <= after);
         let end = names.len().min(begin + limit.clamp(1, MAX_PAGE_SIZE));
         let entries = names.get(begin..end).unwrap_or_default();
-        let entries = entries.iter().filter_map(|name| entry(&layout, name)).collect();
+        let entries = entries.iter().filter_map(|name| describe_entry(&layout, name)).collect();
         Ok(QuarantinePage { entries, more: end < names.len() })
     })
     .await
 }
 
-fn names(layout: &RootLayout) -> Result<Vec<String>, RpcError> {
+fn list_names(layout: &RootLayout) -> Result<Vec<String>, RpcError> {
     let directory = layout.quarantine();
     let failed = |error: &std::io::Error| disk::io_error("cannot list", &directory, error);
     let entries = match std::fs::read_dir(&directory) {
@@ -194,20 +221,77 @@ fn names(layout: &RootLayout) -> Result<Vec<String>, RpcError> {
 }
 
 /// Describes an entry from its metadata, or from its name alone if the metadata is unreadable.
-fn entry(layout: &RootLayout, name: &str) -> Option<QuarantineEntry> {
+fn describe_entry(layout: &RootLayout, name: &str) -> Option<QuarantineEntry> {
     let (repository, since) = parse_name(name)?;
     let metadata = layout.quarantine().join(name).with_extension("json");
-    let metadata: Option<QuarantineMetadata> = std::fs::read(metadata).ok().and_then(|text| serde_json::from_slice(&text).ok());
-    let (reason, bytes) =
-        metadata.map_or_else(|| ("unknown reason".to_owned(), 0), |metadata| (metadata.reason, metadata.bytes));
+    let metadata: Option<QuarantineMetadata> =
+        std::fs::read(metadata).ok().and_then(|text| serde_json::from_slice(&text).ok());
+    let (reason, bytes) = metadata.map_or_else(
+        || ("unknown reason".to_owned(), 0),
+        |metadata| (metadata.reason, metadata.bytes),
+    );
     Some(QuarantineEntry { repository, path: format!("{PATH_PREFIX}{name}"), since, reason, bytes })
 }
 
 /// Returns the repository's most recently quarantined replica.
-fn latest_entry(layout: &RootLayout, id: RepositoryId) -> Result<Option<QuarantineEntry>, RpcError> {
-    let names = names(layout)?;
-    let matching = names.iter().filter_map(|name| Some((parse_name(name)?, name))).filter(|((owner, _), _)| *owner == id);
-    Ok(matching.max_by_key(|((_, time), _)| *time).and_then(|(_, name)| entry(layout, name)))
+fn latest_entry(
+    layout: &RootLayout,
+    id: RepositoryId,
+) -> Result<Option<QuarantineEntry>, RpcError> {
+    let names = list_names(layout)?;
+    let matching = names
+        .iter()
+        .filter_map(|name| Some((parse_name(name)?, name)))
+        .filter(|((owner, _), _)| *owner == id);
+    Ok(matching
+        .max_by_key(|((_, time), _)| *time)
+        .and_then(|(_, name)| describe_entry(layout, name)))
+}
+
+/// Deletes the requested replica. Succeeds if it does not exist.
+///
+/// Only quarantined replicas are deleted. A live replica is first renamed into quarantine, so that
+/// readers never see a partial one. The metadata file is deleted last, so that an interrupted purge
+/// can be identified and retried. Purging needs no free space and therefore works on a full disk.
+pub(super) async fn purge(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    request: &PurgeRequest,
+) -> Result<PurgeResponse, RpcError> {
+    let path = match &request.target {
+        PurgeTarget::Quarantined { path } => Some(path.clone()),
+        PurgeTarget::Place { reason } => {
+            reject_if_ahead(&store.layout, id, request.version)?;
+            move_to_quarantine(store, id, reason, Disposition::Purge).await?.path
+        }
+    };
+    let layout = store.layout.clone();
+    let response = disk::blocking(move || {
+        remove_identity(&layout, id)?;
+        let Some(path) = path else { return Ok(PurgeResponse { existed: false, bytes: 0 }) };
+        let name = entry_name(&path, id).ok_or_else(|| {
+            let message = format!("{path:?} is not a quarantined replica of repository {id}");
+            RpcError::new(RpcErrorCode::BadRequest, message)
+        })?;
+        let replica = layout.quarantine().join(name);
+        let existed = std::fs::symlink_metadata(&replica).is_ok();
+        let bytes = if existed { disk::usage(&replica) } else { 0 };
+        disk::remove_tree(&replica)?;
+        let metadata_path = replica.with_extension("json");
+        match std::fs::remove_file(&metadata_path) {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                return Err(disk::io_error("cannot remove", &metadata_path, &error));
+            }
+            _ => {}
+        }
+        if existed {
+            disk::sync_directory(&layout.quarantine())?;
+        }
+        Ok(PurgeResponse { existed, bytes })
+    })
+    .await?;
+    store.record_write(id).await;
+    Ok(response)
 }
 
 #[cfg(test)]
@@ -219,17 +303,24 @@ mod tests {
     fn purge_skips_metadata_on_full_disk() {
         let root = tempfile::tempdir().unwrap();
         let (layout, id) = (RootLayout::new(root.path()), RepositoryId(7));
-        let (replica_path, metadata) = (layout.repository(id), layout.quarantine().join("7-1.json"));
+        let (replica_path, metadata) =
+            (layout.repository(id), layout.quarantine().join("7-1.json"));
         for directory in [&replica_path, &layout.quarantine()] {
             std::fs::create_dir_all(directory).unwrap();
         }
         let quarantine_with = |disposition| {
             fill_disk_for(&metadata);
-            rename(&layout, id, "because".to_owned(), disposition, 1)
+            rename_into_quarantine(&layout, id, "because".to_owned(), disposition, 1)
         };
         assert_eq!(quarantine_with(Disposition::Retain).unwrap_err().code, RpcErrorCode::DiskFull);
-        assert!(replica_path.exists(), "a replica to be retained must not be moved without metadata");
-        assert_eq!(quarantine_with(Disposition::Purge).unwrap().path.as_deref(), Some("quarantine/7-1.git"));
+        assert!(
+            replica_path.exists(),
+            "a replica to be retained must not be moved without metadata"
+        );
+        assert_eq!(
+            quarantine_with(Disposition::Purge).unwrap().path.as_deref(),
+            Some("quarantine/7-1.git")
+        );
         assert!(!replica_path.exists() && !metadata.exists());
     }
 

@@ -2,16 +2,16 @@
 
 use super::disk;
 use super::objects::{self, GitContext};
-use super::refs::{RefEntry, RefSnapshot};
-use trued_model::checksum::RefTarget;
-use trued_model::fleet::ObjectFormat;
-use trued_model::wire::{RpcError, RpcErrorCode};
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs;
 use std::io::Write as _;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::Path;
+use trued_git::refs::{RefEntry, RefSnapshot};
+use trued_model::checksum::RefTarget;
+use trued_model::fleet::ObjectFormat;
+use trued_model::wire::{RpcError, RpcErrorCode};
 
 /// Maximum commands per transaction, which limits how long git holds its locks.
 const MAX_TRANSACTION_SIZE: usize = 10_000;
@@ -20,13 +20,17 @@ const BULK_THRESHOLD: usize = 500;
 
 /// Writes HEAD and all refs of a staged replica, using a single `packed-refs` file for direct refs.
 /// The objects must exist.
-pub(super) async fn write_initial(context: GitContext<'_>, references: &RefSnapshot, format: ObjectFormat) -> Result<(), RpcError> {
-    let (repository, desired) = (context.repository.to_path_buf(), references.clone());
+pub(super) async fn write_initial(
+    context: GitContext<'_>,
+    refs: &RefSnapshot,
+    format: ObjectFormat,
+) -> Result<(), RpcError> {
+    let (repository, desired) = (context.repository.to_path_buf(), refs.clone());
     disk::blocking(move || write_fresh(&repository, &desired)).await?;
-    if references.list.iter().any(|(_, target)| matches!(target, RefTarget::Object(_))) {
+    if refs.list.iter().any(|(_, target)| matches!(target, RefTarget::Object(_))) {
         objects::pack_refs(context).await?;
     }
-    let (repository, desired) = (context.repository.to_path_buf(), references.clone());
+    let (repository, desired) = (context.repository.to_path_buf(), refs.clone());
     disk::blocking(move || {
         if RefSnapshot::read(&repository, format)? == desired {
             Ok(())
@@ -40,21 +44,22 @@ pub(super) async fn write_initial(context: GitContext<'_>, references: &RefSnaps
     .await
 }
 
-fn write_fresh(repository: &Path, references: &RefSnapshot) -> Result<(), RpcError> {
+fn write_fresh(repository: &Path, refs: &RefSnapshot) -> Result<(), RpcError> {
     // An earlier attempt may have left refs.
     disk::remove_tree(&repository.join("refs"))?;
     for directory in ["refs/heads", "refs/tags"] {
         let directory = repository.join(directory);
-        fs::create_dir_all(&directory).map_err(|error| disk::io_error("cannot create", &directory, &error))?;
+        fs::create_dir_all(&directory)
+            .map_err(|error| disk::io_error("cannot create", &directory, &error))?;
     }
-    for (name, target) in &references.list {
+    for (name, target) in &refs.list {
         if let RefTarget::Symbolic(to) = target {
             write_symbolic(repository, name, to)?;
         }
     }
-    let text = format_packed_refs(references.list.iter().map(|(name, target)| (name, target)));
+    let text = format_packed_refs(refs.list.iter().map(|(name, target)| (name, target)));
     write(&repository.join("packed-refs"), &text)?;
-    let head = match &references.head {
+    let head = match &refs.head {
         RefTarget::Object(oid) => format!("{oid}\n"),
         RefTarget::Symbolic(to) => format!("ref: {to}\n"),
     };
@@ -64,7 +69,8 @@ fn write_fresh(repository: &Path, references: &RefSnapshot) -> Result<(), RpcErr
 fn write_symbolic(repository: &Path, name: &[u8], to: &str) -> Result<(), RpcError> {
     let path = repository.join(std::ffi::OsStr::from_bytes(name));
     if let Some(parent) = path.parent() {
-        fs::create_dir_all(parent).map_err(|error| disk::io_error("cannot create", parent, &error))?;
+        fs::create_dir_all(parent)
+            .map_err(|error| disk::io_error("cannot create", parent, &error))?;
     }
     write(&path, format!("ref: {to}\n").as_bytes())
 }
@@ -93,7 +99,8 @@ impl RefDiff {
         let new: BTreeMap<&[u8], &RefTarget> = by_name(&desired.list);
         let mut diff = Self::default();
         for (name, target) in &old {
-            let same_kind = new.get(name).is_some_and(|desired| is_symbolic(desired) == is_symbolic(target));
+            let same_kind =
+                new.get(name).is_some_and(|desired| is_symbolic(desired) == is_symbolic(target));
             if !same_kind {
                 diff.deletions.push(name.to_vec());
             }
@@ -121,13 +128,17 @@ impl RefDiff {
 
     /// Applies the diff. Deletions run first, in separate transactions, because `a` must be gone
     /// before `a/b` can exist.
-    pub(super) async fn apply(&self, context: GitContext<'_>, format: ObjectFormat) -> Result<(), RpcError> {
+    pub(super) async fn apply(
+        &self,
+        context: GitContext<'_>,
+        format: ObjectFormat,
+    ) -> Result<(), RpcError> {
         for batch in self.deletions.chunks(MAX_TRANSACTION_SIZE) {
             let mut input = Vec::new();
             for name in batch {
-                command(&mut input, b"delete ", name, &[b""]);
+                append_command(&mut input, b"delete ", name, &[b""]);
             }
-            update(context, &input).await?;
+            run_update_ref(context, &input).await?;
         }
         self.update(context, format).await?;
         for (name, to) in &self.symbolic {
@@ -137,8 +148,8 @@ impl RefDiff {
             Some(RefTarget::Symbolic(to)) => set_symbolic_ref(context, b"HEAD", to).await?,
             Some(RefTarget::Object(oid)) => {
                 let mut input = Vec::new();
-                command(&mut input, b"update ", b"HEAD", &[oid.as_bytes(), b""]);
-                update(context, &input).await?;
+                append_command(&mut input, b"update ", b"HEAD", &[oid.as_bytes(), b""]);
+                run_update_ref(context, &input).await?;
             }
             None => {}
         }
@@ -155,9 +166,9 @@ impl RefDiff {
         }
         let mut input = Vec::new();
         for (name, oid) in &self.updates {
-            command(&mut input, b"update ", name, &[oid.as_bytes(), b""]);
+            append_command(&mut input, b"update ", name, &[oid.as_bytes(), b""]);
         }
-        update(context, &input).await
+        run_update_ref(context, &input).await
     }
 
     /// Syncs symbolic refs, including HEAD, and the ref directories. Git syncs only direct refs.
@@ -182,7 +193,7 @@ const fn is_symbolic(target: &RefTarget) -> bool {
 
 /// Appends one command for `update-ref --stdin -z`. An empty old value skips the comparison, which
 /// is safe because the caller holds the lock.
-fn command(input: &mut Vec<u8>, verb: &[u8], name: &[u8], values: &[&[u8]]) {
+fn append_command(input: &mut Vec<u8>, verb: &[u8], name: &[u8], values: &[&[u8]]) {
     input.extend_from_slice(verb);
     input.extend_from_slice(name);
     input.push(0);
@@ -192,15 +203,20 @@ fn command(input: &mut Vec<u8>, verb: &[u8], name: &[u8], values: &[&[u8]]) {
     }
 }
 
-async fn update(context: GitContext<'_>, input: &[u8]) -> Result<(), RpcError> {
+async fn run_update_ref(context: GitContext<'_>, input: &[u8]) -> Result<(), RpcError> {
     let arguments = ["update-ref", "--no-deref", "--stdin", "-z"].map(OsString::from).to_vec();
     context.run_checked(arguments, input, RpcErrorCode::Corrupt).await
 }
 
 /// Writes all direct refs to `packed-refs` as git would (lock, sync, rename), then deletes the
 /// loose files that would shadow the updates.
-fn rewrite_packed_refs(repository: &Path, updates: &[(Vec<u8>, String)], format: ObjectFormat) -> Result<(), RpcError> {
-    let mut all: BTreeMap<Vec<u8>, RefTarget> = RefSnapshot::read(repository, format)?.list.into_iter().collect();
+fn rewrite_packed_refs(
+    repository: &Path,
+    updates: &[(Vec<u8>, String)],
+    format: ObjectFormat,
+) -> Result<(), RpcError> {
+    let mut all: BTreeMap<Vec<u8>, RefTarget> =
+        RefSnapshot::read(repository, format)?.list.into_iter().collect();
     all.extend(updates.iter().map(|(name, oid)| (name.clone(), RefTarget::Object(oid.clone()))));
     let lock = repository.join("packed-refs.lock");
     let replace = || -> std::io::Result<()> {
@@ -214,16 +230,17 @@ fn rewrite_packed_refs(repository: &Path, updates: &[(Vec<u8>, String)], format:
     for (name, _) in updates {
         let loose = repository.join(std::ffi::OsStr::from_bytes(name));
         if fs::symlink_metadata(&loose).is_ok_and(|metadata| !metadata.is_dir()) {
-            fs::remove_file(&loose).map_err(|error| disk::io_error("cannot remove", &loose, &error))?;
+            fs::remove_file(&loose)
+                .map_err(|error| disk::io_error("cannot remove", &loose, &error))?;
         }
     }
     Ok(())
 }
 
 /// Formats `packed-refs` without peeled values. Git adds those later.
-fn format_packed_refs<'a>(references: impl Iterator<Item = (&'a Vec<u8>, &'a RefTarget)>) -> Vec<u8> {
+fn format_packed_refs<'a>(refs: impl Iterator<Item = (&'a Vec<u8>, &'a RefTarget)>) -> Vec<u8> {
     let mut text = b"# pack-refs with: sorted \n".to_vec();
-    for (name, target) in references {
+    for (name, target) in refs {
         if let RefTarget::Object(oid) = target {
             text.extend_from_slice(oid.as_bytes());
             text.push(b' ');
@@ -255,9 +272,13 @@ mod tests {
     #[test]
     fn kind_change_is_deleted_first_and_counted_once() {
         let (one, two) = ("1".repeat(40), "2".repeat(40));
-        let current =
-            list(&[(&one, "refs/heads/a"), (&one, "refs/heads/same"), ("ref:refs/heads/a", "refs/x/s")]);
-        let desired = list(&[(&two, "refs/heads/a/b"), (&one, "refs/heads/same"), (&two, "refs/x/s")]);
+        let current = list(&[
+            (&one, "refs/heads/a"),
+            (&one, "refs/heads/same"),
+            ("ref:refs/heads/a", "refs/x/s"),
+        ]);
+        let desired =
+            list(&[(&two, "refs/heads/a/b"), (&one, "refs/heads/same"), (&two, "refs/x/s")]);
         let diff = RefDiff::between(&current, &desired);
         assert_eq!(diff.deletions, [b"refs/heads/a".to_vec(), b"refs/x/s".to_vec()]);
         assert_eq!(diff.updates.len(), 2);

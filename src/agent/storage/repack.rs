@@ -9,22 +9,22 @@
 //! Unreachable objects are kept for 30 days from the first repack that finds them unreachable. A
 //! push may need them, and so may an operator who restores overwritten refs.
 
-use super::objects::{GitContext, GIT_TIMEOUT, process_error, lines, exit_error};
+use super::objects::{GIT_TIMEOUT, GitContext, exit_error, lines, process_error};
 use super::packs::{self, ObjectListing};
-use super::refs::RefSnapshot;
-use super::{derived, disk, sanitize, is_pinned, pack_moves, replica_dir};
-use crate::git::GitThrottle;
-use crate::store::{ReplicaStore, OperationContext};
-use trued_runtime::clock;
-use trued_model::fleet::ObjectFormat;
-use trued_model::id::RepositoryId;
-use trued_model::wire::{OperationProgress, RpcError, RpcErrorCode, RepackResponse};
+use super::{derived, disk, is_pinned, pack_moves, replica_dir, sanitize};
+use crate::store::{OperationContext, ReplicaStore};
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::Instant;
+use trued_git::GitThrottle;
+use trued_git::refs::RefSnapshot;
+use trued_model::fleet::ObjectFormat;
+use trued_model::id::RepositoryId;
+use trued_model::wire::{OperationProgress, RepackResponse, RpcError, RpcErrorCode};
+use trued_runtime::clock;
 
 /// Retention of unreachable objects. Matches the retention of ref backups.
 const CRUFT_EXPIRATION: &str = "30.days.ago";
@@ -33,16 +33,26 @@ const MAX_PACKS: usize = 2;
 /// Loose object count that needs no repack.
 const MAX_LOOSE_OBJECTS: i64 = 100;
 /// How long to wait for readers to finish.
-const READER_WAIT_TIMEOUT: Duration = if cfg!(test) { Duration::from_secs(1) } else { Duration::from_mins(2) };
+const READER_WAIT_TIMEOUT: Duration =
+    if cfg!(test) { Duration::from_secs(1) } else { Duration::from_mins(2) };
 /// Timeout of the final reachability pass, which blocks readers and pushes.
 const FINAL_PASS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Repacks one replica.
-pub(super) async fn repack(store: &ReplicaStore, id: RepositoryId, work: &OperationContext) -> Result<RepackResponse, RpcError> {
+pub(super) async fn repack(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    work: &OperationContext,
+) -> Result<RepackResponse, RpcError> {
     let replica = replica_dir::open(store, id).await?;
     let lock = store.layout.lock(id);
-    let context =
-        GitContext { git: &store.git, repository: &replica.path, lock: Some(&lock), cancel: &work.cancel, on_progress: None };
+    let context = GitContext {
+        git: &store.git,
+        repository: &replica.path,
+        lock: Some(&lock),
+        cancel: &work.cancel,
+        on_progress: None,
+    };
     let repacker = Repacker { store, id, context, work, format: replica.format };
     let result = repacker.run().await;
     if result.is_err() {
@@ -55,6 +65,7 @@ pub(super) async fn repack(store: &ReplicaStore, id: RepositoryId, work: &Operat
     result
 }
 
+/// State of one repack.
 struct Repacker<'a> {
     store: &'a ReplicaStore,
     id: RepositoryId,
@@ -70,10 +81,12 @@ impl Repacker<'_> {
         disk::blocking(move || derived::remove_corrupt(&path, format)).await?;
         let found = self.scan().await?;
         let (packs, loose) = (found.packs.len(), found.loose);
-        let before = if self.delete_previously_replaced().await? { self.scan().await? } else { found };
-        let _room = self.store.reserve(before.bytes())?;
+        let before =
+            if self.delete_previously_replaced().await? { self.scan().await? } else { found };
+        let _reservation = self.store.reserve(before.bytes())?;
         let has_bitmap = before.files.iter().any(|file| file.path.ends_with(".bitmap"));
-        let well_packed = before.packs.len() <= MAX_PACKS && before.loose <= MAX_LOOSE_OBJECTS && has_bitmap;
+        let well_packed =
+            before.packs.len() <= MAX_PACKS && before.loose <= MAX_LOOSE_OBJECTS && has_bitmap;
         let retained = if well_packed { 0 } else { self.pack(&before).await? };
         self.write_indexes().await?;
         let after = self.scan().await?;
@@ -84,7 +97,7 @@ impl Repacker<'_> {
             packs: i64::try_from(after.packs.len()).unwrap_or(i64::MAX),
             loose: after.loose,
             indexed: after.indexed || after.packs.is_empty(),
-            message: summary(packs, loose, &after, retained),
+            message: format_summary(packs, loose, &after, retained),
         })
     }
 
@@ -118,7 +131,8 @@ impl Repacker<'_> {
         // Each push adds a pack. A multi-pack index keeps reads cheap meanwhile.
         self.write_indexes().await?;
         // `Busy` would not count as an attempt and would be retried every few seconds.
-        let message = format!("repack skipped: {count} old packs stay because readers are still using them");
+        let message =
+            format!("repack skipped: {count} old packs stay because readers are still using them");
         Err(RpcError::new(RpcErrorCode::Failed, message))
     }
 
@@ -129,7 +143,8 @@ impl Repacker<'_> {
         let reachable = self.pack_reachable(&tips).await?;
         let cruft = self.pack_unreachable(&reachable, &before.packs).await?;
         self.install().await?;
-        let old = before.packs.iter().filter(|stem| !reachable.contains(*stem) && !cruft.contains(*stem));
+        let old =
+            before.packs.iter().filter(|stem| !reachable.contains(*stem) && !cruft.contains(*stem));
         let old: BTreeSet<String> = old.cloned().collect();
         let (count, directory) = (old.len(), self.pack_dir());
         // The multi-pack index would direct new readers to the old packs.
@@ -150,7 +165,9 @@ impl Repacker<'_> {
             for file in files {
                 let file = path.join(file);
                 let touched = File::open(&file).and_then(|open| open.set_modified(now));
-                touched.map_err(|error| disk::io_error("cannot set the modification time of", &file, &error))?;
+                touched.map_err(|error| {
+                    disk::io_error("cannot set the modification time of", &file, &error)
+                })?;
             }
             Ok(())
         })
@@ -176,7 +193,8 @@ impl Repacker<'_> {
         reachable: &BTreeSet<String>,
         before: &BTreeSet<String>,
     ) -> Result<BTreeSet<String>, RpcError> {
-        let arguments = vec!["--cruft".to_owned(), format!("--cruft-expiration={CRUFT_EXPIRATION}")];
+        let arguments =
+            vec!["--cruft".to_owned(), format!("--cruft-expiration={CRUFT_EXPIRATION}")];
         let kept_packs = reachable.iter().map(|stem| format!("{stem}.pack\n"));
         let discarded_packs = before.difference(reachable).map(|stem| format!("-{stem}.pack\n"));
         let input: String = kept_packs.chain(discarded_packs).collect();
@@ -185,15 +203,22 @@ impl Repacker<'_> {
 
     /// Packs objects that a push made reachable again and that exist only in replaced packs. The
     /// history of `known` is already in retained packs. Returns the current tips.
-    async fn pack_newly_reachable(&self, known: &[String], timeout: Option<Duration>) -> Result<Vec<String>, RpcError> {
+    async fn pack_newly_reachable(
+        &self,
+        known: &[String],
+        timeout: Option<Duration>,
+    ) -> Result<Vec<String>, RpcError> {
         let tips = self.tips().await?;
-        let new: Vec<String> = tips.iter().filter(|tip| known.binary_search(tip).is_err()).cloned().collect();
+        let new: Vec<String> =
+            tips.iter().filter(|tip| known.binary_search(tip).is_err()).cloned().collect();
         if new.is_empty() {
             return Ok(tips);
         }
         let (path, directory) = (self.path(), self.pack_dir());
-        let kept_packs =
-            disk::blocking(move || Ok(&packs::scan(&path)?.packs - &pack_moves::replaced(&directory)?)).await?;
+        let kept_packs = disk::blocking(move || {
+            Ok(&packs::scan(&path)?.packs - &pack_moves::replaced(&directory)?)
+        })
+        .await?;
         let kept_packs = kept_packs.iter().map(|stem| format!("--keep-pack={stem}.pack"));
         let arguments = std::iter::once("--revs".to_owned()).chain(kept_packs).collect();
         let input = known.iter().fold(lines(&new), |text, tip| text + "^" + tip + "\n");
@@ -214,13 +239,17 @@ impl Repacker<'_> {
         let temp_dir = self.path().join(pack_moves::REPACK_TMP_DIR);
         let directory = temp_dir.join("pack");
         disk::blocking(move || {
-            fs::create_dir_all(&directory).map_err(|error| disk::io_error("cannot create", &directory, &error))
+            fs::create_dir_all(&directory)
+                .map_err(|error| disk::io_error("cannot create", &directory, &error))
         })
         .await?;
-        let fixed = ["pack-objects", "--non-empty", "--delta-base-offset", "-q"].map(OsString::from);
+        let fixed =
+            ["pack-objects", "--non-empty", "--delta-base-offset", "-q"].map(OsString::from);
         let base_name = format!("{}/pack/pack", pack_moves::REPACK_TMP_DIR);
-        let arguments =
-            fixed.into_iter().chain(arguments.into_iter().chain([base_name]).map(OsString::from)).collect();
+        let arguments = fixed
+            .into_iter()
+            .chain(arguments.into_iter().chain([base_name]).map(OsString::from))
+            .collect();
         let command = self.context.git.command(Some(self.context.repository), arguments);
         // This command must see the previous pack, which is not installed yet.
         let command = command.env("GIT_ALTERNATE_OBJECT_DIRECTORIES", temp_dir.into());
@@ -230,12 +259,15 @@ impl Repacker<'_> {
         };
         self.report(phase.to_owned());
         let (input, cancel) = (input.as_bytes(), self.context.cancel);
-        let on_progress = |state: &str, run_time: Duration| self.report(format!("{phase}, {state}: {} s", run_time.as_secs()));
+        let on_progress = |state: &str, run_time: Duration| {
+            self.report(format!("{phase}, {state}: {} s", run_time.as_secs()));
+        };
         let output = if let Some(timeout) = timeout {
             command.run(input, 1 << 20, timeout, cancel).await
         } else {
             let git = command.spawn().map_err(|error| process_error(&error))?;
-            git.finish_throttled(input, GitThrottle::default(), GIT_TIMEOUT, cancel, on_progress).await
+            git.finish_throttled(input, GitThrottle::default(), GIT_TIMEOUT, cancel, on_progress)
+                .await
         };
         let output = output.map_err(|error| process_error(&error))?;
         if !output.ok() {
@@ -266,9 +298,13 @@ impl Repacker<'_> {
             return Ok(());
         }
         let all: Vec<String> = objects.packs.iter().map(|stem| format!("{stem}.idx\n")).collect();
-        let arguments = ["multi-pack-index", "write", "--no-progress", "--stdin-packs"].map(OsString::from);
-        self.context.run_checked(arguments.to_vec(), all.concat().as_bytes(), RpcErrorCode::Corrupt).await?;
-        let arguments = ["commit-graph", "write", "--reachable", "--no-progress"].map(OsString::from);
+        let arguments =
+            ["multi-pack-index", "write", "--no-progress", "--stdin-packs"].map(OsString::from);
+        self.context
+            .run_checked(arguments.to_vec(), all.concat().as_bytes(), RpcErrorCode::Corrupt)
+            .await?;
+        let arguments =
+            ["commit-graph", "write", "--reachable", "--no-progress"].map(OsString::from);
         self.context.run_checked(arguments.to_vec(), b"", RpcErrorCode::Corrupt).await?;
         self.sync().await
     }
@@ -354,20 +390,26 @@ fn files_without_mtimes(objects: &ObjectListing) -> Vec<String> {
 }
 
 fn remove_multi_pack_index(directory: &Path) -> Result<(), RpcError> {
-    let entries = fs::read_dir(directory).map_err(|error| disk::io_error("cannot list", directory, &error))?;
+    let entries = fs::read_dir(directory)
+        .map_err(|error| disk::io_error("cannot list", directory, &error))?;
     for entry in entries.flatten() {
         if entry.file_name().to_str().is_some_and(|name| name.starts_with("multi-pack-index")) {
             let path = entry.path();
-            fs::remove_file(&path).map_err(|error| disk::io_error("cannot remove", &path, &error))?;
+            fs::remove_file(&path)
+                .map_err(|error| disk::io_error("cannot remove", &path, &error))?;
         }
     }
     disk::sync_directory(directory)
 }
 
-fn summary(packs: usize, loose: i64, after: &ObjectListing, retained: usize) -> String {
+fn format_summary(packs: usize, loose: i64, after: &ObjectListing, retained: usize) -> String {
     let suffix = match retained {
         0 => String::new(),
         retained => format!("; {retained} old packs stay because readers are still using them"),
     };
-    format!("repacked {packs} packs and {loose} loose objects into {} and {}{suffix}", after.packs.len(), after.loose)
+    format!(
+        "repacked {packs} packs and {loose} loose objects into {} and {}{suffix}",
+        after.packs.len(),
+        after.loose
+    )
 }

@@ -1,11 +1,11 @@
 //! Opens a replica for git, after checking its layout and restoring the standard configuration.
 
-use super::{disk, sanitize, identity};
+use super::{disk, identity, sanitize};
 use crate::store::ReplicaStore;
+use std::path::PathBuf;
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::RepositoryId;
 use trued_model::wire::{RpcError, RpcErrorCode};
-use std::path::PathBuf;
 
 /// A replica that is safe to pass to git.
 #[derive(Debug)]
@@ -24,15 +24,27 @@ pub(super) async fn open(store: &ReplicaStore, id: RepositoryId) -> Result<OpenR
     disk::blocking(move || {
         match std::fs::symlink_metadata(&path) {
             Ok(metadata) if metadata.is_dir() => {}
-            Ok(_) => return Err(RpcError::new(RpcErrorCode::Corrupt, "the replica's path is not a directory")),
+            Ok(_) => {
+                return Err(RpcError::new(
+                    RpcErrorCode::Corrupt,
+                    "the replica's path is not a directory",
+                ));
+            }
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                return Err(RpcError::new(RpcErrorCode::NotFound, format!("repository {id} does not exist on this fileserver")));
+                return Err(RpcError::new(
+                    RpcErrorCode::NotFound,
+                    format!("repository {id} does not exist on this fileserver"),
+                ));
             }
             Err(error) => return Err(disk::io_error("cannot inspect", &path, &error)),
         }
         sanitize::check_layout(&path)?;
         let format = identity::try_read(&identity_path)?.map_or_else(
-            || sanitize::parse_object_format(&std::fs::read_to_string(path.join("config")).unwrap_or_default()),
+            || {
+                sanitize::parse_object_format(
+                    &std::fs::read_to_string(path.join("config")).unwrap_or_default(),
+                )
+            },
             |found| found.object_format,
         );
         let fix_applied = sanitize::restore_config(&path, format)?;

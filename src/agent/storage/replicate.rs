@@ -8,18 +8,21 @@
 
 use super::objects::{self, GitContext};
 use super::peer::{self, PeerClient};
-use super::refs::RefSnapshot;
 use super::staging::StagingDir;
 use super::{disk, ref_writer};
-use crate::store::{Reservation, SourceReplica, ReplicaStore, OperationContext};
-use trued_model::humanize::format_count;
-use trued_model::checksum::Checksum;
-use trued_model::wire::{CopyResponse, ReplicaIdentity, Manifest, OperationProgress, RpcError, RpcErrorCode, ReplicateRequest};
+use crate::store::{OperationContext, ReplicaStore, Reservation, SourceReplica};
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
+use trued_git::refs::RefSnapshot;
+use trued_model::checksum::Checksum;
+use trued_model::humanize::format_count;
+use trued_model::wire::{
+    CopyResponse, Manifest, OperationProgress, ReplicaIdentity, ReplicateRequest, RpcError,
+    RpcErrorCode,
+};
 
 /// Number of concurrent file downloads.
 const CONCURRENT_DOWNLOADS: usize = 4;
@@ -30,7 +33,7 @@ pub(super) const SPACE_MARGIN: i64 = 1024 * 1024;
 pub(super) struct StagedReplica {
     pub(super) staging: StagingDir,
     pub(super) checksum: Checksum,
-    pub(super) references: i64,
+    pub(super) ref_count: i64,
     /// Bytes transferred over the network.
     pub(super) transferred: i64,
 }
@@ -51,7 +54,7 @@ pub(super) async fn replicate(
         ));
     }
     let staged = prepare(store, source, identity, request.bytes_per_second, work).await?;
-    let message = format!("copied {} from {}", format_count(staged.references, "reference"), source.name);
+    let message = format!("copied {} from {}", format_count(staged.ref_count, "ref"), source.name);
     publish(store, identity, staged, false, message).await
 }
 
@@ -63,13 +66,21 @@ pub(super) async fn publish(
     rebuilt: bool,
     message: String,
 ) -> Result<CopyResponse, RpcError> {
-    let StagedReplica { staging, checksum, references, transferred } = staged;
+    let StagedReplica { staging, checksum, ref_count, transferred } = staged;
     staging.publish(store, identity).await?;
     store.inventory.record_rebuild(identity.repository);
     let generation = store.record_write(identity.repository).await;
     let replica_path = store.layout.repository(identity.repository);
     let bytes = disk::blocking(move || Ok(disk::usage(&replica_path))).await?;
-    Ok(CopyResponse { checksum, moved: transferred, bytes, refs_changed: references, rebuilt, generation, message })
+    Ok(CopyResponse {
+        checksum,
+        moved: transferred,
+        bytes,
+        refs_changed: ref_count,
+        rebuilt,
+        generation,
+        message,
+    })
 }
 
 /// Builds a complete, verified and synced replica in staging.
@@ -82,11 +93,12 @@ pub(super) async fn prepare(
 ) -> Result<StagedReplica, RpcError> {
     let peer = PeerClient::new(store, source, &work.cancel);
     let (id, format) = (identity.repository, identity.object_format);
-    let initial_refs = peer.references(id, format).await?;
+    let initial_refs = peer.list_refs(id, format).await?;
     let manifest = peer.pin(id, format).await?;
     let mut transferred = 0;
     let result = loop {
-        let (staging, resumed_bytes) = StagingDir::resume_transfer(store, id, "copy", format, &manifest.files).await?;
+        let (staging, resumed_bytes) =
+            StagingDir::resume_transfer(store, id, "copy", format, &manifest.files).await?;
         let lock = store.layout.lock(id);
         let transfer = ReplicaTransfer {
             store,
@@ -101,9 +113,14 @@ pub(super) async fn prepare(
         let result = transfer.run(&initial_refs, &manifest, bytes_per_second).await;
         transferred = transfer.transferred.into_inner();
         match result {
-            Ok(references) => {
-                let checksum = references.checksum(&store.key, format);
-                break Ok(StagedReplica { checksum, references: references.count(), transferred, staging });
+            Ok(refs) => {
+                let checksum = refs.checksum(&store.key, format);
+                break Ok(StagedReplica {
+                    checksum,
+                    ref_count: refs.count(),
+                    transferred,
+                    staging,
+                });
             }
             // Resumed data may have been corrupted by a power failure or come from another source.
             // Start over before blaming this source.
@@ -132,6 +149,7 @@ const fn is_resumable(code: RpcErrorCode) -> bool {
     matches!(code, RpcErrorCode::SourceFailed | RpcErrorCode::Cancelled | RpcErrorCode::Busy)
 }
 
+/// State of one attempt to transfer a replica into staging.
 struct ReplicaTransfer<'a> {
     store: &'a ReplicaStore,
     peer: &'a PeerClient<'a>,
@@ -145,13 +163,21 @@ struct ReplicaTransfer<'a> {
 }
 
 impl ReplicaTransfer<'_> {
-    async fn run(&self, initial_refs: &RefSnapshot, manifest: &Manifest, rate: i64) -> Result<RefSnapshot, RpcError> {
+    async fn run(
+        &self,
+        initial_refs: &RefSnapshot,
+        manifest: &Manifest,
+        rate: i64,
+    ) -> Result<RefSnapshot, RpcError> {
         let total: i64 = manifest.files.iter().map(|file| file.bytes).fold(0, i64::saturating_add);
-        let reservation = self.store.reserve(total.saturating_sub(self.resumed_bytes).saturating_add(SPACE_MARGIN))?;
-        self.stream(manifest, total, rate, &reservation).await?;
+        let reservation = self
+            .store
+            .reserve(total.saturating_sub(self.resumed_bytes).saturating_add(SPACE_MARGIN))?;
+        self.download_files(manifest, total, rate, &reservation).await?;
         self.report("checking packs", total);
         self.check_files().await?;
-        let final_refs = self.peer.references(self.identity.repository, self.identity.object_format).await?;
+        let final_refs =
+            self.peer.list_refs(self.identity.repository, self.identity.object_format).await?;
         self.report("checking connectivity", total);
         self.catch_up(initial_refs, &final_refs, total).await?;
         self.report("writing refs", total);
@@ -172,7 +198,11 @@ impl ReplicaTransfer<'_> {
     }
 
     fn report(&self, phase: &str, total: i64) {
-        (self.work.progress)(OperationProgress { phase: phase.to_owned(), bytes: self.received_bytes(), total });
+        (self.work.progress)(OperationProgress {
+            phase: phase.to_owned(),
+            bytes: self.received_bytes(),
+            total,
+        });
     }
 
     /// Returns the bytes received, including those of an earlier attempt.
@@ -181,7 +211,7 @@ impl ReplicaTransfer<'_> {
     }
 
     /// Downloads all files, a few at a time, at no more than `rate` bytes per second.
-    async fn stream(
+    async fn download_files(
         &self,
         manifest: &Manifest,
         total: i64,
@@ -208,7 +238,10 @@ impl ReplicaTransfer<'_> {
         });
         // Boxed because the compiler cannot prove through the closures above that the future is
         // `Send`.
-        let streams = futures::stream::iter(files).buffer_unordered(CONCURRENT_DOWNLOADS).try_collect::<()>().boxed();
+        let streams = futures::stream::iter(files)
+            .buffer_unordered(CONCURRENT_DOWNLOADS)
+            .try_collect::<()>()
+            .boxed();
         tokio::select! {
             biased;
             () = self.work.cancel.cancelled() => Err(peer::cancelled()),
@@ -224,41 +257,53 @@ impl ReplicaTransfer<'_> {
     }
 
     /// Fetches objects added since the manifest was created, then checks connectivity.
-    async fn catch_up(&self, initial_refs: &RefSnapshot, final_refs: &RefSnapshot, total: i64) -> Result<(), RpcError> {
+    async fn catch_up(
+        &self,
+        initial_refs: &RefSnapshot,
+        final_refs: &RefSnapshot,
+        total: i64,
+    ) -> Result<(), RpcError> {
         let tips = final_refs.tips();
         let missing = objects::missing(self.context(), &tips).await?;
-        let on_progress = self.work.cpu_progress("checking connectivity", self.received_bytes(), total);
+        let on_progress =
+            self.work.cpu_progress("checking connectivity", self.received_bytes(), total);
         let context = GitContext { on_progress: Some(&on_progress), ..self.context() };
         if !missing.is_empty() {
             if initial_refs == final_refs {
-                return Err(self.attribute_to_source(corrupt(&format!(
+                return Err(self.attribute_to_source(corrupt_error(&format!(
                     "a ref points to missing object {}",
                     missing[0]
                 ))));
             }
-            let fetched = objects::fetch(context, self.peer, self.identity.repository, &missing).await;
+            let fetched =
+                objects::fetch(context, self.peer, self.identity.repository, &missing).await;
             fetched.map_err(|error| self.attribute_to_source(error))?;
         }
-        objects::check_connectivity(context, &tips).await.map_err(|error| self.attribute_to_source(error))
+        objects::check_connectivity(context, &tips)
+            .await
+            .map_err(|error| self.attribute_to_source(error))
     }
 
     /// Attributes corruption in staging to the source. The caller handles resumed data separately.
     fn attribute_to_source(&self, error: RpcError) -> RpcError {
         if error.code == RpcErrorCode::Corrupt {
-            let message = format!("source {} sent corrupt data: {}", self.peer.name(), error.message);
+            let message =
+                format!("source {} sent corrupt data: {}", self.peer.name(), error.message);
             return RpcError::new(RpcErrorCode::SourceCorrupt, message);
         }
         error
     }
 }
 
-fn corrupt(message: &str) -> RpcError {
+fn corrupt_error(message: &str) -> RpcError {
     RpcError::new(RpcErrorCode::Corrupt, message)
 }
 
 /// Returns the time since the start at which this many bytes are within `rate`, or `None` if
 /// unlimited.
 pub(super) fn earliest_elapsed(transferred: i64, rate: i64) -> Option<Duration> {
-    let millis = u64::try_from(i128::from(transferred) * 1000 / i128::from((rate > 0).then_some(rate)?)).ok()?;
+    let millis =
+        u64::try_from(i128::from(transferred) * 1000 / i128::from((rate > 0).then_some(rate)?))
+            .ok()?;
     Some(Duration::from_millis(millis))
 }

@@ -4,15 +4,22 @@
 //! corruption, such as a truncated pack, unreadable refs or missing objects. A new replica is then
 //! built in staging, and the old one is quarantined and replaced only once the new one is complete.
 
-use super::ref_writer::RefDiff;
+use std::path::{Path, PathBuf};
+
+use trued_git::refs::RefSnapshot;
+use trued_model::DurationMs;
+use trued_model::humanize::format_count;
+use trued_model::id::RepositoryId;
+use trued_model::wire::{
+    CopyResponse, OperationProgress, ReplicaIdentity, ResyncRequest, RpcError, RpcErrorCode,
+};
+use trued_runtime::clock;
+
 use super::objects::{self, GitContext};
 use super::peer::{self, PeerClient};
-use super::refs::RefSnapshot;
-use super::{derived, disk, sanitize, identity, ref_backup, packs, quarantine, replicate};
-use crate::store::{SourceReplica, ReplicaStore, OperationContext};
-use trued_model::humanize::format_count;
-use trued_model::wire::{CopyResponse, ReplicaIdentity, OperationProgress, RpcError, RpcErrorCode, ResyncRequest};
-use std::path::{Path, PathBuf};
+use super::ref_writer::RefDiff;
+use super::{derived, disk, identity, packs, quarantine, replicate, sanitize};
+use crate::store::{OperationContext, ReplicaStore, SourceReplica};
 
 /// Makes a replica match its source.
 pub(super) async fn resync(
@@ -36,7 +43,8 @@ pub(super) async fn resync(
         return rebuild(store, source, request, work, "the replica was missing").await;
     }
     if request.rebuild {
-        return rebuild(store, source, request, work, "the replica could not be repaired in place").await;
+        return rebuild(store, source, request, work, "the replica could not be repaired in place")
+            .await;
     }
     match repair_in_place(store, source, request, work).await {
         Err(error) if error.code == RpcErrorCode::Corrupt => {
@@ -55,19 +63,29 @@ async fn rebuild(
     reason: &str,
 ) -> Result<CopyResponse, RpcError> {
     let identity = &request.identity;
-    let staged = replicate::prepare(store, source, identity, request.bytes_per_second, work).await?;
+    let staged =
+        replicate::prepare(store, source, identity, request.bytes_per_second, work).await?;
     if work.cancel.is_cancelled() {
         staged.staging.discard().await;
         return Err(peer::cancelled());
     }
-    let quarantined = quarantine::move_to_quarantine(store, identity.repository, reason, quarantine::Disposition::Retain).await?;
+    let quarantined = quarantine::move_to_quarantine(
+        store,
+        identity.repository,
+        reason,
+        quarantine::Disposition::Retain,
+    )
+    .await?;
     let message = match &quarantined.path {
-        Some(path) => format!("rebuilt from {}, old replica moved to {path}: {reason}", source.name),
+        Some(path) => {
+            format!("rebuilt from {}, old replica moved to {path}: {reason}", source.name)
+        }
         None => format!("rebuilt from {}: {reason}", source.name),
     };
     replicate::publish(store, identity, staged, true, message).await
 }
 
+/// State of one resync that updates the existing replica instead of rebuilding it.
 struct InPlaceResync<'a> {
     store: &'a ReplicaStore,
     identity: &'a ReplicaIdentity,
@@ -101,7 +119,8 @@ impl InPlaceResync<'_> {
     async fn run(&self) -> Result<CopyResponse, RpcError> {
         self.report("inspecting the replica");
         let (removed, local_refs) = self.inspect().await?;
-        let desired = self.peer.references(self.identity.repository, self.identity.object_format).await?;
+        let desired =
+            self.peer.list_refs(self.identity.repository, self.identity.object_format).await?;
         let transferred = match self.fetch_and_check(&desired, &local_refs).await {
             Err(error) if error.code == RpcErrorCode::SourceFailed && !self.incremental => {
                 self.verify_local(&local_refs).await?;
@@ -112,7 +131,7 @@ impl InPlaceResync<'_> {
         self.report("updating refs");
         let diff = RefDiff::between(&local_refs, &desired);
         if diff.count() > 0 {
-            ref_backup::save(self.store, self.identity.repository, &local_refs).await?;
+            back_up_refs(self.store, self.identity.repository, &local_refs).await?;
             let applied = diff.apply(self.context(), self.identity.object_format).await;
             // Record the change as expected even if the update was interrupted.
             self.store.record_write(self.identity.repository).await;
@@ -121,7 +140,7 @@ impl InPlaceResync<'_> {
         self.finish(&desired, &diff, transferred, &removed).await
     }
 
-    /// Checks whether local corruption explains a failed fetch. Returns `Damaged` if it does.
+    /// Checks whether local corruption explains a failed fetch. Returns `Corrupt` if it does.
     async fn verify_local(&self, refs: &RefSnapshot) -> Result<(), RpcError> {
         let progress = self.work.cpu_progress("verifying the replica after a failed fetch", 0, 0);
         let context = GitContext { on_progress: Some(&progress), ..self.context() };
@@ -148,14 +167,17 @@ impl InPlaceResync<'_> {
     async fn inspect(&self) -> Result<(Vec<String>, RefSnapshot), RpcError> {
         let (replica_path, format) = (self.replica_path.clone(), self.identity.object_format);
         let incremental = self.incremental;
-        let (id, inventory) = (self.identity.repository.0, std::sync::Arc::clone(&self.store.inventory));
+        let (id, inventory) =
+            (self.identity.repository.0, std::sync::Arc::clone(&self.store.inventory));
         disk::blocking(move || {
             let mut removed = sanitize::remove_disallowed(&replica_path)?;
             let stale = sanitize::remove_stale(&replica_path)?;
             for path in &stale {
                 tracing::warn!(repository.id = id, path, "removed stale git file");
             }
-            inventory.record_removed_locks(stale.iter().filter(|path| path.as_bytes().ends_with(b".lock")).count());
+            inventory.record_removed_locks(
+                stale.iter().filter(|path| path.as_bytes().ends_with(b".lock")).count(),
+            );
             removed.extend(stale);
             sanitize::check_layout(&replica_path)?;
             if sanitize::restore_config(&replica_path, format)?.is_some() {
@@ -173,7 +195,11 @@ impl InPlaceResync<'_> {
 
     /// Fetches missing tips and checks the connectivity of the desired refs. Returns the bytes
     /// received.
-    async fn fetch_and_check(&self, desired: &RefSnapshot, current: &RefSnapshot) -> Result<i64, RpcError> {
+    async fn fetch_and_check(
+        &self,
+        desired: &RefSnapshot,
+        current: &RefSnapshot,
+    ) -> Result<i64, RpcError> {
         let mut tips = desired.tips();
         let missing = objects::missing(self.context(), &tips).await?;
         let before = scan_bytes(&self.replica_path).await?;
@@ -191,7 +217,11 @@ impl InPlaceResync<'_> {
         }
         self.report("checking connectivity");
         let on_progress = self.work.cpu_progress("checking connectivity", 0, 0);
-        objects::check_connectivity(GitContext { on_progress: Some(&on_progress), ..self.context() }, &tips).await?;
+        objects::check_connectivity(
+            GitContext { on_progress: Some(&on_progress), ..self.context() },
+            &tips,
+        )
+        .await?;
         Ok(transferred)
     }
 
@@ -200,11 +230,15 @@ impl InPlaceResync<'_> {
     async fn fetch(&self, missing: &[String], local_bytes: i64) -> Result<(), RpcError> {
         let id = self.identity.repository;
         let manifest = self.peer.pin(id, self.identity.object_format).await?;
-        let source_bytes = manifest.files.iter().map(|file| file.bytes).fold(0, i64::saturating_add);
+        let source_bytes =
+            manifest.files.iter().map(|file| file.bytes).fold(0, i64::saturating_add);
         let on_progress = self.work.cpu_progress("fetching objects", 0, 0);
         let context = GitContext { on_progress: Some(&on_progress), ..self.context() };
-        let fetched = match self.store.reserve((source_bytes - local_bytes).max(0).saturating_add(replicate::SPACE_MARGIN)) {
-            Ok(_room) => objects::fetch(context, &self.peer, id, missing).await,
+        let fetched = match self
+            .store
+            .reserve((source_bytes - local_bytes).max(0).saturating_add(replicate::SPACE_MARGIN))
+        {
+            Ok(_reservation) => objects::fetch(context, &self.peer, id, missing).await,
             Err(error) => Err(error),
         };
         self.peer.release(id, &manifest.hold, false).await;
@@ -241,15 +275,15 @@ impl InPlaceResync<'_> {
             refs_changed: diff.count(),
             rebuilt: false,
             generation,
-            message: summary(self.peer.name(), diff.count(), removed),
+            message: format_summary(self.peer.name(), diff.count(), removed),
         })
     }
 }
 
-fn summary(source: &str, changed: i64, removed: &[String]) -> String {
+fn format_summary(source: &str, changed: i64, removed: &[String]) -> String {
     let mut text = match changed {
         0 => format!("refs already match {source}"),
-        count => format!("updated {} to match {source}", format_count(count, "reference")),
+        count => format!("updated {} to match {source}", format_count(count, "ref")),
     };
     if !removed.is_empty() {
         let shown = &removed[..removed.len().min(5)];
@@ -265,4 +299,41 @@ fn summary(source: &str, changed: i64, removed: &[String]) -> String {
 async fn scan_bytes(replica_path: &Path) -> Result<i64, RpcError> {
     let replica_path = replica_path.to_path_buf();
     disk::blocking(move || Ok(packs::scan(&replica_path)?.bytes())).await
+}
+
+const DAY: DurationMs = 24 * 60 * 60 * 1000;
+/// Number of days for which ref backups are kept.
+const RETENTION_DAYS: i64 = 30;
+
+/// Saves the refs that a resync is about to overwrite, and removes expired backups.
+///
+/// Backups are stored as `ROOT/journal/overwritten/<day>/<id>-<time>.refs`, in the text format of
+/// `wire`. One directory per day allows expiry without listing every file.
+pub(super) async fn back_up_refs(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    refs: &RefSnapshot,
+) -> Result<(), RpcError> {
+    let now = clock::now();
+    let (root, backups) =
+        (store.layout.root().to_path_buf(), store.layout.journal().join("overwritten"));
+    let text = refs.to_text();
+    disk::blocking(move || {
+        let day = backups.join((now / DAY).to_string());
+        disk::create_directories(&root, &day)?;
+        remove_expired_backups(&backups, now / DAY - RETENTION_DAYS);
+        disk::write_atomic(&day.join(format!("{id}-{now}.refs")), &text)
+    })
+    .await
+}
+
+fn remove_expired_backups(backups: &Path, before_day: i64) {
+    let Ok(days) = std::fs::read_dir(backups) else { return };
+    for day in days.flatten() {
+        let number = day.file_name().to_str().and_then(|name| name.parse::<i64>().ok());
+        if number.is_some_and(|number| number < before_day) {
+            // The next backup retries on failure.
+            let _ = std::fs::remove_dir_all(day.path());
+        }
+    }
 }

@@ -9,12 +9,10 @@ mod pack_builder;
 use self::pack_builder::PackBuilder;
 use super::objects::{self, GitContext};
 use super::peer::{self, PeerClient};
-use super::refs::RefSnapshot;
 use super::replicate::{self, StagedReplica};
 use super::staging::StagingDir;
-use super::{disk, ref_writer, packs, quarantine};
-use crate::store::{SourceReplica, ReplicaStore, OperationContext};
-use trued_model::wire::{CopyResponse, Manifest, OperationProgress, RpcError, RpcErrorCode, SalvageRequest};
+use super::{disk, packs, quarantine, ref_writer};
+use crate::store::{OperationContext, ReplicaStore, SourceReplica};
 use futures::FutureExt as _;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -22,6 +20,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicI64, Ordering};
 use tokio::time::Instant;
+use trued_git::refs::RefSnapshot;
+use trued_model::wire::{
+    CopyResponse, Manifest, OperationProgress, RpcError, RpcErrorCode, SalvageRequest,
+};
 
 /// A source is abandoned after this many of its files fail to download.
 const MAX_FAILED_FILES: usize = 8;
@@ -38,8 +40,10 @@ pub(super) async fn salvage(
     let identity = &request.identity;
     let (id, format) = (identity.repository, identity.object_format);
     quarantine::reject_if_ahead(&store.layout, id, Some(identity.version))?;
-    let peers: Vec<_> = sources.iter().map(|source| PeerClient::new(store, source, &work.cancel)).collect();
-    let salvage = Salvage { store, request, work, started: Instant::now(), downloaded: AtomicI64::new(0) };
+    let peers: Vec<_> =
+        sources.iter().map(|source| PeerClient::new(store, source, &work.cancel)).collect();
+    let salvage =
+        Salvage { store, request, work, started: Instant::now(), downloaded: AtomicI64::new(0) };
     let refs = salvage.authoritative_refs(&peers).await?;
 
     let scratch = StagingDir::begin(store, id, "salvage-input", format).await?;
@@ -55,17 +59,24 @@ pub(super) async fn salvage(
         return Err(peer::cancelled());
     }
 
-    let old =
-        quarantine::move_to_quarantine(store, id, "replaced by a salvaged replica", quarantine::Disposition::Retain).await?;
+    let old = quarantine::move_to_quarantine(
+        store,
+        id,
+        "replaced by a salvaged replica",
+        quarantine::Disposition::Retain,
+    )
+    .await?;
     let mut names = vec![store.fileserver.as_str()];
     names.extend(sources.iter().map(|source| source.name.as_str()));
     let original = old.path.map(|path| format!("; the original is in {path}")).unwrap_or_default();
     let message = format!("salvaged from the valid objects on {}{original}", names.join(", "));
     let transferred = salvage.downloaded.into_inner();
-    let staged = StagedReplica { staging, checksum: request.checksum, references: refs.count(), transferred };
+    let staged =
+        StagedReplica { staging, checksum: request.checksum, ref_count: refs.count(), transferred };
     replicate::publish(store, identity, staged, true, message).await
 }
 
+/// State of one salvage operation.
 struct Salvage<'a> {
     store: &'a ReplicaStore,
     request: &'a SalvageRequest,
@@ -88,15 +99,20 @@ impl Salvage<'_> {
                     return Ok(refs);
                 }
                 Ok(_) => {}
-                Err(error) if matches!(error.code, RpcErrorCode::Cancelled | RpcErrorCode::Busy) => {
+                Err(error)
+                    if matches!(error.code, RpcErrorCode::Cancelled | RpcErrorCode::Busy) =>
+                {
                     return Err(error);
                 }
                 Err(error) => errors.push(error.message),
             }
             let Some(peer) = peers.next() else {
-                return Err(incomplete("no replica has refs that match the authoritative checksum", &errors));
+                return Err(incomplete_salvage_error(
+                    "no replica has refs that match the authoritative checksum",
+                    &errors,
+                ));
             };
-            candidate = peer.references(id, format).await;
+            candidate = peer.list_refs(id, format).await;
         }
     }
 
@@ -119,15 +135,20 @@ impl Salvage<'_> {
         let mut errors = Vec::new();
         for result in futures::future::join_all(downloads).await {
             match result {
-                Err(error) if error.code == RpcErrorCode::SourceFailed => errors.push(error.message),
+                Err(error) if error.code == RpcErrorCode::SourceFailed => {
+                    errors.push(error.message);
+                }
                 result => result?,
             }
         }
         let files = disk::blocking(move || ObjectFiles::list(&replicas)).await?;
-        let _space = self.store.reserve(files.largest_replica.saturating_add(replicate::SPACE_MARGIN))?;
+        let _space =
+            self.store.reserve(files.largest_replica.saturating_add(replicate::SPACE_MARGIN))?;
 
-        let (lock, progress) =
-            (self.store.layout.lock(id), self.work.cpu_progress("verifying salvaged objects", 0, 0));
+        let (lock, progress) = (
+            self.store.layout.lock(id),
+            self.work.cpu_progress("verifying salvaged objects", 0, 0),
+        );
         let context = GitContext {
             git: &self.store.git,
             repository: target,
@@ -139,7 +160,10 @@ impl Salvage<'_> {
         match objects::check_connectivity(context, &refs.tips()).await {
             Err(error) if error.code == RpcErrorCode::Corrupt => {
                 errors.insert(0, error.message);
-                return Err(incomplete("a reachable object is missing or corrupt in every replica", &errors));
+                return Err(incomplete_salvage_error(
+                    "a reachable object is missing or corrupt in every replica",
+                    &errors,
+                ));
             }
             result => result?,
         }
@@ -162,25 +186,39 @@ impl Salvage<'_> {
         manifest: &Manifest,
         directory: &Path,
     ) -> Result<(), RpcError> {
-        let space =
-            self.store.reserve(manifest.files.iter().map(|file| file.bytes).fold(0, i64::saturating_add))?;
+        let space = self
+            .store
+            .reserve(manifest.files.iter().map(|file| file.bytes).fold(0, i64::saturating_add))?;
         let throttle = |count: usize| {
             let received = i64::try_from(count).unwrap_or(0);
             space.record_written(received);
             let bytes = received + self.downloaded.fetch_add(received, Ordering::Relaxed);
-            (self.work.progress)(OperationProgress { phase: "downloading replicas".to_owned(), bytes, total: 0 });
+            (self.work.progress)(OperationProgress {
+                phase: "downloading replicas".to_owned(),
+                bytes,
+                total: 0,
+            });
             async move {
-                if let Some(due) = replicate::earliest_elapsed(bytes, self.request.bytes_per_second) {
-                    self.work.cancel.run_until_cancelled(tokio::time::sleep_until(self.started + due)).await;
+                if let Some(due) = replicate::earliest_elapsed(bytes, self.request.bytes_per_second)
+                {
+                    self.work
+                        .cancel
+                        .run_until_cancelled(tokio::time::sleep_until(self.started + due))
+                        .await;
                 }
                 self.store.bandwidth.acquire(count).await;
             }
         };
         let mut failures = Vec::new();
         for file in &manifest.files {
-            match peer.file(self.request.identity.repository, file, directory, &throttle).boxed().await {
+            match peer
+                .file(self.request.identity.repository, file, directory, &throttle)
+                .boxed()
+                .await
+            {
                 Err(error)
-                    if error.code == RpcErrorCode::SourceFailed && failures.len() < MAX_FAILED_FILES =>
+                    if error.code == RpcErrorCode::SourceFailed
+                        && failures.len() < MAX_FAILED_FILES =>
                 {
                     failures.push(error);
                 }
@@ -192,24 +230,30 @@ impl Salvage<'_> {
 
     /// Writes every valid object into one pack. `git index-pack` then recomputes every object ID
     /// from its content.
-    async fn merge(&self, context: GitContext<'_>, files: ObjectFiles, scratch: &Path) -> Result<(), RpcError> {
+    async fn merge(
+        &self,
+        context: GitContext<'_>,
+        files: ObjectFiles,
+        scratch: &Path,
+    ) -> Result<(), RpcError> {
         let ObjectFiles { packs, loose, .. } = files;
         let mut indexed = Vec::new();
-        for (name, copies) in packs {
-            if let Some(index) = self.valid_index(context, &copies, scratch.join(name)).await? {
-                indexed.push((index, copies));
+        for (name, pack_paths) in packs {
+            if let Some(index) = self.valid_index(context, &pack_paths, scratch.join(name)).await? {
+                indexed.push((index, pack_paths));
             }
         }
         let merged = context.repository.join(MERGED_PACK);
-        let (path, format, work) = (merged.clone(), self.request.identity.object_format, self.work.clone());
+        let (path, format, work) =
+            (merged.clone(), self.request.identity.object_format, self.work.clone());
         disk::blocking(move || {
             let write = || {
                 let mut builder = PackBuilder::create(&path, format, &work)?;
                 for (oid, file) in &loose {
                     builder.add_loose(oid, file)?;
                 }
-                for (index, copies) in &indexed {
-                    builder.add_pack(index, copies)?;
+                for (index, pack_paths) in &indexed {
+                    builder.add_pack(index, pack_paths)?;
                 }
                 builder.finish()
             };
@@ -220,14 +264,19 @@ impl Salvage<'_> {
             result.map_err(|error| disk::io_error("cannot write", &path, &error))
         })
         .await?;
-        let output = context.output(&["index-pack", "--no-rev-index", MERGED_PACK], b"", 1024).await?;
+        let output =
+            context.output(&["index-pack", "--no-rev-index", MERGED_PACK], b"", 1024).await?;
         if !output.ok() {
             return Err(objects::exit_error(RpcErrorCode::Failed, &output));
         }
-        let named = merged.with_file_name(format!("pack-{}", String::from_utf8_lossy(&output.stdout).trim()));
+        let named = merged
+            .with_file_name(format!("pack-{}", String::from_utf8_lossy(&output.stdout).trim()));
         for extension in ["pack", "idx"] {
-            let renamed =
-                tokio::fs::rename(merged.with_extension(extension), named.with_extension(extension)).await;
+            let renamed = tokio::fs::rename(
+                merged.with_extension(extension),
+                named.with_extension(extension),
+            )
+            .await;
             renamed.map_err(|error| disk::io_error("cannot rename", &merged, &error))?;
         }
         Ok(())
@@ -238,23 +287,26 @@ impl Salvage<'_> {
     async fn valid_index(
         &self,
         context: GitContext<'_>,
-        copies: &[PathBuf],
+        pack_paths: &[PathBuf],
         output: PathBuf,
     ) -> Result<Option<PathBuf>, RpcError> {
         let format = self.request.identity.object_format;
-        for pack in copies {
+        for pack in pack_paths {
             let index = pack.with_extension("idx");
             if disk::blocking(move || packs::has_valid_checksum(&index, format)).await? {
                 return Ok(Some(pack.with_extension("idx")));
             }
         }
         let output = output.with_extension("idx");
-        for pack in copies {
+        for pack in pack_paths {
             let mut arguments = ["index-pack", "--no-rev-index", "-o"].map(OsString::from).to_vec();
             for path in [&output, pack] {
                 let absolute = std::path::absolute(path);
-                arguments
-                    .push(absolute.map_err(|error| disk::io_error("cannot resolve", path, &error))?.into());
+                arguments.push(
+                    absolute
+                        .map_err(|error| disk::io_error("cannot resolve", path, &error))?
+                        .into(),
+                );
             }
             match context.run_checked(arguments, b"", RpcErrorCode::Corrupt).await {
                 Err(error) if error.code == RpcErrorCode::Corrupt => {}
@@ -281,8 +333,9 @@ impl ObjectFiles {
     /// Skips replicas whose object directory is missing or unreadable.
     fn list(replicas: &[PathBuf]) -> Result<Self, RpcError> {
         let mut files = Self::default();
-        for replica in
-            replicas.iter().filter(|path| fs::symlink_metadata(path).is_ok_and(|found| found.is_dir()))
+        for replica in replicas
+            .iter()
+            .filter(|path| fs::symlink_metadata(path).is_ok_and(|found| found.is_dir()))
         {
             let objects = match packs::scan(replica) {
                 Err(error) if error.code == RpcErrorCode::Corrupt => continue,
@@ -290,7 +343,10 @@ impl ObjectFiles {
             };
             files.largest_replica = files.largest_replica.max(objects.bytes());
             for path in objects.loose_paths() {
-                files.loose.push((path.trim_start_matches("objects/").replace('/', ""), replica.join(path)));
+                files.loose.push((
+                    path.trim_start_matches("objects/").replace('/', ""),
+                    replica.join(path),
+                ));
             }
             for name in objects.packs {
                 let path = replica.join(format!("objects/pack/{name}.pack"));
@@ -301,7 +357,8 @@ impl ObjectFiles {
     }
 }
 
-fn incomplete(reason: &str, errors: &[String]) -> RpcError {
-    let details = if errors.is_empty() { String::new() } else { format!(" ({})", errors.join("; ")) };
+fn incomplete_salvage_error(reason: &str, errors: &[String]) -> RpcError {
+    let details =
+        if errors.is_empty() { String::new() } else { format!(" ({})", errors.join("; ")) };
     RpcError::new(RpcErrorCode::Corrupt, format!("{reason}{details}"))
 }

@@ -6,10 +6,10 @@
 //! detected, reported and removed.
 
 use super::{disk, pack_moves};
-use trued_model::fleet::ObjectFormat;
-use trued_model::wire::{RpcError, RpcErrorCode};
 use std::fs;
 use std::path::{Path, PathBuf};
+use trued_model::fleet::ObjectFormat;
+use trued_model::wire::{RpcError, RpcErrorCode};
 
 /// Files that affect git and are not allowed in a replica, each with the reason.
 const DISALLOWED_FILES: &[(&str, &str)] = &[
@@ -23,15 +23,18 @@ const DISALLOWED_FILES: &[(&str, &str)] = &[
 ];
 
 /// Disallowed files that do not affect a replica's objects or refs. Hooks are treated the same way.
-const HARMLESS: &[&str] = &["config.worktree", "info/attributes"];
+const HARMLESS_FILES: &[&str] = &["config.worktree", "info/attributes"];
 
 /// Paths that must be regular files or directories, not symlinks.
-const NO_SYMLINK_PATHS: &[&str] = &["HEAD", "packed-refs", "config", "refs", "objects", "objects/pack", "objects/info"];
+const NO_SYMLINK_PATHS: &[&str] =
+    &["HEAD", "packed-refs", "config", "refs", "objects", "objects/pack", "objects/info"];
 
 /// Returns the standard `config` of a replica.
 pub(super) const fn config_text(format: ObjectFormat) -> &'static str {
     match format {
-        ObjectFormat::Sha1 => "[core]\n\trepositoryformatversion = 0\n\tfilemode = true\n\tbare = true\n",
+        ObjectFormat::Sha1 => {
+            "[core]\n\trepositoryformatversion = 0\n\tfilemode = true\n\tbare = true\n"
+        }
         ObjectFormat::Sha256 => {
             "[core]\n\trepositoryformatversion = 1\n\tfilemode = true\n\tbare = true\n\
              [extensions]\n\tobjectformat = sha256\n"
@@ -51,7 +54,10 @@ pub(super) fn parse_object_format(config: &str) -> ObjectFormat {
 }
 
 /// Restores the standard `config`. Returns a message if it had to be rewritten.
-pub(super) fn restore_config(repository: &Path, format: ObjectFormat) -> Result<Option<String>, RpcError> {
+pub(super) fn restore_config(
+    repository: &Path,
+    format: ObjectFormat,
+) -> Result<Option<String>, RpcError> {
     let path = repository.join("config");
     let text = config_text(format);
     let is_link = fs::symlink_metadata(&path).is_ok_and(|metadata| !metadata.is_file());
@@ -68,15 +74,17 @@ pub(super) fn check_layout(repository: &Path) -> Result<(), RpcError> {
     for name in NO_SYMLINK_PATHS {
         let kind = fs::symlink_metadata(repository.join(name)).map(|metadata| metadata.file_type());
         if kind.is_ok_and(|kind| !kind.is_file() && !kind.is_dir()) {
-            return Err(corrupt(format!("{name} is a symlink or special file")));
+            return Err(corrupt_error(format!("{name} is a symlink or special file")));
         }
     }
     if fs::symlink_metadata(repository.join("commondir")).is_ok() {
-        return Err(corrupt("unexpected commondir: it points to another repository".to_owned()));
+        return Err(corrupt_error(
+            "unexpected commondir: it points to another repository".to_owned(),
+        ));
     }
     for name in ["refs", "objects"] {
         if !repository.join(name).is_dir() {
-            return Err(corrupt(format!("{name} is missing")));
+            return Err(corrupt_error(format!("{name} is missing")));
         }
     }
     Ok(())
@@ -85,9 +93,12 @@ pub(super) fn check_layout(repository: &Path) -> Result<(), RpcError> {
 /// Describes each disallowed file in a replica.
 pub(super) fn find_disallowed(repository: &Path) -> Vec<String> {
     let exists = |name: &&(&str, &str)| fs::symlink_metadata(repository.join(name.0)).is_ok();
-    let mut found: Vec<String> =
-        DISALLOWED_FILES.iter().filter(exists).map(|(name, reason)| format!("unexpected {name}: {reason}")).collect();
-    if !hooks(repository).is_empty() {
+    let mut found: Vec<String> = DISALLOWED_FILES
+        .iter()
+        .filter(exists)
+        .map(|(name, reason)| format!("unexpected {name}: {reason}"))
+        .collect();
+    if !list_hooks(repository).is_empty() {
         found.push("unexpected hooks".to_owned());
     }
     found
@@ -97,7 +108,11 @@ pub(super) fn find_disallowed(repository: &Path) -> Vec<String> {
 /// reported like other disallowed files.
 pub(super) fn remove_harmless(repository: &Path) -> Vec<String> {
     let mut removed = Vec::new();
-    for path in HARMLESS.iter().map(|name| removal_target(repository, name)).chain(hooks(repository)) {
+    for path in HARMLESS_FILES
+        .iter()
+        .map(|name| removal_target(repository, name))
+        .chain(list_hooks(repository))
+    {
         if remove_file(&path).unwrap_or(false) {
             removed.push(relative_path(repository, &path));
         }
@@ -113,7 +128,7 @@ pub(super) fn remove_disallowed(repository: &Path) -> Result<Vec<String>, RpcErr
             removed.push((*name).to_owned());
         }
     }
-    for hook in hooks(repository) {
+    for hook in list_hooks(repository) {
         if remove_file(&hook)? {
             removed.push(relative_path(repository, &hook));
         }
@@ -129,7 +144,7 @@ pub(super) fn remove_stale(repository: &Path) -> Result<Vec<String>, RpcError> {
     Ok(removed)
 }
 
-/// Removes the leftovers of interrupted ref updates. No push may be in progress.
+/// Removes the lock and temporary files of interrupted ref updates. No push may be in progress.
 pub(super) fn remove_stale_locks(repository: &Path) -> Result<Vec<String>, RpcError> {
     let mut removed = Vec::new();
     let is_stale = |name: &str| is_lock(name) || name == "packed-refs.new";
@@ -176,7 +191,7 @@ fn remove_matching(
     Ok(())
 }
 
-fn hooks(repository: &Path) -> Vec<PathBuf> {
+fn list_hooks(repository: &Path) -> Vec<PathBuf> {
     let directory = repository.join("hooks");
     if fs::symlink_metadata(&directory).is_ok_and(|metadata| metadata.is_symlink()) {
         // Return the symlink itself. Its target is outside the replica.
@@ -193,16 +208,21 @@ fn removal_target(repository: &Path, name: &str) -> PathBuf {
     let path = repository.join(name);
     let exists = fs::symlink_metadata(&path).is_ok();
     match path.parent() {
-        Some(parent) if exists && parent != repository && parent.is_symlink() => parent.to_path_buf(),
+        Some(parent) if exists && parent != repository && parent.is_symlink() => {
+            parent.to_path_buf()
+        }
         _ => path,
     }
 }
 
+/// Removes a file or directory tree. Returns whether it existed.
 fn remove_file(path: &Path) -> Result<bool, RpcError> {
     match fs::symlink_metadata(path) {
         Err(_) => return Ok(false),
         Ok(metadata) if metadata.is_dir() => disk::remove_tree(path)?,
-        Ok(_) => fs::remove_file(path).map_err(|error| disk::io_error("cannot remove", path, &error))?,
+        Ok(_) => {
+            fs::remove_file(path).map_err(|error| disk::io_error("cannot remove", path, &error))?;
+        }
     }
     Ok(true)
 }
@@ -211,7 +231,7 @@ fn relative_path(repository: &Path, path: &Path) -> String {
     path.strip_prefix(repository).unwrap_or(path).display().to_string()
 }
 
-fn corrupt(message: String) -> RpcError {
+fn corrupt_error(message: String) -> RpcError {
     RpcError::new(RpcErrorCode::Corrupt, message)
 }
 
@@ -222,7 +242,10 @@ mod tests {
     #[test]
     fn replaces_and_reports_modified_config() {
         let temp = tempfile::tempdir().unwrap();
-        assert!(restore_config(temp.path(), ObjectFormat::Sha256).unwrap().is_some(), "the config was missing");
+        assert!(
+            restore_config(temp.path(), ObjectFormat::Sha256).unwrap().is_some(),
+            "the config was missing"
+        );
         assert_eq!(restore_config(temp.path(), ObjectFormat::Sha256).unwrap(), None);
         assert_eq!(
             parse_object_format(&fs::read_to_string(temp.path().join("config")).unwrap()),

@@ -4,18 +4,18 @@
 //! cannot be repaired. The commit-graph and multi-pack index are checked too; invalid ones are
 //! deleted and recreated by the next repack.
 
-use super::objects::{GitContext, process_error, exit_error, verify_files};
-use super::{disk, replica_dir, packs, verify};
-use crate::git::{GitError, GitOutput, GitThrottle};
-use crate::store::{ReplicaStore, OperationContext};
-use trued_runtime::clock;
-use trued_model::fleet::ObjectFormat;
-use trued_model::id::RepositoryId;
-use trued_model::wire::{OperationProgress, RpcError, RpcErrorCode, VerifyResponse};
+use super::objects::{GitContext, exit_error, process_error, verify_files};
+use super::{disk, packs, replica_dir, verify};
+use crate::store::{OperationContext, ReplicaStore};
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::path::Path;
 use std::time::Duration;
+use trued_git::{GitError, GitOutput, GitThrottle};
+use trued_model::fleet::ObjectFormat;
+use trued_model::id::RepositoryId;
+use trued_model::wire::{OperationProgress, RpcError, RpcErrorCode, VerifyResponse};
+use trued_runtime::clock;
 
 /// Timeout of a scrub: enough for 2 TB at a third of a disk's time.
 const SCRUB_TIMEOUT: Duration = Duration::from_hours(72);
@@ -41,14 +41,24 @@ const IGNORED_FSCK_IDS: &[&str] = &[
 
 /// Runs a full check, unless the shallow verification already finds corruption. Earlier read
 /// failures are cleared only if the check completes and finds nothing.
-pub(super) async fn scrub(store: &ReplicaStore, id: RepositoryId, work: &OperationContext) -> Result<VerifyResponse, RpcError> {
+pub(super) async fn scrub(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    work: &OperationContext,
+) -> Result<VerifyResponse, RpcError> {
     let failures = store.inventory.failures(id);
     let mut response = verify::verify(store, id, work).await?;
     if response.checksum.is_none() {
         return Ok(response);
     }
     let replica = replica_dir::open(store, id).await?;
-    let context = GitContext { git: &store.git, repository: &replica.path, lock: None, cancel: &work.cancel, on_progress: None };
+    let context = GitContext {
+        git: &store.git,
+        repository: &replica.path,
+        lock: None,
+        cancel: &work.cancel,
+        on_progress: None,
+    };
     let problem = find_corruption(context, replica.format, work).await?;
     if problem.is_none() {
         remove_invalid_indexes(context).await?;
@@ -65,15 +75,21 @@ pub(super) async fn scrub(store: &ReplicaStore, id: RepositoryId, work: &Operati
 }
 
 /// Returns a description of the first corruption found, or `None` if the replica is healthy.
-async fn find_corruption(context: GitContext<'_>, format: ObjectFormat, work: &OperationContext) -> Result<Option<String>, RpcError> {
+async fn find_corruption(
+    context: GitContext<'_>,
+    format: ObjectFormat,
+    work: &OperationContext,
+) -> Result<Option<String>, RpcError> {
     match run_fsck(context, work).await {
         Ok(None) => check_peeled_refs(context).await,
         // Corrupt data can crash git or make it run out of memory. File checksums separate that
         // from an overloaded host.
-        Err(error) if error.code == RpcErrorCode::Failed => match verify_files(context, format).await {
-            Err(found) if found.code == RpcErrorCode::Corrupt => Ok(Some(found.message)),
-            _ => Err(error),
-        },
+        Err(error) if error.code == RpcErrorCode::Failed => {
+            match verify_files(context, format).await {
+                Err(found) if found.code == RpcErrorCode::Corrupt => Ok(Some(found.message)),
+                _ => Err(error),
+            }
+        }
         result => result,
     }
 }
@@ -96,37 +112,51 @@ async fn check_peeled_refs(context: GitContext<'_>) -> Result<Option<String>, Rp
     }
     let actual = String::from_utf8_lossy(&output.stdout);
     // An entry that a loose ref overrides may name a pruned object.
-    let mut pairs = cached.iter().zip(actual.lines()).filter(|(_, actual)| !actual.ends_with(" missing"));
+    let mut pairs =
+        cached.iter().zip(actual.lines()).filter(|(_, actual)| !actual.ends_with(" missing"));
     let wrong = pairs.find(|((_, peeled), actual)| !peeled.eq_ignore_ascii_case(actual));
-    Ok(wrong
-        .map(|((oid, peeled), actual)| format!("packed-refs peels {oid} to {peeled} instead of {actual}")))
+    Ok(wrong.map(|((oid, peeled), actual)| {
+        format!("packed-refs peels {oid} to {peeled} instead of {actual}")
+    }))
 }
 
 /// Returns `(object ID, peeled object ID)` for each entry whose peeled value `packed-refs` records
 /// or implies.
 fn peeled_values(packed_refs: &str) -> BTreeSet<(String, String)> {
     let mut lines = packed_refs.lines().peekable();
-    let complete =
-        lines.next_if(|line| line.starts_with('#')).is_some_and(|header| header.contains(" fully-peeled"));
+    let complete = lines
+        .next_if(|line| line.starts_with('#'))
+        .is_some_and(|header| header.contains(" fully-peeled"));
     let mut values = BTreeSet::new();
     while let Some((oid, _)) = lines.next().and_then(|line| line.split_once(' ')) {
         let peeled = lines.next_if(|line| line.starts_with('^')).map(|line| &line[1..]);
-        values.extend(peeled.or(complete.then_some(oid)).map(|peeled| (oid.to_owned(), peeled.to_owned())));
+        values.extend(
+            peeled.or(complete.then_some(oid)).map(|peeled| (oid.to_owned(), peeled.to_owned())),
+        );
     }
     values
 }
 
 /// Runs `git fsck` and returns its report of any corruption.
-async fn run_fsck(context: GitContext<'_>, work: &OperationContext) -> Result<Option<String>, RpcError> {
+async fn run_fsck(
+    context: GitContext<'_>,
+    work: &OperationContext,
+) -> Result<Option<String>, RpcError> {
     let on_progress = |state: &str, run_time: Duration| {
         let phase = format!("checking all objects, {state}: {} s", run_time.as_secs());
         (work.progress)(OperationProgress { phase, bytes: 0, total: 0 });
     };
-    let command = context.git.command(Some(context.repository), fsck_arguments()).with_noise(is_benign);
+    let command =
+        context.git.command(Some(context.repository), fsck_arguments()).with_noise(is_benign);
     let git = command.spawn().map_err(|error| process_error(&error))?;
-    match git.finish_throttled(b"", GitThrottle::default(), SCRUB_TIMEOUT, context.cancel, on_progress).await {
+    match git
+        .finish_throttled(b"", GitThrottle::default(), SCRUB_TIMEOUT, context.cancel, on_progress)
+        .await
+    {
         Ok(output) => classify(&output),
-        Err(GitError::OutputTooLarge(_)) => Ok(Some("git fsck reported more errors than the output limit allows".to_owned())),
+        Err(GitError::OutputTooLarge(_)) => {
+            Ok(Some("git fsck reported more errors than the output limit allows".to_owned()))
+        }
         Err(error) => Err(process_error(&error)),
     }
 }
@@ -134,12 +164,15 @@ async fn run_fsck(context: GitContext<'_>, work: &OperationContext) -> Result<Op
 fn fsck_arguments() -> Vec<OsString> {
     // Read the objects themselves, not these caches.
     let mut arguments: Vec<OsString> =
-        ["-c", "core.commitGraph=false", "-c", "core.multiPackIndex=false"].map(OsString::from).to_vec();
+        ["-c", "core.commitGraph=false", "-c", "core.multiPackIndex=false"]
+            .map(OsString::from)
+            .to_vec();
     for name in IGNORED_FSCK_IDS {
         arguments.extend(["-c".into(), format!("fsck.{name}=ignore").into()]);
     }
-    arguments
-        .extend(["fsck", "--full", "--no-dangling", "--no-reflogs", "--no-progress"].map(OsString::from));
+    arguments.extend(
+        ["fsck", "--full", "--no-dangling", "--no-reflogs", "--no-progress"].map(OsString::from),
+    );
     arguments
 }
 
@@ -152,7 +185,8 @@ fn classify(output: &GitOutput) -> Result<Option<String>, RpcError> {
         return Ok(Some("disk read error: git was terminated by SIGBUS".to_owned()));
     }
     let stdout = String::from_utf8_lossy(&output.stdout);
-    let lines = || output.stderr.lines().chain(stdout.lines()).filter(|line| !line.trim().is_empty());
+    let lines =
+        || output.stderr.lines().chain(stdout.lines()).filter(|line| !line.trim().is_empty());
     let mut errors = lines().filter(|line| !is_benign(line)).peekable();
     if errors.peek().is_none() && output.code.is_some() && lines().next().is_some() {
         return Ok(None);
@@ -170,8 +204,15 @@ fn classify(output: &GitOutput) -> Result<Option<String>, RpcError> {
 
 /// Whether a line concerns object content or a dangling ref, which are the same on every replica.
 fn is_benign(line: &str) -> bool {
-    const PREFIXES: &[&str] =
-        &["error in ", "warning in ", "warning: ", "notice: ", "dangling ", "unreachable ", "Checking "];
+    const PREFIXES: &[&str] = &[
+        "error in ",
+        "warning in ",
+        "warning: ",
+        "notice: ",
+        "dangling ",
+        "unreachable ",
+        "Checking ",
+    ];
     let is_dangling_ref = line.contains("pointer 0000000000000000000000000000000000000000");
     PREFIXES.iter().any(|prefix| line.starts_with(prefix))
         || is_dangling_ref
@@ -188,7 +229,10 @@ async fn remove_invalid_indexes(context: GitContext<'_>) -> Result<(), RpcError>
         remove(&objects, &["info/commit-graph", "info/commit-graphs"]).await?;
     }
     if objects.join("pack/multi-pack-index").is_file()
-        && !context.output(&["multi-pack-index", "verify", "--no-progress"], b"", 1 << 20).await?.ok()
+        && !context
+            .output(&["multi-pack-index", "verify", "--no-progress"], b"", 1 << 20)
+            .await?
+            .ok()
     {
         tracing::warn!(repository = %context.repository.display(), "deleted an invalid multi-pack index");
         remove(&objects, &["pack/multi-pack-index"]).await?;
@@ -226,19 +270,37 @@ mod tests {
     fn separates_corruption_from_content_warnings() {
         assert_eq!(classify_output(0, "notice: No default references", ""), None);
         assert_eq!(
-            classify_output(1, "error in commit 12ab: missingAuthor: invalid format - expected 'author' line", ""),
+            classify_output(
+                1,
+                "error in commit 12ab: missingAuthor: invalid format - expected 'author' line",
+                ""
+            ),
             None
         );
         let dangling = format!("error: refs/s/x: invalid sha1 pointer {}", "0".repeat(40));
         assert_eq!(classify_output(2, &dangling, ""), None);
         let empty = "error: object file ./objects/ab/cd is empty";
-        assert_eq!(classify_output(1, &format!("warning in tree 12: x\n{empty}"), ""), Some(empty.to_owned()));
-        assert_eq!(classify_output(2, "", "missing blob 12ab"), Some("missing blob 12ab".to_owned()));
-        assert!(classify_output(128, "", "").unwrap().contains("128"), "a failure without output must be reported");
+        assert_eq!(
+            classify_output(1, &format!("warning in tree 12: x\n{empty}"), ""),
+            Some(empty.to_owned())
+        );
+        assert_eq!(
+            classify_output(2, "", "missing blob 12ab"),
+            Some("missing blob 12ab".to_owned())
+        );
+        assert!(
+            classify_output(128, "", "").unwrap().contains("128"),
+            "a failure without output must be reported"
+        );
     }
 
     fn killed_by(signal: rustix::process::Signal) -> GitOutput {
-        GitOutput { code: None, signal: Some(signal.as_raw()), stdout: vec![], stderr: String::new() }
+        GitOutput {
+            code: None,
+            signal: Some(signal.as_raw()),
+            stdout: vec![],
+            stderr: String::new(),
+        }
     }
 
     #[test]

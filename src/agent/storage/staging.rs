@@ -1,13 +1,16 @@
 //! A replica under construction. It is invisible to readers and is either installed atomically or
 //! removed.
 
-use super::{disk, sanitize, identity, partial_transfer};
-use crate::store::ReplicaStore;
-use trued_model::fleet::ObjectFormat;
-use trued_model::id::RepositoryId;
-use trued_model::wire::{ReplicaIdentity, ManifestFile, RpcError, RpcErrorCode};
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
+
+use trued_model::fleet::ObjectFormat;
+use trued_model::id::RepositoryId;
+use trued_model::wire::{ManifestFile, ReplicaIdentity, RpcError, RpcErrorCode};
+
+use super::{disk, identity, packs, sanitize};
+use crate::store::ReplicaStore;
 
 /// A staging directory. Removed on drop unless it was installed or is kept for resumption.
 #[derive(Debug)]
@@ -59,7 +62,7 @@ impl StagingDir {
         let (path, root) = (staging.path.clone(), store.layout.root().to_path_buf());
         let listed = files.iter().map(|file| (file.path.clone(), file.bytes)).collect();
         let kept = disk::blocking(move || {
-            let kept = partial_transfer::retain_listed(&path, &listed)?;
+            let kept = retain_listed(&path, &listed)?;
             disk::create_directories(&root, &path)?;
             init_repository(&path, format)?;
             Ok(kept)
@@ -86,10 +89,15 @@ impl StagingDir {
 
     /// Syncs the repository, writes its identity file and renames it into place. Returns `Exists`
     /// if a replica is already there.
-    pub(super) async fn publish(mut self, store: &ReplicaStore, identity: &ReplicaIdentity) -> Result<(), RpcError> {
+    pub(super) async fn publish(
+        mut self,
+        store: &ReplicaStore,
+        identity: &ReplicaIdentity,
+    ) -> Result<(), RpcError> {
         self.sync().await?;
         let (from, to) = (self.path.clone(), store.layout.repository(identity.repository));
-        let (root, identity_path) = (store.layout.root().to_path_buf(), store.layout.identity(identity.repository));
+        let (root, identity_path) =
+            (store.layout.root().to_path_buf(), store.layout.identity(identity.repository));
         let identity = identity.clone();
         disk::blocking(move || {
             if let Some(parent) = to.parent() {
@@ -129,16 +137,119 @@ fn staging_path(store: &ReplicaStore, id: RepositoryId, kind: &str) -> PathBuf {
 }
 
 fn exists_error(id: RepositoryId) -> RpcError {
-    RpcError::new(RpcErrorCode::Exists, format!("repository {id} already exists on this fileserver"))
+    RpcError::new(
+        RpcErrorCode::Exists,
+        format!("repository {id} already exists on this fileserver"),
+    )
 }
 
 fn init_repository(path: &Path, format: ObjectFormat) -> Result<(), RpcError> {
     for directory in ["objects/info", "objects/pack", "refs/heads", "refs/tags"] {
         let directory = path.join(directory);
-        fs::create_dir_all(&directory).map_err(|error| disk::io_error("cannot create", &directory, &error))?;
+        fs::create_dir_all(&directory)
+            .map_err(|error| disk::io_error("cannot create", &directory, &error))?;
     }
     let head = path.join("HEAD");
     fs::write(&head, "ref: refs/heads/main\n")
         .map_err(|error| disk::io_error("cannot write", &head, &error))?;
     sanitize::restore_config(path, format).map(drop)
+}
+
+/// Deletes everything except the listed files that do not exceed their listed size. Returns the
+/// bytes kept.
+///
+/// `listed` maps the paths in the current manifest to their sizes. Everything else is recreated:
+/// refs, configuration, files from another source and git's temporary files.
+pub(super) fn retain_listed(
+    staging: &Path,
+    listed: &BTreeMap<String, i64>,
+) -> Result<i64, RpcError> {
+    let mut kept = 0;
+    for name in list_names(staging) {
+        if name != "objects" {
+            remove(&staging.join(name))?;
+        }
+    }
+    for directory in list_names(&staging.join("objects")) {
+        let relative = format!("objects/{directory}");
+        let path = staging.join(&relative);
+        if !fs::symlink_metadata(&path).is_ok_and(|metadata| metadata.is_dir()) {
+            remove(&path)?;
+            continue;
+        }
+        for name in list_names(&path) {
+            kept += retain_file(staging, &format!("{relative}/{name}"), listed)?;
+        }
+    }
+    Ok(kept)
+}
+
+fn retain_file(
+    staging: &Path,
+    name: &str,
+    listed: &BTreeMap<String, i64>,
+) -> Result<i64, RpcError> {
+    let path = staging.join(name);
+    let bytes = fs::symlink_metadata(&path)
+        .ok()
+        .filter(std::fs::Metadata::is_file)
+        .and_then(|metadata| i64::try_from(metadata.len()).ok());
+    let max_bytes = listed.get(name).filter(|_| packs::is_object_path(name)).copied();
+    match (bytes, max_bytes) {
+        (Some(bytes), Some(max_bytes)) if bytes <= max_bytes => Ok(bytes),
+        _ => remove(&path).map(|()| 0),
+    }
+}
+
+fn remove(path: &Path) -> Result<(), RpcError> {
+    if fs::symlink_metadata(path).is_ok_and(|metadata| metadata.is_dir()) {
+        return disk::remove_tree(path);
+    }
+    fs::remove_file(path).map_err(|error| disk::io_error("cannot remove", path, &error))
+}
+
+fn list_names(directory: &Path) -> Vec<String> {
+    let Ok(entries) = fs::read_dir(directory) else { return Vec::new() };
+    entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keeps_only_listed_files_within_their_size() {
+        let temp = tempfile::tempdir().unwrap();
+        let hash = "0123456789abcdef0123456789abcdef01234567";
+        let [half, long, other] =
+            ["pack", "idx", "rev"].map(|end| format!("objects/pack/pack-{hash}.{end}"));
+        let loose = format!("objects/ab/{}", &hash[2..]);
+        for (name, bytes) in [
+            (half.as_str(), 50),
+            (&long, 101),
+            (&other, 1),
+            (&loose, 10),
+            ("objects/pack/tmp_pack_1", 7),
+            ("objects/info/alternates", 7),
+            ("refs/heads/main", 41),
+            ("config", 9),
+        ] {
+            fs::create_dir_all(temp.path().join(name).parent().unwrap()).unwrap();
+            fs::write(temp.path().join(name), vec![1; bytes]).unwrap();
+        }
+        std::os::unix::fs::symlink("/etc", temp.path().join("objects/cd")).unwrap();
+        let listed = [(half.clone(), 100), (long, 100), (loose.clone(), 10)].into_iter().collect();
+        assert_eq!(retain_listed(temp.path(), &listed).unwrap(), 60);
+        let remaining: Vec<_> = list_names(&temp.path().join("objects/pack"));
+        assert_eq!(remaining, [half.rsplit_once('/').unwrap().1]);
+        assert!(temp.path().join(loose).is_file() && Path::new("/etc").is_dir());
+        assert_eq!(list_names(temp.path()), ["objects"]);
+        assert!(!temp.path().join("objects/cd").exists());
+    }
+
+    #[test]
+    fn missing_directory_keeps_nothing() {
+        let temp = tempfile::tempdir().unwrap();
+        assert_eq!(retain_listed(&temp.path().join("none"), &BTreeMap::new()).unwrap(), 0);
+    }
 }

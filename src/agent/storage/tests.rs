@@ -1,9 +1,9 @@
 //! Storage tests with real repositories, git processes and small HTTP servers.
 
-mod quarantine;
-mod transfer;
 mod corruption;
-mod self_healing;
 mod fidelity;
-mod support;
 mod maintenance;
+mod quarantine;
+mod self_healing;
+mod support;
+mod transfer;

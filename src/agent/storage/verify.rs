@@ -6,9 +6,9 @@
 
 use super::objects::{self, GitContext};
 use super::packs::{self, ObjectListing};
-use super::refs::RefSnapshot;
-use super::{derived, disk, sanitize, identity, replica_dir};
-use crate::store::{ReplicaStore, OperationContext};
+use super::{derived, disk, identity, replica_dir, sanitize};
+use crate::store::{OperationContext, ReplicaStore};
+use trued_git::refs::RefSnapshot;
 use trued_model::id::RepositoryId;
 use trued_model::wire::{OperationProgress, RpcError, RpcErrorCode, VerifyResponse};
 
@@ -22,7 +22,11 @@ struct ReplicaStats {
 }
 
 /// Verifies one replica. Problems are reported in the response.
-pub(super) async fn verify(store: &ReplicaStore, id: RepositoryId, work: &OperationContext) -> Result<VerifyResponse, RpcError> {
+pub(super) async fn verify(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    work: &OperationContext,
+) -> Result<VerifyResponse, RpcError> {
     // Take the generation first, so that any later change is flagged and verified again.
     let generation = store.record_write(id).await;
     let journal_version = identity::version(&store.layout.identity(id))?;
@@ -39,10 +43,7 @@ pub(super) async fn verify(store: &ReplicaStore, id: RepositoryId, work: &Operat
     };
     let mut stats = ReplicaStats::default();
     match inspect(store, id, work, &mut stats).await {
-        Ok(references) => {
-            let format = references.1;
-            response.checksum = Some(references.0.checksum(&store.key, format));
-        }
+        Ok((refs, format)) => response.checksum = Some(refs.checksum(&store.key, format)),
         Err(error) => match error.code {
             RpcErrorCode::NotFound => response.problem = Some("missing".to_owned()),
             RpcErrorCode::Corrupt => response.problem = Some(error.message),
@@ -54,6 +55,7 @@ pub(super) async fn verify(store: &ReplicaStore, id: RepositoryId, work: &Operat
     Ok(response)
 }
 
+/// Runs the checks and returns the replica's refs. `stats` is set even if a later check fails.
 async fn inspect(
     store: &ReplicaStore,
     id: RepositoryId,
@@ -61,8 +63,8 @@ async fn inspect(
     stats: &mut ReplicaStats,
 ) -> Result<(RefSnapshot, trued_model::fleet::ObjectFormat), RpcError> {
     let replica = replica_dir::open(store, id).await?;
-    if let Some(what) = &replica.fix_applied {
-        tracing::warn!(repository.id = id.0, what, "fixed replica configuration");
+    if let Some(fix) = &replica.fix_applied {
+        tracing::warn!(repository.id = id.0, detail = fix, "fixed replica configuration");
     }
     report(work, "measuring");
     let (path, format) = (replica.path.clone(), replica.format);
@@ -75,9 +77,13 @@ async fn inspect(
     *stats = ReplicaStats { bytes, packs: count, loose: objects.loose, indexed: objects.indexed };
     report(work, "checking packs and refs");
     let (path, format) = (replica.path.clone(), replica.format);
-    let references = disk::blocking(move || {
-        for what in sanitize::remove_harmless(&path) {
-            tracing::warn!(repository.id = id.0, what, "removed disallowed file from replica");
+    let refs = disk::blocking(move || {
+        for fix in sanitize::remove_harmless(&path) {
+            tracing::warn!(
+                repository.id = id.0,
+                detail = fix,
+                "removed disallowed file from replica"
+            );
         }
         if let Some(disallowed) = sanitize::find_disallowed(&path).into_iter().next() {
             return Err(RpcError::new(RpcErrorCode::Corrupt, disallowed));
@@ -87,13 +93,19 @@ async fn inspect(
     })
     .await?;
     report(work, "checking ref tips");
-    let context = GitContext { git: &store.git, repository: &replica.path, lock: None, cancel: &work.cancel, on_progress: None };
-    let missing = objects::missing(context, &references.tips()).await?;
+    let context = GitContext {
+        git: &store.git,
+        repository: &replica.path,
+        lock: None,
+        cancel: &work.cancel,
+        on_progress: None,
+    };
+    let missing = objects::missing(context, &refs.tips()).await?;
     if let [first, rest @ ..] = missing.as_slice() {
         let message = format!("refs point to missing objects: {first} and {} more", rest.len());
         return Err(RpcError::new(RpcErrorCode::Corrupt, message));
     }
-    Ok((references, format))
+    Ok((refs, format))
 }
 
 fn report(work: &OperationContext, phase: &str) {

@@ -1,14 +1,15 @@
 //! Tracks the pkt-line structure of git's output, to determine how far git got before it failed.
 
 use super::packet_length;
-use trued_model::wire::read::{FailureKind, ReadService};
 use bytes::Bytes;
+use trued_model::wire::read::{FailureKind, ReadService};
 
 /// Bytes inspected of each packet: the length and the first four bytes of the payload.
-const PREFIX: usize = 8;
+const PREFIX_LEN: usize = 8;
 /// Characters of git's reason that fit in the smallest side-band packet, 1,000 bytes.
-const MAX_REASON: usize = 240;
+const MAX_REASON_CHARS: usize = 240;
 
+/// The furthest stage that git's output has reached.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum Phase {
     #[default]
@@ -42,7 +43,7 @@ impl OutputScanner {
             self.prefix.push(*byte);
             match packet_length(&self.prefix) {
                 None if self.prefix.len() == 4 => self.phase = Phase::RawPack,
-                Some(length) if self.prefix.len() == length.min(PREFIX) => {
+                Some(length) if self.prefix.len() == length.min(PREFIX_LEN) => {
                     let payload = &self.prefix[4..];
                     self.error_sent |= matches!(payload, b"ERR " | [3, ..]);
                     self.phase = self.phase.max(match payload {
@@ -67,7 +68,8 @@ impl OutputScanner {
     pub(super) fn failure_kind(&self, service: ReadService) -> FailureKind {
         // upload-archive opens the side band before it parses the request; upload-pack opens it
         // afterwards.
-        let accepted = if service == ReadService::UploadArchive { Phase::Data } else { Phase::SideBand };
+        let accepted =
+            if service == ReadService::UploadArchive { Phase::Data } else { Phase::SideBand };
         if self.phase >= accepted {
             FailureKind::Transfer
         } else if self.error_sent {
@@ -84,7 +86,8 @@ impl OutputScanner {
             return None;
         }
         let marker = if self.phase == Phase::Negotiation { "ERR " } else { "\x03" };
-        let reason: String = reason.trim_start_matches("fatal: ").chars().take(MAX_REASON).collect();
+        let reason: String =
+            reason.trim_start_matches("fatal: ").chars().take(MAX_REASON_CHARS).collect();
         Some(format!("{:04x}{marker}{reason}", 4 + marker.len() + reason.len()).into())
     }
 }
@@ -112,7 +115,11 @@ mod tests {
                 let mut scanner = OutputScanner::default();
                 output.as_bytes().chunks(size).for_each(|block| scanner.scan(block));
                 assert_eq!(scanner.failure_kind(service), kind, "{output:?}");
-                assert_eq!(scanner.error_packet("fatal: no"), appended.map(Bytes::from), "{output:?}");
+                assert_eq!(
+                    scanner.error_packet("fatal: no"),
+                    appended.map(Bytes::from),
+                    "{output:?}"
+                );
             }
         }
     }

@@ -7,13 +7,14 @@
 use super::EXIT_TIMEOUT;
 use crate::storage;
 use crate::store::ReplicaStore;
-use trued_model::id::RepositoryId;
-use trued_runtime::shutdown::Shutdown;
+use parking_lot::Mutex;
 use std::collections::HashSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use trued_model::id::RepositoryId;
+use trued_runtime::shutdown::Shutdown;
 
 /// Maximum number of queued replicas. Others wait for their next failure or scrub.
 const MAX_QUEUED: usize = 1_000;
@@ -26,7 +27,8 @@ const IDLE_FACTOR: u32 = 4;
 /// repack need not wait for them.
 const COMMANDS: [&str; 2] = [
     "rev-list --all --objects --quiet",
-    "-c pack.allowPackReuse=false pack-objects --all --stdout --quiet --window=0 --no-reuse-object --compression=0",
+    "-c pack.allowPackReuse=false pack-objects --all --stdout --quiet --window=0 \
+     --no-reuse-object --compression=0",
 ];
 
 /// The queue of read tests. Tests run one at a time.
@@ -44,7 +46,7 @@ impl ReadTests {
         tasks: &Shutdown,
         id: RepositoryId,
     ) {
-        let mut queued = self.queued();
+        let mut queued = self.queued.lock();
         if queued.len() >= MAX_QUEUED || !queued.insert(id) {
             return;
         }
@@ -56,7 +58,7 @@ impl ReadTests {
 
     async fn run(&self, store: &ReplicaStore, id: RepositoryId, cancel: &CancellationToken) {
         let _running = self.running.lock().await;
-        self.queued().remove(&id);
+        self.queued.lock().remove(&id);
         let started = Instant::now();
         match tokio::time::timeout(TIMEOUT, find_fault(store, id, cancel)).await {
             Ok(Ok(Some(reason))) => {
@@ -65,14 +67,12 @@ impl ReadTests {
                 return;
             }
             Ok(Ok(None)) => tracing::debug!(repository.id = id.0, "read test passed"),
-            Ok(Err(error)) => tracing::warn!(repository.id = id.0, %error, "read test could not run"),
+            Ok(Err(error)) => {
+                tracing::warn!(repository.id = id.0, %error, "read test could not run");
+            }
             Err(_) => tracing::warn!(repository.id = id.0, "read test timed out"),
         }
         tokio::time::sleep(started.elapsed() * IDLE_FACTOR).await;
-    }
-
-    fn queued(&self) -> MutexGuard<'_, HashSet<RepositoryId>> {
-        self.queued.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -84,14 +84,19 @@ async fn find_fault(
 ) -> anyhow::Result<Option<String>> {
     let path = storage::directory(store, id).await?;
     for command in COMMANDS {
-        let mut git = store.git.command(Some(&path), command.split(' ').map(Into::into).collect()).spawn()?;
+        let mut git =
+            store.git.command(Some(&path), command.split(' ').map(Into::into).collect()).spawn()?;
         git.stdin = None;
         if let Some(mut stdout) = git.stdout.take() {
             tokio::io::copy(&mut stdout, &mut tokio::io::sink()).await?;
         }
         let exit = git.finish(EXIT_TIMEOUT, cancel).await?;
         if !exit.ok() {
-            anyhow::ensure!(!exit.ran_out_of_resources(), "git ran out of resources: {}", exit.error_message());
+            anyhow::ensure!(
+                !exit.ran_out_of_resources(),
+                "git ran out of resources: {}",
+                exit.error_message()
+            );
             return Ok(Some(exit.error_message()));
         }
     }

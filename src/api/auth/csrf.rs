@@ -22,18 +22,22 @@ const READ_ONLY_PATHS: [&str; 3] = ["/healthz", "/metrics", "/api/openapi.json"]
 /// Derives the CSRF token for a secret. The token does not reveal the secret.
 #[must_use]
 pub fn derive_token(secret: &[u8]) -> String {
-    blake3::Hash::from(blake3::derive_key("trued 2026-12-17 form token", secret)).to_hex().to_string()
+    blake3::Hash::from(blake3::derive_key("trued 2026-12-17 form token", secret))
+        .to_hex()
+        .to_string()
 }
 
 /// Whether browser headers mark the request as cross-site. Other clients do not send these headers.
 #[must_use]
 pub fn is_cross_site(request: &Request) -> bool {
-    let header_value = |name: &str| request.headers().get(name).map(|value| value.to_str().unwrap_or_default());
+    let header_value =
+        |name: &str| request.headers().get(name).map(|value| value.to_str().unwrap_or_default());
     if let Some(site) = header_value("sec-fetch-site") {
         return !matches!(site, "same-origin" | "none");
     }
     let Some(origin) = header_value("origin") else { return false };
-    let origin = origin.parse::<Uri>().ok().and_then(|origin| origin.authority().map(Authority::to_string));
+    let origin =
+        origin.parse::<Uri>().ok().and_then(|origin| origin.authority().map(Authority::to_string));
     origin.is_none() || origin != host(request).map(|host| host.to_string())
 }
 
@@ -88,8 +92,10 @@ async fn verify_form_token(request: Request, token: &str) -> Result<Request, Api
     // Hashes are compared in constant time.
     let parse_hash = |text: &str| blake3::Hash::from_hex(text).ok();
     if field.and_then(parse_hash).is_none_or(|found| Some(found) != parse_hash(token)) {
-        return Err(ApiError::forbidden("the form's CSRF token is missing or invalid; nothing was changed")
-            .hint("reload the page and submit the form again"));
+        return Err(ApiError::forbidden(
+            "the form's CSRF token is missing or invalid; nothing was changed",
+        )
+        .hint("reload the page and submit the form again"));
     }
     Ok(Request::from_parts(parts, Body::from(bytes)))
 }
@@ -99,19 +105,25 @@ mod tests {
     use super::*;
 
     fn post_with_headers(headers: &[(&str, &str)]) -> Request {
-        let request = Request::builder().method("POST").uri("/goals/pause").header("host", "localhost:7080");
-        let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+        let request =
+            Request::builder().method("POST").uri("/goals/pause").header("host", "localhost:7080");
+        let request =
+            headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
         request.body(Body::empty()).unwrap()
     }
 
     #[test]
     fn detects_cross_site_requests() {
-        for ours in [&[][..], &[("origin", "http://localhost:7080")], &[("sec-fetch-site", "same-origin")]] {
-            assert!(!is_cross_site(&post_with_headers(ours)), "{ours:?}");
-        }
-        for other in
-            [("origin", "http://localhost:8080"), ("origin", "null"), ("sec-fetch-site", "same-site")]
+        for same_site in
+            [&[][..], &[("origin", "http://localhost:7080")], &[("sec-fetch-site", "same-origin")]]
         {
+            assert!(!is_cross_site(&post_with_headers(same_site)), "{same_site:?}");
+        }
+        for other in [
+            ("origin", "http://localhost:8080"),
+            ("origin", "null"),
+            ("sec-fetch-site", "same-site"),
+        ] {
             assert!(is_cross_site(&post_with_headers(&[other])), "{other:?}");
         }
     }
@@ -124,10 +136,12 @@ mod tests {
             let request = request.header("content-type", "application/x-www-form-urlencoded");
             verify(request.body(Body::from(body)).unwrap(), &token)
         };
-        let good = format!("reason=x&form_token={token}");
-        let passed = form("/goals/pause", good.clone()).await.unwrap();
-        assert_eq!(to_bytes(passed.into_body(), 1 << 20).await.unwrap(), good.as_bytes());
-        assert!(form("/goals/pause", format!("form_token={}", derive_token(b"another"))).await.is_err());
+        let valid = format!("reason=x&form_token={token}");
+        let passed = form("/goals/pause", valid.clone()).await.unwrap();
+        assert_eq!(to_bytes(passed.into_body(), 1 << 20).await.unwrap(), valid.as_bytes());
+        assert!(
+            form("/goals/pause", format!("form_token={}", derive_token(b"another"))).await.is_err()
+        );
         assert!(form("/goals/pause", "form_token=".to_owned()).await.is_err());
     }
 }

@@ -19,9 +19,15 @@ fn every_route_has_unique_operation_id() {
     let (routes, document) = (v1::routes(), document(&v1::routes()));
     let mut ids = BTreeSet::new();
     for route in routes.all() {
-        let operation = &document["paths"][format!("/api/v1{}", route.path)][route.method.to_lowercase()];
+        let operation =
+            &document["paths"][format!("/api/v1{}", route.path)][route.method.to_lowercase()];
         let name = operation["operationId"].as_str().unwrap_or_default().to_owned();
-        assert!(!name.is_empty() && ids.insert(name.clone()), "{} {}: {name:?}", route.method, route.path);
+        assert!(
+            !name.is_empty() && ids.insert(name.clone()),
+            "{} {}: {name:?}",
+            route.method,
+            route.path
+        );
         let named = route.path.matches('{').count();
         let parameters = operation["parameters"].as_array().unwrap();
         let in_path = parameters.iter().filter(|item| item["in"] == "path");
@@ -46,7 +52,10 @@ fn schemas_are_unique_and_refs_resolve() {
     let mut named = BTreeSet::new();
     collect_refs(&document, &mut named);
     for path in &named {
-        assert!(document.pointer(path.trim_start_matches('#')).is_some(), "{path} does not resolve");
+        assert!(
+            document.pointer(path.trim_start_matches('#')).is_some(),
+            "{path} does not resolve"
+        );
     }
     assert!(named.len() > 50, "only {} schemas are referenced", named.len());
 }
@@ -55,12 +64,15 @@ fn schemas_are_unique_and_refs_resolve() {
 fn documents_parameters_body_and_role() {
     let document = document(&v1::routes());
     let run = &document["paths"]["/api/v1/goals/{name}/run"]["get"];
-    assert_eq!((&run["operationId"], &run["parameters"][0]["name"]), (&json!("goals_run"), &json!("name")));
+    assert_eq!(
+        (&run["operationId"], &run["parameters"][0]["name"]),
+        (&json!("goals_run"), &json!("name"))
+    );
     assert_eq!(run["parameters"][1]["name"], "limit");
     let sets = &document["paths"]["/api/v1/limits/{name}"]["put"];
     assert_eq!(
         sets["requestBody"]["content"]["application/json"]["schema"]["$ref"],
-        "#/components/schemas/SetLimit"
+        "#/components/schemas/SetLimitRequest"
     );
     assert_eq!(sets["description"], "Requires the operator role.");
 }

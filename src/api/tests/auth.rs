@@ -5,8 +5,8 @@ mod audited;
 
 use super::super::v1;
 use super::*;
-use trued_model::operator::OperatorRole;
 use axum::response::Response;
+use trued_model::operator::OperatorRole;
 
 /// Returns a non-loopback peer address.
 fn remote_peer() -> ConnectInfo<SocketAddr> {
@@ -29,8 +29,12 @@ impl ApiFixture {
         body: &str,
     ) -> Response {
         let request = Request::builder().method(method).uri(path).extension(remote_peer());
-        let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
-        router(self.api.clone()).oneshot(request.body(Body::from(body.to_owned())).unwrap()).await.unwrap()
+        let request =
+            headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+        router(self.api.clone())
+            .oneshot(request.body(Body::from(body.to_owned())).unwrap())
+            .await
+            .unwrap()
     }
 }
 
@@ -58,8 +62,19 @@ async fn enforces_required_role_on_every_route() {
             let headers = [json, ("authorization", bearer.as_str())];
             let response = fixture.send_remote(route.method, &path, &headers, "nonsense").await;
             let rejected = response.status() == StatusCode::FORBIDDEN;
-            assert_eq!(rejected, *role < route.required_role, "{role}: {} {path}: {}", route.method, response.status());
-            assert_ne!(response.status(), StatusCode::UNAUTHORIZED, "{role}: {} {path}", route.method);
+            assert_eq!(
+                rejected,
+                *role < route.required_role,
+                "{role}: {} {path}: {}",
+                route.method,
+                response.status()
+            );
+            assert_ne!(
+                response.status(),
+                StatusCode::UNAUTHORIZED,
+                "{role}: {} {path}",
+                route.method
+            );
         }
     }
     fixture.scratch.close().await;
@@ -69,12 +84,21 @@ async fn enforces_required_role_on_every_route() {
 fn viewers_cannot_mutate_and_only_admins_manage_credentials() {
     let routes = v1::routes();
     let changing = || routes.all().iter().filter(|route| route.method != "GET");
-    let mut open: Vec<_> =
-        changing().filter(|route| route.required_role == OperatorRole::Viewer).map(|route| route.path).collect();
+    let mut open: Vec<_> = changing()
+        .filter(|route| route.required_role == OperatorRole::Viewer)
+        .map(|route| route.path)
+        .collect();
     open.sort_unstable();
-    assert_eq!(open, ["/goals/check", "/repositories/{name}/compare"], "only these routes are read-only");
-    for below in ["/tokens", "/parts"] {
-        let least = changing().filter(|route| route.path.starts_with(below)).map(|route| route.required_role).min();
+    assert_eq!(
+        open,
+        ["/goals/check", "/repositories/{name}/compare"],
+        "only these routes are read-only"
+    );
+    for below in ["/tokens", "/components"] {
+        let least = changing()
+            .filter(|route| route.path.starts_with(below))
+            .map(|route| route.required_role)
+            .min();
         assert_eq!(least, Some(OperatorRole::Admin), "{below}");
     }
 }
@@ -82,9 +106,13 @@ fn viewers_cannot_mutate_and_only_admins_manage_credentials() {
 #[tokio::test]
 async fn only_liveness_and_readiness_are_public() {
     let fixture = fixture().await;
-    for (path, open) in
-        [("/livez", true), ("/readyz", true), ("/healthz", false), ("/metrics", false), ("/nothing", false)]
-    {
+    for (path, open) in [
+        ("/livez", true),
+        ("/readyz", true),
+        ("/healthz", false),
+        ("/metrics", false),
+        ("/nothing", false),
+    ] {
         let response = fixture.send_remote("GET", path, &[], "").await;
         assert_eq!(response.status() == StatusCode::OK, open, "{path}");
         assert_eq!(response.status() == StatusCode::UNAUTHORIZED, !open, "{path}");
@@ -110,7 +138,8 @@ async fn records_token_name_and_rejects_revoked_token() {
     assert!(list["tokens"][0]["used_at"].is_i64() && list["tokens"][1]["used_at"].is_null());
     let revoke = json!({ "reason": "left" });
     for changed in [true, false] {
-        let (_, response) = fixture.send("POST", "/api/v1/tokens/ann/revoke", Some(revoke.clone())).await;
+        let (_, response) =
+            fixture.send("POST", "/api/v1/tokens/ann/revoke", Some(revoke.clone())).await;
         assert_eq!(response["changed"], changed, "{response}");
     }
     let rejected = fixture.send_remote("GET", "/api/v1/status", &headers, "").await;
@@ -128,11 +157,16 @@ async fn browser_session_requires_csrf_token() {
     let form = ("content-type", "application/x-www-form-urlencoded");
     let wrong = fixture.send_remote("POST", "/login", &[form], "token=no&next=/backlog").await;
     assert_eq!(wrong.headers()["location"], "/login?failed=1&next=%2Fbacklog");
-    let right =
-        fixture.send_remote("POST", "/login", &[form], &format!("token={token}&next=/backlog")).await;
+    let right = fixture
+        .send_remote("POST", "/login", &[form], &format!("token={token}&next=/backlog"))
+        .await;
     assert_eq!(right.headers()["location"], "/backlog");
     let cookie = right.headers()["set-cookie"].to_str().unwrap().to_owned();
-    assert!(cookie.contains("HttpOnly") && cookie.contains("SameSite=Strict") && !cookie.contains(&token));
+    assert!(
+        cookie.contains("HttpOnly")
+            && cookie.contains("SameSite=Strict")
+            && !cookie.contains(&token)
+    );
     let cookie = ("cookie", cookie.split(';').next().unwrap());
     let authenticated = fixture.send_remote("GET", "/api/v1/backlog", &[cookie], "").await;
     assert_eq!(authenticated.status(), StatusCode::OK);
@@ -145,8 +179,8 @@ async fn browser_session_requires_csrf_token() {
     assert_eq!(other.status(), StatusCode::FORBIDDEN, "cross-site request");
     let out = fixture.send_remote("POST", "/logout", &[cookie, form], &body).await;
     assert_eq!(out.status(), StatusCode::SEE_OTHER);
-    let gone = fixture.send_remote("GET", "/api/v1/backlog", &[cookie], "").await;
-    assert_eq!(gone.status(), StatusCode::UNAUTHORIZED);
+    let rejected = fixture.send_remote("GET", "/api/v1/backlog", &[cookie], "").await;
+    assert_eq!(rejected.status(), StatusCode::UNAUTHORIZED);
     fixture.scratch.close().await;
 }
 
@@ -156,19 +190,25 @@ async fn browser_session_requires_csrf_token() {
 async fn viewers_cannot_run_custom_queries() {
     let fixture = fixture().await;
     // The CSRF token for clients that authenticate with a bearer token.
-    let form_token = super::super::auth::csrf::derive_token(&fixture.api.checksum_key.secret);
+    let form_token = super::super::auth::csrf::derive_token(&fixture.api.admin.checksum_key.secret);
     let text = "SELECT 1";
     for (role, rejected) in [("viewer", true), ("operator", false)] {
         let token = format!("Bearer {}", fixture.token(&format!("a-{role}"), role).await);
         let bearer = ("authorization", token.as_str());
         let json = ("content-type", "application/json");
         let payload = json!({ "path": "x.sql", "text": text }).to_string();
-        let api = fixture.send_remote("POST", "/api/v1/goals/diff", &[json, bearer], &payload).await;
+        let api =
+            fixture.send_remote("POST", "/api/v1/goals/diff", &[json, bearer], &payload).await;
         let form = ("content-type", "application/x-www-form-urlencoded");
         let payload = format!("form_token={form_token}&text={text}");
         let page = fixture.send_remote("POST", "/goals/x/diff", &[form, bearer], &payload).await;
         for response in [api, page] {
-            assert_eq!(response.status() == StatusCode::FORBIDDEN, rejected, "{role}: {}", response.status());
+            assert_eq!(
+                response.status() == StatusCode::FORBIDDEN,
+                rejected,
+                "{role}: {}",
+                response.status()
+            );
         }
     }
     fixture.scratch.close().await;
@@ -187,18 +227,26 @@ async fn confirmation_code_is_bound_to_request() {
         ];
         let payload = json!({ "value": value, "reason": "said in the chat" }).to_string();
         let response = fixture.send_remote("PUT", path, &headers, &payload).await;
-        let code = response.headers().get("trued-confirm").map(|code| code.to_str().unwrap().to_owned());
+        let code =
+            response.headers().get("trued-confirm").map(|code| code.to_str().unwrap().to_owned());
         (response.status(), code)
     };
     let (status, code) = set("1000", "ask").await;
     assert_eq!(status, StatusCode::CONFLICT);
     let code = code.unwrap();
-    assert_eq!(set("9999", &code).await.0, StatusCode::CONFLICT, "the code belongs to another request");
+    assert_eq!(
+        set("9999", &code).await.0,
+        StatusCode::CONFLICT,
+        "the code belongs to another request"
+    );
     let (_, limits) = fixture.send("GET", "/api/v1/limits", None).await;
     assert_eq!(limits["limits"][0]["value"], 2_000, "nothing was changed yet");
     assert_eq!(set("1000", &code.to_uppercase()).await, (StatusCode::OK, None));
     let (_, limits) = fixture.send("GET", "/api/v1/limits", None).await;
-    assert_eq!((&limits["limits"][0]["value"], &limits["limits"][0]["who"]), (&json!(1_000), &json!("bot")));
+    assert_eq!(
+        (&limits["limits"][0]["value"], &limits["limits"][0]["actor"]),
+        (&json!(1_000), &json!("bot"))
+    );
     fixture.scratch.close().await;
 }
 
@@ -208,7 +256,8 @@ async fn rejects_nul_before_applying_change() {
     for fixture in super::dry_runs::fixtures().await {
         fixture.add_fileservers(1).await;
         let payload = json!({ "intent": "quiesce", "reason": "a disk\0" });
-        let (status, response) = fixture.send("PUT", "/api/v1/fileservers/fs-1/intent", Some(payload)).await;
+        let (status, response) =
+            fixture.send("PUT", "/api/v1/fileservers/fs-1/intent", Some(payload)).await;
         assert_eq!(status, StatusCode::BAD_REQUEST, "{response}");
         let (_, list) = fixture.send("GET", "/api/v1/fileservers", None).await;
         assert_eq!(list["fileservers"][0]["intent"], "serve");
@@ -221,7 +270,7 @@ async fn rejects_nul_before_applying_change() {
 async fn change_fails_if_audit_write_fails() {
     for fixture in super::dry_runs::fixtures().await {
         fixture.add_fileservers(1).await;
-        let (db, break_audit_sql) = (&fixture.api.db, "ALTER TABLE audit RENAME TO away");
+        let (db, break_audit_sql) = (&fixture.api.admin.db, "ALTER TABLE audit_log RENAME TO away");
         let verdict = fileservers::HealthAssessment {
             id: fileservers::all(db).await.unwrap()[0].id,
             health: Health::Online,
@@ -231,23 +280,29 @@ async fn change_fails_if_audit_write_fails() {
             empty_since: Some(1),
         };
         fileservers::record_assessments(db, &[verdict]).await.unwrap();
-        trued_db::with_pool!(db, p => sqlx::query(break_audit_sql).execute(p).await.map(drop)).unwrap();
+        trued_db::with_pool!(db, p => sqlx::query(break_audit_sql).execute(p).await.map(drop))
+            .unwrap();
         let key = STANDARD.encode(key(9).verifying_key().as_bytes());
         for (method, path, payload) in [
             ("PUT", "fileservers/fs-1/intent", json!({ "intent": "quiesce" })),
             ("PUT", "fileservers/fs-1/url", json!({ "url": "http://10.0.0.7:7100" })),
             ("POST", "fileservers/fs-1/accept-empty", json!({})),
             ("POST", "drains", json!({ "fileservers": ["fs-1"] })),
-            ("POST", "parts", json!({ "name": "w-1", "role": "worker", "public_key": key })),
+            ("POST", "components", json!({ "name": "w-1", "role": "worker", "public_key": key })),
         ] {
-            let (status, response) = fixture.send(method, &format!("/api/v1/{path}"), Some(payload)).await;
+            let (status, response) =
+                fixture.send(method, &format!("/api/v1/{path}"), Some(payload)).await;
             assert!(!status.is_success(), "{path}: {response}");
         }
         let (_, shown) = fixture.send("GET", "/api/v1/fileservers/fs-1", None).await;
         assert_eq!([&shown["intent"], &shown["url"]], ["serve", "http://127.0.0.1:1"], "{shown}");
-        assert_eq!(fileservers::all(db).await.unwrap()[0].empty_since, Some(1), "the new root was not accepted");
-        let (_, list) = fixture.send("GET", "/api/v1/parts", None).await;
-        assert_eq!(list["parts"].as_array().unwrap().len(), 1, "{list}");
+        assert_eq!(
+            fileservers::all(db).await.unwrap()[0].empty_since,
+            Some(1),
+            "the new root was not accepted"
+        );
+        let (_, list) = fixture.send("GET", "/api/v1/components", None).await;
+        assert_eq!(list["components"].as_array().unwrap().len(), 1, "{list}");
         fixture.scratch.close().await;
     }
 }
@@ -263,12 +318,20 @@ async fn rejects_non_json_mutation() {
     let response = router(fixture.api.clone()).oneshot(request).await.unwrap();
     assert_eq!(response.status(), StatusCode::BAD_REQUEST);
     assert!(fixture.evaluation_requests.lock().unwrap().is_empty());
-    for (method, path) in [("PUT", "/api/v1/status"), ("POST", "/api/v1/status"), ("POST", "/healthz")] {
+    for (method, path) in
+        [("PUT", "/api/v1/status"), ("POST", "/api/v1/status"), ("POST", "/healthz")]
+    {
         let request = Request::builder().method(method).uri(path).extension(loopback_peer());
-        let response = router(fixture.api.clone()).oneshot(request.body(Body::empty()).unwrap()).await.unwrap();
+        let response = router(fixture.api.clone())
+            .oneshot(request.body(Body::empty()).unwrap())
+            .await
+            .unwrap();
         assert_eq!(response.status(), StatusCode::METHOD_NOT_ALLOWED, "{method}");
     }
-    assert_eq!(fixture.send("TRACE", "/api/v1/goals", None).await.0, StatusCode::METHOD_NOT_ALLOWED);
+    assert_eq!(
+        fixture.send("TRACE", "/api/v1/goals", None).await.0,
+        StatusCode::METHOD_NOT_ALLOWED
+    );
     let (status, response) = fixture.send("GET", "/api/v1/nonsense", None).await;
     assert_eq!((status, response["code"].as_str()), (StatusCode::NOT_FOUND, Some("not-found")));
     fixture.scratch.close().await;
@@ -277,7 +340,7 @@ async fn rejects_non_json_mutation() {
 #[tokio::test]
 async fn api_rejects_forms_even_with_csrf_token() {
     let (fixture, v1) = (fixture().await, crate::v1::routes());
-    let token = crate::auth::csrf::derive_token(&fixture.api.checksum_key.secret);
+    let token = crate::auth::csrf::derive_token(&fixture.api.admin.checksum_key.secret);
     let served = router(fixture.api.clone());
     for route in v1.all().iter().filter(|route| route.method != "GET") {
         let path = format!("/api/v1{}", route.path.replace(['{', '}', '*'], ""));
@@ -287,6 +350,9 @@ async fn api_rejects_forms_even_with_csrf_token() {
         let response = served.clone().oneshot(request).await.unwrap();
         assert_eq!(response.status(), StatusCode::BAD_REQUEST, "{path}");
         let body = axum::body::to_bytes(response.into_body(), 1 << 20).await.unwrap();
-        assert!(String::from_utf8_lossy(&body).contains("needs content-type application/json"), "{path}");
+        assert!(
+            String::from_utf8_lossy(&body).contains("needs content-type application/json"),
+            "{path}"
+        );
     }
 }

@@ -1,8 +1,8 @@
 //! Tests requests during database connection loss, on both database engines.
 
 use super::dry_runs::fixtures;
-use trued_db::testing::terminate_sessions;
 use axum::http::StatusCode;
+use trued_db::testing::terminate_sessions;
 
 #[tokio::test]
 async fn reads_survive_terminated_connections() {

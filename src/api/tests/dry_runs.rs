@@ -1,27 +1,27 @@
 //! Tests goal dry runs and approving an empty population through the API, on both database engines.
 
 use super::{ApiFixture, fixture_on};
-use trued_db::goals::GoalRegistration;
-use trued_db::scratch::ScratchDatabase;
-use trued_db::{circuit_breakers, goals, repositories};
-use trued_goals::library::GoalEntry;
-use trued_goals::{SqlEngine, Goal};
-use trued_model::circuit_breaker::BreakerObservation;
 use axum::http::StatusCode;
 use serde_json::{Value, json};
 use std::path::Path;
 use std::sync::Arc;
+use trued_db::goals::GoalRegistration;
+use trued_db::scratch::ScratchDatabase;
+use trued_db::{circuit_breakers, goals, repositories};
+use trued_goals::library::GoalEntry;
+use trued_goals::{Goal, SqlEngine};
+use trued_model::circuit_breaker::BreakerObservation;
 
 pub(super) const RUNNING_GOAL: &str = "\
 -- goal:       copies-are-many
 -- summary:    Every repository asks for enough copies.
 -- subject:    repository
 -- repair:     re-replicate
--- brake:      1
+-- breaker:    1
 -- population: repositories
 --
 -- An example, which no index helps.
-SELECT id AS repository_id, 'few' AS reason FROM repositories WHERE 0 + wanted < 3
+SELECT id AS repository_id, 'few' AS reason FROM repositories WHERE 0 + replication_factor < 3
 ";
 
 pub(super) async fn fixtures() -> Vec<ApiFixture> {
@@ -33,7 +33,7 @@ pub(super) async fn fixtures() -> Vec<ApiFixture> {
 }
 
 fn parsed(fixture: &ApiFixture) -> Goal {
-    let engine: SqlEngine = fixture.api.source.engine();
+    let engine: SqlEngine = fixture.api.admin.source.engine();
     Goal::parse(Path::new("goals/copies-are-many.sql"), RUNNING_GOAL, engine).unwrap()
 }
 
@@ -44,10 +44,12 @@ pub(super) async fn seed_fleet(fixture: &mut ApiFixture) {
         let plan = fixture.plan(name).await;
         let finish = format!("/api/v1/imports/{}/finish", plan.id);
         fixture.send("POST", &finish, Some(ApiFixture::receipts(&plan, &[7, 7, 7]))).await;
-        repositories::set_replication_factor(&fixture.api.db, plan.id, replication_factor).await.unwrap();
+        repositories::set_replication_factor(&fixture.api.admin.db, plan.id, replication_factor)
+            .await
+            .unwrap();
     }
     let running = Arc::new(parsed(fixture));
-    fixture.api.hooks.goals = Arc::new(move || vec![entry(&running)]);
+    fixture.api.admin.hooks.goals = Arc::new(move || vec![entry(&running)]);
 }
 
 pub(super) fn entry(goal: &Arc<Goal>) -> GoalEntry {
@@ -62,21 +64,29 @@ pub(super) fn edited(text: &str) -> Value {
 async fn diff_reports_attempts_bytes_and_holds() {
     for mut fixture in fixtures().await {
         seed_fleet(&mut fixture).await;
-        let payload = edited(&RUNNING_GOAL.replace("wanted < 3", "wanted = 3"));
+        let payload =
+            edited(&RUNNING_GOAL.replace("replication_factor < 3", "replication_factor = 3"));
         let (status, diff) = fixture.send("POST", "/api/v1/goals/diff", Some(payload)).await;
         assert_eq!(status, StatusCode::OK, "{diff}");
         assert_eq!((&diff["before"], &diff["after"]), (&json!(1), &json!(2)));
-        assert_eq!((&diff["added"], &diff["removed"], &diff["changed"]), (&json!(2), &json!(1), &json!(0)));
+        assert_eq!(
+            (&diff["added"], &diff["removed"], &diff["changed"]),
+            (&json!(2), &json!(1), &json!(0))
+        );
         let name = |row: &Value| {
             let subject = format!("repository:{}", row["subject"]["repository"]);
-            format!("{} {}", row["sign"].as_str().unwrap(), diff["names"][subject].as_str().unwrap())
+            format!(
+                "{} {}",
+                row["sign"].as_str().unwrap(),
+                diff["names"][subject].as_str().unwrap()
+            )
         };
         let rows: Vec<_> = diff["rows"].as_array().unwrap().iter().map(name).collect();
         assert_eq!(rows, ["- a", "+ b", "+ c"]);
         assert_eq!((&diff["attempts"], &diff["bytes"]), (&json!(2), &json!(20)), "{diff}");
         assert!(diff["held"][0].as_str().unwrap().contains("goal:copies-are-many"), "{diff}");
         // No finding or evaluation was stored.
-        assert!(goals::states(&fixture.api.db).await.unwrap().is_empty());
+        assert!(goals::states(&fixture.api.admin.db).await.unwrap().is_empty());
         fixture.scratch.close().await;
     }
 }
@@ -86,35 +96,54 @@ async fn diff_predicts_circuit_breakers() {
     for mut fixture in fixtures().await {
         seed_fleet(&mut fixture).await;
         let held = async |text: &str| {
-            let (status, diff) = fixture.send("POST", "/api/v1/goals/diff", Some(edited(text))).await;
+            let (status, diff) =
+                fixture.send("POST", "/api/v1/goals/diff", Some(edited(text))).await;
             assert_eq!(status, StatusCode::OK, "{diff}");
             diff["held"].clone()
         };
         // Without a declared population, a percentage refers to all repositories.
-        let half =
-            RUNNING_GOAL.replace("-- population: repositories\n", "").replace("brake:      1", "brake: 50%");
+        let half = RUNNING_GOAL
+            .replace("-- population: repositories\n", "")
+            .replace("breaker:    1", "breaker: 50%");
         assert_eq!(held(&half).await, json!([]));
         let all = half.replace("< 3", "< 5");
-        let expected = "held by circuit breaker goal:copies-are-many, until an operator approves, unless a lost or evacuating fileserver explains all but 2";
+        let expected = "held by circuit breaker goal:copies-are-many, until an operator approves, unless a \
+             lost or evacuating fileserver explains all but 2";
         assert_eq!(held(&all).await, json!([expected]));
-        assert_eq!(held(&all.replace("-- brake:", "-- lane: last-copies\n-- brake:")).await, json!([]));
-        let observation = BreakerObservation { cause: Some("many".into()), at: 1, reset_count: 3, reset_delay: 0 };
+        assert_eq!(
+            held(&all.replace("-- breaker:", "-- class: last-copies\n-- breaker:")).await,
+            json!([])
+        );
+        let observation = BreakerObservation {
+            cause: Some("many".into()),
+            at: 1,
+            reset_count: 3,
+            reset_delay: 0,
+        };
         let name = "goal:copies-are-many".to_owned();
-        circuit_breakers::observe(&fixture.api.db, &[(name.clone(), observation)]).await.unwrap();
-        let already = "held by circuit breaker goal:copies-are-many, until 3 consecutive evaluations are below its threshold";
+        circuit_breakers::observe(&fixture.api.admin.db, &[(name.clone(), observation)])
+            .await
+            .unwrap();
+        let already = "held by circuit breaker goal:copies-are-many, until 3 consecutive evaluations are \
+             below its threshold";
         assert_eq!(held(&half).await, json!([already]));
-        circuit_breakers::approve(&fixture.api.db, &[name], "ann", "right").await.unwrap();
+        circuit_breakers::approve(&fixture.api.admin.db, &[name], "ann", "right").await.unwrap();
         assert_eq!(held(&all).await, json!([]));
-        let other =
-            "INSERT INTO goal_states (goal, state, ended) VALUES ('copies-are-many', 'unmet', 'before')";
-        let db = &fixture.api.db;
+        let other = "INSERT INTO goal_states (goal, state, completed_digest) \
+             VALUES ('copies-are-many', 'unmet', 'before')";
+        let db = &fixture.api.admin.db;
         trued_db::with_pool!(db, p => sqlx::query(other).execute(p).await.map(drop)).unwrap();
         assert_eq!(held(&all).await, json!([expected]), "the approval was for another version");
-        let many = "SELECT 100 * a.id + 10 * b.id + c.id AS repository_id, f.id AS fileserver_id, 'many' AS reason \
-                    FROM repositories a, repositories b, repositories c, fileservers f WHERE f.id = 1";
-        let header = "-- goal: copies-are-many\n-- summary: None.\n-- subject: replica\n-- repair: trim\n-- brake: none\n";
+        let many = "SELECT 100 * a.id + 10 * b.id + c.id AS repository_id, f.id AS fileserver_id, 'many' \
+             AS reason FROM repositories a, repositories b, repositories c, fileservers f \
+             WHERE f.id = 1";
+        let header = "-- goal: copies-are-many\n-- summary: None.\n-- subject: replica\n-- repair: trim\n\
+             -- breaker: none\n";
         let removals = held(&format!("{header}--\n{many}\n")).await;
-        assert!(removals[0].as_str().unwrap().contains("circuit breaker removals:copies-are-many"), "{removals}");
+        assert!(
+            removals[0].as_str().unwrap().contains("circuit breaker removals:copies-are-many"),
+            "{removals}"
+        );
         fixture.scratch.close().await;
     }
 }
@@ -123,23 +152,32 @@ async fn diff_predicts_circuit_breakers() {
 async fn diff_handles_observe_mode_and_invalid_edit() {
     for mut fixture in fixtures().await {
         seed_fleet(&mut fixture).await;
-        let text = RUNNING_GOAL.replace("-- brake:      1", "-- mode:       observe").replace("< 3", "< 5");
+        let text = RUNNING_GOAL
+            .replace("-- breaker:    1", "-- mode:       observe")
+            .replace("< 3", "< 5");
         let (_, diff) = fixture.send("POST", "/api/v1/goals/diff", Some(edited(&text))).await;
-        assert_eq!((&diff["added"], &diff["attempts"], &diff["bytes"]), (&json!(3), &json!(0), &json!(0)));
+        assert_eq!(
+            (&diff["added"], &diff["attempts"], &diff["bytes"]),
+            (&json!(3), &json!(0), &json!(0))
+        );
         assert_eq!((&diff["repair"], &diff["held"]), (&Value::Null, &json!([])), "{diff}");
         let bad = edited(&RUNNING_GOAL.replace("FROM repositories", "FROM repository"));
         let (status, diff) = fixture.send("POST", "/api/v1/goals/diff", Some(bad)).await;
         let problem = diff["problem"].as_str().unwrap_or_default();
         assert_eq!(status, StatusCode::OK);
         assert!(
-            problem.starts_with("edit/copies-are-many.sql:9:") && problem.contains("(42P01); did you mean"),
+            problem.starts_with("edit/copies-are-many.sql:9:")
+                && problem.contains("(42P01); did you mean"),
             "{diff}"
         );
-        let on_postgres = fixture.api.source.engine() == SqlEngine::Postgres;
+        let on_postgres = fixture.api.admin.source.engine() == SqlEngine::Postgres;
         let other = if on_postgres { "sqlite" } else { "postgres" };
-        let payload = json!({ "path": format!("edit/copies-are-many.{other}.sql"), "text": RUNNING_GOAL });
+        let payload =
+            json!({ "path": format!("edit/copies-are-many.{other}.sql"), "text": RUNNING_GOAL });
         let (_, diff) = fixture.send("POST", "/api/v1/goals/diff", Some(payload)).await;
-        let expected = format!("edit/copies-are-many.{other}.sql: it is for {other}, and here");
+        let expected = format!(
+            "edit/copies-are-many.{other}.sql: this file is for {other}, but this fleet runs"
+        );
         assert!(diff["problem"].as_str().unwrap().starts_with(&expected), "{diff}");
         fixture.scratch.close().await;
     }
@@ -147,8 +185,12 @@ async fn diff_handles_observe_mode_and_invalid_edit() {
 
 /// Records in the database that controllers run this text.
 async fn declare_running(fixture: &ApiFixture, text: &str) {
-    let goal =
-        Goal::parse(Path::new("goals/copies-are-many.sql"), text, fixture.api.source.engine()).unwrap();
+    let goal = Goal::parse(
+        Path::new("goals/copies-are-many.sql"),
+        text,
+        fixture.api.admin.source.engine(),
+    )
+    .unwrap();
     let declared = GoalRegistration {
         goal: goal.name,
         digest: Some(goal.digest),
@@ -156,7 +198,7 @@ async fn declare_running(fixture: &ApiFixture, text: &str) {
         file_error: None,
         rolled_back_digest: None,
     };
-    goals::register(&fixture.api.db, &[declared]).await.unwrap();
+    goals::register(&fixture.api.admin.db, &[declared]).await.unwrap();
 }
 
 #[tokio::test]
@@ -164,8 +206,13 @@ async fn diff_compares_with_running_version() {
     for mut fixture in fixtures().await {
         seed_fleet(&mut fixture).await;
         // The file already contains the edit, and this process has loaded it.
-        declare_running(&fixture, &RUNNING_GOAL.replace("wanted < 3", "wanted = 3")).await;
-        let diff = async || fixture.send("POST", "/api/v1/goals/diff", Some(edited(RUNNING_GOAL))).await.1;
+        declare_running(
+            &fixture,
+            &RUNNING_GOAL.replace("replication_factor < 3", "replication_factor = 3"),
+        )
+        .await;
+        let diff =
+            async || fixture.send("POST", "/api/v1/goals/diff", Some(edited(RUNNING_GOAL))).await.1;
         let before = diff().await;
         assert_eq!(
             (&before["before"], &before["added"], &before["removed"]),
@@ -188,32 +235,45 @@ async fn invalid_file_shows_running_version_and_error() {
         seed_fleet(&mut fixture).await;
         let running = Arc::new(parsed(&fixture));
         // This process loaded a third version between the running one and the invalid one.
-        declare_running(&fixture, &RUNNING_GOAL.replace("wanted < 3", "wanted = 3")).await;
+        declare_running(
+            &fixture,
+            &RUNNING_GOAL.replace("replication_factor < 3", "replication_factor = 3"),
+        )
+        .await;
         let error = || Some("goals/new.sql:5:1: no".to_owned());
         let new = GoalEntry { name: "new".into(), error: error(), ..GoalEntry::default() };
         let bad = GoalEntry { error: error(), ..entry(&running) };
-        fixture.api.hooks.goals = Arc::new(move || vec![bad.clone(), new.clone()]);
+        fixture.api.admin.hooks.goals = Arc::new(move || vec![bad.clone(), new.clone()]);
         // The error that controllers reported for the previous text is out of date.
         let before = GoalRegistration {
             goal: "copies-are-many".into(),
-            digest: goals::states(&fixture.api.db).await.unwrap()[0].digest.clone(),
+            digest: goals::states(&fixture.api.admin.db).await.unwrap()[0].digest.clone(),
             definition: None,
             file_error: Some("goals/copies-are-many.sql:1:1: mended".into()),
             rolled_back_digest: None,
         };
-        goals::register(&fixture.api.db, &[before]).await.unwrap();
+        goals::register(&fixture.api.admin.db, &[before]).await.unwrap();
         let (_, ran) = fixture.send("GET", "/api/v1/goals/copies-are-many/run", None).await;
-        assert_eq!(ran["other_version"]["why"], json!(error()), "{ran}");
-        assert_eq!((&ran["total"], &ran["other_version"]["shown"]), (&json!(2), &json!(true)), "{ran}");
+        assert_eq!(ran["other_version"]["reason"], json!(error()), "{ran}");
+        assert_eq!(
+            (&ran["total"], &ran["other_version"]["shown"]),
+            (&json!(2), &json!(true)),
+            "{ran}"
+        );
         let (_, status) = fixture.send("GET", "/api/v1/status", None).await;
         let reported: Vec<_> =
             status["goals"].as_array().unwrap().iter().map(|goal| &goal["file_error"]).collect();
         assert_eq!(reported, [&json!(error()), &json!(error())], "{status}");
         assert_eq!(status["health"]["codes"], json!(["GOAL_INVALID"]), "{status}");
         let (_, details) = fixture.send("GET", "/api/v1/goals/new", None).await;
-        assert_eq!((&details["state"], &details["no_version"]), (&json!("unknown"), &json!(true)), "{details}");
+        assert_eq!(
+            (&details["state"], &details["no_version"]),
+            (&json!("unknown"), &json!(true)),
+            "{details}"
+        );
         let payload = json!({ "goals": ["new"] });
-        let (status, response) = fixture.send("POST", "/api/v1/goals/evaluate", Some(payload)).await;
+        let (status, response) =
+            fixture.send("POST", "/api/v1/goals/evaluate", Some(payload)).await;
         assert!(
             status == StatusCode::NOT_FOUND && response.to_string().contains("new.sql:5:1: no"),
             "{response}"
@@ -228,12 +288,12 @@ async fn reports_invalid_edit_before_controller_loads_it() {
         seed_fleet(&mut fixture).await;
         let error = || Some("goals/copies-are-many.sql:5:1: no".to_owned());
         let edited = GoalEntry { error: error(), ..entry(&Arc::new(parsed(&fixture))) };
-        fixture.api.hooks.goals = Arc::new(move || vec![edited.clone()]);
-        assert!(goals::states(&fixture.api.db).await.unwrap().is_empty());
+        fixture.api.admin.hooks.goals = Arc::new(move || vec![edited.clone()]);
+        assert!(goals::states(&fixture.api.admin.db).await.unwrap().is_empty());
         for verb in ["run", "explain"] {
             let path = format!("/api/v1/goals/copies-are-many/{verb}");
             let (_, response) = fixture.send("GET", &path, None).await;
-            assert_eq!(response["other_version"]["why"], json!(error()), "{response}");
+            assert_eq!(response["other_version"]["reason"], json!(error()), "{response}");
         }
         fixture.scratch.close().await;
     }
@@ -242,12 +302,20 @@ async fn reports_invalid_edit_before_controller_loads_it() {
 #[tokio::test]
 async fn run_returns_lint_warnings() {
     for mut fixture in fixtures().await {
-        let text = RUNNING_GOAL.replace("wanted < 3", "wanted = NULL");
-        let goal = Goal::parse(Path::new("goals/copies-are-many.sql"), &text, fixture.api.source.engine());
+        let text = RUNNING_GOAL.replace("0 + replication_factor < 3", "object_format = 'md5'");
+        let goal = Goal::parse(
+            Path::new("goals/copies-are-many.sql"),
+            &text,
+            fixture.api.admin.source.engine(),
+        );
         let goal = Arc::new(goal.unwrap());
-        fixture.api.hooks.goals = Arc::new(move || vec![entry(&goal)]);
+        fixture.api.admin.hooks.goals = Arc::new(move || vec![entry(&goal)]);
         let (_, run) = fixture.send("GET", "/api/v1/goals/copies-are-many/run", None).await;
-        assert_eq!((&run["total"], &run["remarks"][0]["id"]), (&json!(0), &json!("odd-condition")), "{run}");
+        assert_eq!(
+            (&run["total"], &run["warnings"][0]["id"]),
+            (&json!(0), &json!("enum-value")),
+            "{run}"
+        );
         fixture.scratch.close().await;
     }
 }
@@ -257,18 +325,31 @@ async fn run_resolves_repository_names() {
     for mut fixture in fixtures().await {
         seed_fleet(&mut fixture).await;
         let (_, run) = fixture.send("GET", "/api/v1/goals/copies-are-many/run", None).await;
-        assert_eq!((&run["names"]["repository:1"], &run["total"]), (&json!("a"), &json!(1)), "{run}");
+        assert_eq!(
+            (&run["names"]["repository:1"], &run["total"]),
+            (&json!("a"), &json!(1)),
+            "{run}"
+        );
         let (_, why) = fixture.send("GET", "/api/v1/why?subject=copies-are-many", None).await;
-        assert!(why.to_string().contains("`trued goal run copies-are-many` lists its violations"), "{why}");
+        assert!(
+            why.to_string().contains("`trued goal run copies-are-many` lists its violations"),
+            "{why}"
+        );
         let (_, plan) = fixture.send("GET", "/api/v1/goals/copies-are-many/explain", None).await;
         assert!(!plan["lines"].as_array().unwrap().is_empty(), "{plan}");
         let (payload, path) = (edited(RUNNING_GOAL), "/api/v1/goals/check");
         let (_, checked) = fixture.send("POST", path, Some(payload)).await;
         let scan_warnings = |all: &Value| {
-            let all = all["remarks"].as_array().unwrap().iter();
-            all.filter(|warning| warning["id"] == "large-scan").map(|warning| warning["why"].clone()).collect::<Vec<_>>()
+            let all = all["warnings"].as_array().unwrap().iter();
+            all.filter(|warning| warning["id"] == "large-scan")
+                .map(|warning| warning["rationale"].clone())
+                .collect::<Vec<_>>()
         };
-        assert_eq!(scan_warnings(&plan), scan_warnings(&checked), "explain and check report the same warnings");
+        assert_eq!(
+            scan_warnings(&plan),
+            scan_warnings(&checked),
+            "explain and check report the same warnings"
+        );
         assert_eq!(scan_warnings(&plan).len(), 1, "{plan}");
         fixture.scratch.close().await;
     }
@@ -277,7 +358,7 @@ async fn run_resolves_repository_names() {
 #[tokio::test]
 async fn approving_empty_population_triggers_evaluation() {
     for fixture in fixtures().await {
-        let db = &fixture.api.db;
+        let db = &fixture.api.admin.db;
         let declared = GoalRegistration {
             goal: "all-well".into(),
             digest: Some("d".into()),
@@ -287,25 +368,47 @@ async fn approving_empty_population_triggers_evaluation() {
         };
         goals::register(db, &[declared]).await.unwrap();
         goals::record_population(db, "all-well", Some(5)).await.unwrap();
-        let approve = |dry_run| json!({ "goal": "all-well", "reason": "moved away", "dry_run": dry_run });
-        let path = "/api/v1/brakes/approve";
+        let approve =
+            |dry_run| json!({ "goal": "all-well", "reason": "moved away", "dry_run": dry_run });
+        let path = "/api/v1/breakers/approve";
         let (status, _) = fixture.send("POST", path, Some(approve(false))).await;
-        assert_eq!(status, StatusCode::NOT_FOUND, "no breaker is tripped and the population is not empty");
+        assert_eq!(
+            status,
+            StatusCode::NOT_FOUND,
+            "no breaker is tripped and the population is not empty"
+        );
         for payload in ["backlog?goal=all-wel", "backlog/ids?goal=all-wel"] {
             let (status, typo) = fixture.send("GET", &format!("/api/v1/{payload}"), None).await;
-            assert_eq!((status, &typo["hint"]), (StatusCode::NOT_FOUND, &json!("did you mean all-well?")));
+            assert_eq!(
+                (status, &typo["hint"]),
+                (StatusCode::NOT_FOUND, &json!("did you mean all-well?"))
+            );
         }
         let typo = json!({ "goal": "all-wel", "reason": "moved away" });
         let (status, typo) = fixture.send("POST", path, Some(typo)).await;
-        assert_eq!((status, &typo["hint"]), (StatusCode::NOT_FOUND, &json!("did you mean all-well?")));
+        assert_eq!(
+            (status, &typo["hint"]),
+            (StatusCode::NOT_FOUND, &json!("did you mean all-well?"))
+        );
         let (status, typo) = fixture.send("GET", "/api/v1/backlog?fileserver=nowhere", None).await;
         assert_eq!(
             (status, &typo["message"]),
             (StatusCode::NOT_FOUND, &json!("fileserver \"nowhere\" not found"))
         );
-        goals::record_failure(db, "all-well", 1, 1, "GOAL_DEAD: it looked at nothing").await.unwrap();
+        goals::record_failure(
+            db,
+            "all-well",
+            1,
+            1,
+            "GOAL_NO_DATA: the population dropped from 1 to zero",
+        )
+        .await
+        .unwrap();
         let (_, reported) = fixture.send("GET", "/api/v1/status", None).await;
-        assert!(reported["health"]["codes"].as_array().unwrap().contains(&json!("GOAL_DEAD")), "{reported}");
+        assert!(
+            reported["health"]["codes"].as_array().unwrap().contains(&json!("GOAL_NO_DATA")),
+            "{reported}"
+        );
         let (_, dry) = fixture.send("POST", path, Some(approve(true))).await;
         assert_eq!(dry["changed"], false);
         assert_eq!(goals::population(db, "all-well").await.unwrap(), Some(5));
@@ -321,7 +424,11 @@ async fn approving_empty_population_triggers_evaluation() {
 async fn severity_appears_in_api_and_metrics() {
     for mut fixture in fixtures().await {
         let text = RUNNING_GOAL.replace("-- subject:", "-- severity:   high\n-- subject:");
-        let goal = Goal::parse(Path::new("goals/copies-are-many.sql"), &text, fixture.api.source.engine());
+        let goal = Goal::parse(
+            Path::new("goals/copies-are-many.sql"),
+            &text,
+            fixture.api.admin.source.engine(),
+        );
         let goal = Arc::new(goal.unwrap());
         let declared = GoalRegistration {
             goal: goal.name.clone(),
@@ -330,8 +437,8 @@ async fn severity_appears_in_api_and_metrics() {
             file_error: None,
             rolled_back_digest: None,
         };
-        goals::register(&fixture.api.db, &[declared]).await.unwrap();
-        fixture.api.hooks.goals = Arc::new(move || vec![entry(&goal)]);
+        goals::register(&fixture.api.admin.db, &[declared]).await.unwrap();
+        fixture.api.admin.hooks.goals = Arc::new(move || vec![entry(&goal)]);
         let (_, details) = fixture.send("GET", "/api/v1/goals/copies-are-many", None).await;
         assert_eq!(details["severity"], "high", "{details}");
         let (_, metrics) = fixture.send("GET", "/metrics", None).await;
@@ -349,21 +456,26 @@ async fn reports_when_running_version_differs_from_file() {
     for mut fixture in fixtures().await {
         seed_fleet(&mut fixture).await;
         let running = Arc::new(parsed(&fixture));
-        let declared = |digest: &str, gave_way: Option<&str>| GoalRegistration {
+        let declared = |digest: &str, rolled_back: Option<&str>| GoalRegistration {
             goal: running.name.clone(),
             digest: Some(digest.to_owned()),
             definition: None,
-            file_error: gave_way.map(|_| "copies-are-many.sql:9:1: timed out after 2s".to_owned()),
-            rolled_back_digest: gave_way.map(str::to_owned),
+            file_error: rolled_back
+                .map(|_| "copies-are-many.sql:9:1: timed out after 2s".to_owned()),
+            rolled_back_digest: rolled_back.map(str::to_owned),
         };
-        let paths = ["", "/run", "/explain"].map(|end| format!("/api/v1/goals/copies-are-many{end}"));
-        let reported = async |path: &str| fixture.send("GET", path, None).await.1["other_version"].clone();
-        goals::register(&fixture.api.db, &[declared(&running.digest, None)]).await.unwrap();
+        let paths =
+            ["", "/run", "/explain"].map(|end| format!("/api/v1/goals/copies-are-many{end}"));
+        let reported =
+            async |path: &str| fixture.send("GET", path, None).await.1["other_version"].clone();
+        goals::register(&fixture.api.admin.db, &[declared(&running.digest, None)]).await.unwrap();
         for path in &paths {
             assert_eq!(reported(path).await, Value::Null, "{path}");
         }
         // Controllers have fallen back to the previous version, but this process does not know yet.
-        goals::register(&fixture.api.db, &[declared("before", Some(&running.digest))]).await.unwrap();
+        goals::register(&fixture.api.admin.db, &[declared("before", Some(&running.digest))])
+            .await
+            .unwrap();
         for path in &paths {
             let other = reported(path).await;
             assert_eq!(
@@ -372,14 +484,17 @@ async fn reports_when_running_version_differs_from_file() {
                 "{path} {other}"
             );
             assert!(other["since"].as_i64() > Some(1_000_000), "{other}");
-            assert_eq!(other["why"], "copies-are-many.sql:9:1: timed out after 2s");
+            assert_eq!(other["reason"], "copies-are-many.sql:9:1: timed out after 2s");
         }
         // Now this process knows, so the response describes the running version.
-        goals::register(&fixture.api.db, &[declared(&running.digest, Some("edit"))]).await.unwrap();
+        goals::register(&fixture.api.admin.db, &[declared(&running.digest, Some("edit"))])
+            .await
+            .unwrap();
         let error = Some("copies-are-many.sql:9:1: timed out after 2s".to_owned());
         let details = GoalEntry { error, rolled_back: Some("edit".into()), ..entry(&running) };
-        fixture.api.hooks.goals = Arc::new(move || vec![details.clone()]);
-        let reported = async |path: &str| fixture.send("GET", path, None).await.1["other_version"].clone();
+        fixture.api.admin.hooks.goals = Arc::new(move || vec![details.clone()]);
+        let reported =
+            async |path: &str| fixture.send("GET", path, None).await.1["other_version"].clone();
         for path in &paths {
             let other = reported(path).await;
             assert_eq!(

@@ -1,9 +1,9 @@
 //! Tests planning, replanning and abandoning imports, and finishing them after a drain.
 
 use super::{ApiFixture, fixture};
-use crate::types::ImportPlan;
 use axum::http::StatusCode;
 use serde_json::json;
+use trued_api_types::ImportPlan;
 
 fn names(plan: &ImportPlan) -> Vec<&str> {
     plan.replicas.iter().map(|replica| replica.to.name.as_str()).collect()
@@ -15,7 +15,7 @@ async fn replaces_full_fileservers_and_keeps_new_plan() {
     fixture.add_fileservers(5).await;
     let first = fixture.plan("a").await;
     let replan = async |full: &[&str]| {
-        let payload = json!({ "name": "a", "object_format": "sha1", "wanted": 3, "bytes": 10, "full": full });
+        let payload = json!({ "name": "a", "object_format": "sha1", "replication_factor": 3, "bytes": 10, "full": full });
         fixture.send("POST", "/api/v1/imports", Some(payload)).await
     };
     let (status, plan) = replan(&names(&first)[..1]).await;
@@ -38,13 +38,14 @@ async fn audits_plan_and_abandon() {
     let plan = fixture.plan("a").await;
     fixture.plan("a").await;
     let full = names(&plan)[0];
-    let payload = json!({ "name": "a", "object_format": "sha1", "wanted": 3, "bytes": 10, "full": [full] });
+    let payload = json!({ "name": "a", "object_format": "sha1", "replication_factor": 3, "bytes": 10, "full": [full] });
     fixture.send("POST", "/api/v1/imports", Some(payload)).await;
     let abandon = format!("/api/v1/imports/{}/abandon", plan.id);
-    let (status, gone) = fixture.send("POST", &abandon, Some(json!({}))).await;
-    assert_eq!(status, StatusCode::OK, "{gone}");
+    let (status, response) = fixture.send("POST", &abandon, Some(json!({}))).await;
+    assert_eq!(status, StatusCode::OK, "{response}");
     let (_, audit) = fixture.send("GET", "/api/v1/audit?subject=a", None).await;
-    let actions: Vec<_> = audit["changes"].as_array().unwrap().iter().map(|entry| entry["what"].clone()).collect();
+    let actions: Vec<_> =
+        audit["changes"].as_array().unwrap().iter().map(|entry| entry["action"].clone()).collect();
     let (planned, abandoned) = ("repo.plan-import", "repo.abandon-import");
     assert_eq!(actions, [abandoned, planned, planned], "a no-op is not audited: {audit}");
     assert_eq!(audit["changes"][2]["detail"]["fileservers"].as_array().unwrap().len(), 3);
@@ -57,7 +58,8 @@ async fn skips_fileserver_drained_after_planning() {
     fixture.add_fileservers(5).await;
     let quiesce = async |name: &str| {
         let path = format!("/api/v1/fileservers/{name}/intent");
-        let (status, response) = fixture.send("PUT", &path, Some(json!({ "intent": "quiesce" }))).await;
+        let (status, response) =
+            fixture.send("PUT", &path, Some(json!({ "intent": "quiesce" }))).await;
         assert_eq!(status, StatusCode::OK, "{response}");
     };
     let finish = async |plan: &ImportPlan| {
@@ -69,14 +71,23 @@ async fn skips_fileserver_drained_after_planning() {
     let (status, details) = finish(&first).await;
     assert_eq!(status, StatusCode::OK, "{details}");
     let replicas = details["replicas"].as_array().unwrap();
-    let on: Vec<_> = replicas.iter().map(|replica| replica["fileserver"].as_str().unwrap()).collect();
-    assert!(on.len() == 2 && !on.contains(&names(&first)[0]), "the missing replica becomes a finding: {details}");
+    let on: Vec<_> =
+        replicas.iter().map(|replica| replica["fileserver"].as_str().unwrap()).collect();
+    assert!(
+        on.len() == 2 && !on.contains(&names(&first)[0]),
+        "the missing replica becomes a finding: {details}"
+    );
     for name in names(&other) {
         quiesce(name).await;
     }
     let (status, problem) = finish(&other).await;
     assert_eq!(status, StatusCode::CONFLICT, "{problem}");
     let message = problem["message"].as_str().unwrap();
-    assert!(message.starts_with("only 0 of 2 required replicas agree: ") && message.contains(" is set to quiesce"), "{message}");
+    assert!(
+        message.starts_with(
+            "cannot finish the import: only 0 of 2 required replicas have the same checksum: "
+        ) && message.contains(" is set to quiesce"),
+        "{message}"
+    );
     fixture.scratch.close().await;
 }

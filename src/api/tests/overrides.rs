@@ -2,19 +2,19 @@
 //! engines.
 
 use super::ApiFixture;
-use super::reporting::merge;
 use super::dry_runs::{RUNNING_GOAL, edited, entry, fixtures, seed_fleet};
-use trued_db::goals::{self, GoalRegistration};
-use trued_db::goal_overrides;
-use trued_goals::Goal;
-use trued_goals::overrides::GoalOverride;
-use crate::sampler::MetricsSampler;
-use trued_model::cron;
-use trued_runtime::telemetry::metrics::Metrics;
+use super::reporting::merge;
 use axum::http::StatusCode;
 use serde_json::json;
 use std::path::Path;
 use std::sync::Arc;
+use trued_admin::sampler::MetricsSampler;
+use trued_db::goal_overrides;
+use trued_db::goals::{self, GoalRegistration};
+use trued_goals::Goal;
+use trued_goals::overrides::GoalOverride;
+use trued_model::cron;
+use trued_runtime::telemetry::metrics::Metrics;
 
 /// A goal with a parameter. Returns repositories whose replication factor is below it.
 const PARAMETERIZED_GOAL: &str = "\
@@ -23,13 +23,13 @@ const PARAMETERIZED_GOAL: &str = "\
 -- subject: repository
 -- param:   least = 3
 --
-SELECT id AS repository_id FROM repositories WHERE wanted < :least
+SELECT id AS repository_id FROM repositories WHERE replication_factor < :least
 ";
 
 /// Makes this text the running goal, in the API and in the database.
 async fn declare(fixture: &mut ApiFixture, text: &str) {
     let path = Path::new("goals/copies-are-many.sql");
-    let goal = Arc::new(Goal::parse(path, text, fixture.api.source.engine()).unwrap());
+    let goal = Arc::new(Goal::parse(path, text, fixture.api.admin.source.engine()).unwrap());
     let declared = GoalRegistration {
         goal: goal.name.clone(),
         digest: Some(goal.digest.clone()),
@@ -37,31 +37,45 @@ async fn declare(fixture: &mut ApiFixture, text: &str) {
         file_error: None,
         rolled_back_digest: None,
     };
-    goals::register(&fixture.api.db, &[declared]).await.unwrap();
-    fixture.api.hooks.goals = Arc::new(move || vec![entry(&goal)]);
+    goals::register(&fixture.api.admin.db, &[declared]).await.unwrap();
+    fixture.api.admin.hooks.goals = Arc::new(move || vec![entry(&goal)]);
 }
 
 #[tokio::test]
 async fn set_and_unset_apply_immediately() {
     for mut fixture in fixtures().await {
         seed_fleet(&mut fixture).await;
-        let engine = fixture.api.source.engine();
-        let running = Arc::new(Goal::parse(Path::new("goals/copies-are-many.sql"), PARAMETERIZED_GOAL, engine).unwrap());
-        fixture.api.hooks.goals = Arc::new(move || vec![entry(&running)]);
-        let (path, run) = ("/api/v1/goals/copies-are-many/settings", "/api/v1/goals/copies-are-many/run");
-        let total = async |fixture: &ApiFixture| fixture.send("GET", run, None).await.1["total"].clone();
+        let engine = fixture.api.admin.source.engine();
+        let running = Arc::new(
+            Goal::parse(Path::new("goals/copies-are-many.sql"), PARAMETERIZED_GOAL, engine)
+                .unwrap(),
+        );
+        fixture.api.admin.hooks.goals = Arc::new(move || vec![entry(&running)]);
+        let (path, run) =
+            ("/api/v1/goals/copies-are-many/settings", "/api/v1/goals/copies-are-many/run");
+        let total =
+            async |fixture: &ApiFixture| fixture.send("GET", run, None).await.1["total"].clone();
         assert_eq!(total(&fixture).await, json!(1));
         let limit = json!({ "value": "1", "reason": "look" });
-        let (_, response) = fixture.send("PUT", "/api/v1/limits/copies-are-many", Some(limit)).await;
-        assert!(response["hint"].as_str().unwrap().contains("`trued goal set copies-are-many"), "{response}");
+        let (_, response) =
+            fixture.send("PUT", "/api/v1/limits/copies-are-many", Some(limit)).await;
+        assert!(
+            response["hint"].as_str().unwrap().contains("`trued goal set copies-are-many"),
+            "{response}"
+        );
         let set = json!({ "set": [["param.least", "9"]], "reason": "look" });
         let (_, response) = fixture.send("PUT", path, Some(set)).await;
-        let expected_set = "goal copies-are-many has param.least = 9 until it is unset; re-evaluating now";
+        let expected_set =
+            "goal copies-are-many has param.least = 9 until it is unset; re-evaluating now";
         assert!(response["message"].as_str().unwrap().starts_with(expected_set), "{response}");
         assert_eq!(*fixture.evaluation_requests.lock().unwrap(), ["copies-are-many"]);
         assert_eq!(total(&fixture).await, json!(4));
         let applied = fixture.send("GET", run, None).await.1["settings"][0].clone();
-        assert_eq!((&applied["name"], &applied["value"]), (&json!("param.least"), &json!("9")), "{applied}");
+        assert_eq!(
+            (&applied["name"], &applied["value"]),
+            (&json!("param.least"), &json!("9")),
+            "{applied}"
+        );
         let unset = json!({ "unset": ["param.least"], "reason": "seen" });
         let (_, response) = fixture.send("PUT", path, Some(unset)).await;
         let expected_unset = "goal copies-are-many has param.least = 3 again, from its file; ";
@@ -76,7 +90,8 @@ async fn summary_uses_overridden_parameter() {
     for mut fixture in fixtures().await {
         declare(&mut fixture, &PARAMETERIZED_GOAL.replace("enough copies", ":least copies")).await;
         let goal = "/api/v1/goals/copies-are-many";
-        let summary = async |fixture: &ApiFixture| fixture.send("GET", goal, None).await.1["summary"].clone();
+        let summary =
+            async |fixture: &ApiFixture| fixture.send("GET", goal, None).await.1["summary"].clone();
         assert_eq!(summary(&fixture).await, "Every repository asks for 3 copies.");
         let set = json!({ "set": [["param.least", "2"]], "reason": "look" });
         let (status, response) = fixture.send("PUT", &format!("{goal}/settings"), Some(set)).await;
@@ -92,22 +107,33 @@ async fn pausing_goal_without_repair_reports_no_effect() {
         declare(&mut fixture, PARAMETERIZED_GOAL).await;
         let path = "/api/v1/goals/copies-are-many/pause";
         let response = async |fixture: &ApiFixture, dry_run: bool| {
-            let payload = json!({ "for_ms": 3_600_000, "reason": "it is known", "dry_run": dry_run });
+            let payload =
+                json!({ "for_ms": 3_600_000, "reason": "it is known", "dry_run": dry_run });
             fixture.send("POST", path, Some(payload)).await.1["message"].to_string()
         };
         for dry_run in [true, false] {
             let response = response(&fixture, dry_run).await;
-            assert!(response.contains("no repair, so the pause has no effect") && response.contains("a warning"), "{response}");
-            assert!(response.contains("`trued health mute GOAL_UNMET:copies-are-many --for 2h"), "{response}");
+            assert!(
+                response.contains("no repair, so the pause has no effect")
+                    && response.contains("a warning"),
+                "{response}"
+            );
+            assert!(
+                response.contains("`trued health mute GOAL_UNMET:copies-are-many --for 2h"),
+                "{response}"
+            );
         }
         let holds_nothing = async |fixture: &ApiFixture| {
             let (_, status) = fixture.send("GET", "/api/v1/status", None).await;
-            status["goals"][0]["paused"]["holds_nothing"].clone()
+            status["goals"][0]["paused"]["no_effect"].clone()
         };
         assert_eq!(holds_nothing(&fixture).await, json!(true));
         declare(&mut fixture, RUNNING_GOAL).await;
         let response = response(&fixture, false).await;
-        assert!(response.contains("is paused until") && !response.contains("has no effect"), "{response}");
+        assert!(
+            response.contains("is paused until") && !response.contains("has no effect"),
+            "{response}"
+        );
         assert_eq!(holds_nothing(&fixture).await, json!(null));
         fixture.scratch.close().await;
     }
@@ -123,22 +149,26 @@ async fn invalid_overrides_raise_health_code() {
             value: "observe".into(),
             origin: format!("trued.toml:{line}"),
         };
-        let good = set("copies-are-many", "mode", 2);
-        let (gone, invalid) = (set("copies-are-mny", "mode", 5), set("copies-are-many", "param.age", 3));
-        fixture.api.config_overrides = Arc::new(vec![good.clone(), gone, invalid]);
+        let valid = set("copies-are-many", "mode", 2);
+        let (unknown_goal, invalid) =
+            (set("copies-are-mny", "mode", 5), set("copies-are-many", "param.age", 3));
+        fixture.api.admin.config_overrides = Arc::new(vec![valid.clone(), unknown_goal, invalid]);
         let (_, status) = fixture.send("GET", "/api/v1/status", None).await;
-        assert_eq!(status["health"]["codes"], json!(["SETTING_UNFIT"]), "{status}");
-        let response = status["health"]["details"][0]["sentence"].as_str().unwrap();
+        assert_eq!(status["health"]["codes"], json!(["OVERRIDE_INVALID"]), "{status}");
+        let response = status["health"]["details"][0]["message"].as_str().unwrap();
         let (first, second) = response.split_once("; trued.toml:3: ").unwrap();
-        let suggestion = "there is no goal \"copies-are-mny\"; did you mean \"copies-are-many\"?";
-        assert_eq!(first, format!("trued.toml:5: mode is set, and {suggestion}"));
+        let suggestion = "unknown goal \"copies-are-mny\"; did you mean \"copies-are-many\"?";
+        assert_eq!(first, format!("trued.toml:5: mode set for {suggestion}"));
         assert!(
             second.starts_with("goal.copies-are-many.param.age: goal copies-are-many has no"),
             "{second}"
         );
         let (_, text) = fixture.send("GET", "/metrics", None).await;
-        assert!(text.as_str().unwrap().contains("trued_health_code{code=\"SETTING_UNFIT\"} 1"), "{text}");
-        fixture.api.config_overrides = Arc::new(vec![good]);
+        assert!(
+            text.as_str().unwrap().contains("trued_health_code{code=\"OVERRIDE_INVALID\"} 1"),
+            "{text}"
+        );
+        fixture.api.admin.config_overrides = Arc::new(vec![valid]);
         let (_, status) = fixture.send("GET", "/api/v1/status", None).await;
         assert_eq!(status["health"]["codes"], json!([]), "{status}");
         fixture.scratch.close().await;
@@ -156,7 +186,7 @@ async fn override_is_validated_and_shows_origin() {
             file_error: None,
             rolled_back_digest: None,
         };
-        goals::register(&fixture.api.db, &[declared]).await.unwrap();
+        goals::register(&fixture.api.admin.db, &[declared]).await.unwrap();
         let path = "/api/v1/goals/copies-are-many/settings";
         let invalid = json!({ "set": [["param.age", "3d"]], "reason": "look first" });
         assert_eq!(fixture.send("PUT", path, Some(invalid)).await.0, StatusCode::BAD_REQUEST);
@@ -168,14 +198,19 @@ async fn override_is_validated_and_shows_origin() {
         assert_eq!((&first["name"], &first["value"]), (&json!("mode"), &json!("observe")));
         assert!(first["origin"].as_str().unwrap().ends_with(": look first"), "{details}");
         // Overrides also apply to a diff.
-        let payload = edited(&RUNNING_GOAL.replace("wanted < 3", "wanted = 3"));
+        let payload =
+            edited(&RUNNING_GOAL.replace("replication_factor < 3", "replication_factor = 3"));
         let (_, diff) = fixture.send("POST", "/api/v1/goals/diff", Some(payload)).await;
         assert_eq!((&diff["added"], &diff["attempts"]), (&json!(2), &json!(0)), "{diff}");
         let invalid = json!({ "unset": ["mod"], "reason": "seen" });
         let (status, response) = fixture.send("PUT", path, Some(invalid)).await;
-        let unknown =
-            "goal copies-are-many has no key \"mod\"; did you mean \"mode\"? (keys: mode, schedule, brake)";
-        assert_eq!((status, &response["message"]), (StatusCode::BAD_REQUEST, &json!(unknown)), "{response}");
+        let unknown = "goal copies-are-many has no key \"mod\"; did you mean \"mode\"? (keys: mode, \
+             schedule, breaker)";
+        assert_eq!(
+            (status, &response["message"]),
+            (StatusCode::BAD_REQUEST, &json!(unknown)),
+            "{response}"
+        );
         let unset = json!({ "unset": ["mode"], "reason": "seen" });
         assert_eq!(fixture.send("PUT", path, Some(unset.clone())).await.0, StatusCode::OK);
         let (status, response) = fixture.send("PUT", path, Some(unset)).await;
@@ -192,13 +227,18 @@ async fn override_of_deleted_goal_can_be_unset() {
         let path = "/api/v1/goals/copies-are-many/settings";
         let set = json!({ "set": [["mode", "observe"]], "reason": "look first" });
         assert_eq!(fixture.send("PUT", path, Some(set.clone())).await.0, StatusCode::OK);
-        fixture.api.hooks.goals = Arc::new(Vec::new);
-        let codes = async || fixture.send("GET", "/api/v1/status", None).await.1["health"]["codes"].clone();
-        assert_eq!(codes().await, json!(["SETTING_UNFIT"]));
+        fixture.api.admin.hooks.goals = Arc::new(Vec::new);
+        let codes =
+            async || fixture.send("GET", "/api/v1/status", None).await.1["health"]["codes"].clone();
+        assert_eq!(codes().await, json!(["OVERRIDE_INVALID"]));
         assert_eq!(fixture.send("PUT", path, Some(set)).await.0, StatusCode::NOT_FOUND);
-        let invalid = json!({ "unset": ["brake"], "reason": "seen" });
+        let invalid = json!({ "unset": ["breaker"], "reason": "seen" });
         let (status, response) = fixture.send("PUT", path, Some(invalid)).await;
-        assert_eq!((status, &response["hint"]), (StatusCode::BAD_REQUEST, &json!("current overrides: mode")), "{response}");
+        assert_eq!(
+            (status, &response["hint"]),
+            (StatusCode::BAD_REQUEST, &json!("current overrides: mode")),
+            "{response}"
+        );
         let unset = json!({ "unset": ["mode"], "reason": "seen" });
         let (status, response) = fixture.send("PUT", path, Some(unset.clone())).await;
         assert_eq!((status, &response["changed"]), (StatusCode::OK, &json!(true)), "{response}");
@@ -212,16 +252,19 @@ async fn override_of_deleted_goal_can_be_unset() {
 async fn rejects_override_of_deleted_goal_still_in_memory() {
     for mut fixture in fixtures().await {
         declare(&mut fixture, PARAMETERIZED_GOAL).await;
-        let mut listed = (fixture.api.hooks.goals)();
+        let mut listed = (fixture.api.admin.hooks.goals)();
         listed[0].file_missing = true;
-        fixture.api.hooks.goals = Arc::new(move || listed.clone());
+        fixture.api.admin.hooks.goals = Arc::new(move || listed.clone());
         let path = "/api/v1/goals/copies-are-many/settings";
         let set = json!({ "set": [["mode", "observe"]], "reason": "look first" });
         let (status, response) = fixture.send("PUT", path, Some(set.clone())).await;
         assert_eq!(status, StatusCode::OK, "the file may be restored: {response}");
-        goals::register(&fixture.api.db, &[]).await.unwrap();
+        goals::register(&fixture.api.admin.db, &[]).await.unwrap();
         assert_eq!(fixture.send("PUT", path, Some(set)).await.0, StatusCode::NOT_FOUND);
-        assert!(goal_overrides::all(&fixture.api.db).await.unwrap().is_empty(), "a future goal of this name inherits no overrides");
+        assert!(
+            goal_overrides::all(&fixture.api.admin.db).await.unwrap().is_empty(),
+            "a future goal of this name inherits no overrides"
+        );
         fixture.scratch.close().await;
     }
 }
@@ -231,9 +274,10 @@ async fn shows_default_schedule() {
     for mut fixture in fixtures().await {
         declare(&mut fixture, PARAMETERIZED_GOAL).await;
         let default_schedule = cron::parse("0 */2 * * * *").unwrap();
-        fixture.api.sampler = Arc::new(MetricsSampler::new(Metrics::default(), default_schedule));
+        fixture.api.admin.sampler =
+            Arc::new(MetricsSampler::new(Metrics::default(), default_schedule));
         let (_, details) = fixture.send("GET", "/api/v1/goals/copies-are-many", None).await;
-        assert_eq!(details["usual_schedule"], "0 */2 * * * *", "{details}");
+        assert_eq!(details["default_schedule"], "0 */2 * * * *", "{details}");
         fixture.scratch.close().await;
     }
 }
@@ -242,18 +286,24 @@ async fn shows_default_schedule() {
 async fn shows_deleted_goal_from_stored_text() {
     for fixture in fixtures().await {
         let path = "goals/copies-are-many.sql";
-        let goal = Goal::parse(Path::new(path), PARAMETERIZED_GOAL, fixture.api.source.engine()).unwrap();
+        let goal =
+            Goal::parse(Path::new(path), PARAMETERIZED_GOAL, fixture.api.admin.source.engine())
+                .unwrap();
         let declared = GoalRegistration {
             goal: goal.name.clone(),
             digest: Some(goal.digest.clone()),
             definition: Some(Arc::clone(&goal.text)),
-            file_error: Some(format!("{path}: the file is gone")),
+            file_error: Some(format!("{path}: the file is missing")),
             rolled_back_digest: None,
         };
-        goals::register(&fixture.api.db, &[declared]).await.unwrap();
+        goals::register(&fixture.api.admin.db, &[declared]).await.unwrap();
         let (_, details) = fixture.send("GET", "/api/v1/goals/copies-are-many", None).await;
         assert_eq!(details["summary"], goal.summary, "{details}");
-        assert_eq!((&details["path"], &details["subject"]), (&json!(path), &json!("repository")), "{details}");
+        assert_eq!(
+            (&details["path"], &details["subject"]),
+            (&json!(path), &json!("repository")),
+            "{details}"
+        );
         fixture.scratch.close().await;
     }
 }
@@ -261,12 +311,15 @@ async fn shows_deleted_goal_from_stored_text() {
 #[tokio::test]
 async fn empty_backlog_explains_report_only_goal() {
     for mut fixture in fixtures().await {
-        let observes = RUNNING_GOAL.replace("-- brake:      1", "-- mode:       observe");
-        for (text, why) in [(PARAMETERIZED_GOAL, "has no repair"), (observes.as_str(), "is in observe mode")] {
+        let observes = RUNNING_GOAL.replace("-- breaker:    1", "-- mode:       observe");
+        for (text, why) in
+            [(PARAMETERIZED_GOAL, "has no repair"), (observes.as_str(), "is in observe mode")]
+        {
             declare(&mut fixture, text).await;
             let (_, list) = fixture.send("GET", "/api/v1/backlog?goal=copies-are-many", None).await;
-            let note =
-                format!("goal copies-are-many {why}: `trued goal run copies-are-many` lists its violations");
+            let note = format!(
+                "goal copies-are-many {why}: `trued goal run copies-are-many` lists its violations"
+            );
             assert_eq!(list["note"], note, "{list}");
             let (_, page) = fixture.send("GET", "/backlog?goal=copies-are-many", None).await;
             assert!(page.as_str().unwrap().contains(why), "{page}");
@@ -284,17 +337,21 @@ async fn empty_backlog_counts_report_only_findings() {
         let goal = |name: &str| {
             let text = PARAMETERIZED_GOAL.replace("copies-are-many", name);
             let path = format!("goals/{name}.sql");
-            Arc::new(Goal::parse(Path::new(&path), &text, fixture.api.source.engine()).unwrap())
+            Arc::new(
+                Goal::parse(Path::new(&path), &text, fixture.api.admin.source.engine()).unwrap(),
+            )
         };
         let (first, other) = (goal("copies-are-many"), goal("copies-are-few"));
         merge(&fixture, &first, 1).await;
         let entries = [entry(&first), entry(&other)];
-        fixture.api.hooks.goals = Arc::new(move || entries.to_vec());
+        fixture.api.admin.hooks.goals = Arc::new(move || entries.to_vec());
         let note = async || fixture.send("GET", "/api/v1/backlog", None).await.1["note"].clone();
-        let expected = "no repairs pending; 1 finding is report-only: `trued goal run copies-are-many`";
+        let expected =
+            "no repairs pending; 1 finding is report-only: `trued goal run copies-are-many`";
         assert_eq!(note().await, expected);
         merge(&fixture, &other, 2).await;
-        let expected = "no repairs pending; 3 findings are report-only: `trued goal run NAME` for copies-are-few, copies-are-many";
+        let expected = "no repairs pending; 3 findings are report-only: `trued goal run NAME` for \
+             copies-are-few, copies-are-many";
         assert_eq!(note().await, expected);
         let (_, stuck) = fixture.send("GET", "/api/v1/backlog?state=stuck", None).await;
         assert!(stuck["note"].is_null(), "{stuck}");

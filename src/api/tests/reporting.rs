@@ -3,21 +3,21 @@
 
 use super::ApiFixture;
 use super::dry_runs::{entry, fixtures};
-use trued_db::circuit_breakers;
-use trued_db::findings::{BreakerCheck, FindingMerge, MergeParams};
-use trued_goals::Goal;
-use crate::sampler::MetricsSampler;
-use trued_model::circuit_breaker::{PARTITIONED, BreakerObservation};
-use trued_model::cron;
-use trued_model::finding::{Violation, PlanHints, Subject};
-use trued_model::id::RepositoryId;
-use trued_planner::RepairSet;
-use trued_runtime::telemetry::metrics::Metrics;
 use axum::http::StatusCode;
 use serde_json::{Value, json};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
+use trued_admin::sampler::MetricsSampler;
+use trued_db::circuit_breakers;
+use trued_db::findings::{BreakerCheck, FindingMerge, MergeParams};
+use trued_goals::Goal;
+use trued_model::circuit_breaker::{BreakerObservation, PARTITIONED};
+use trued_model::cron;
+use trued_model::finding::{PlanHints, Subject, Violation};
+use trued_model::id::RepositoryId;
+use trued_planner::RepairSet;
+use trued_runtime::telemetry::metrics::Metrics;
 
 /// A goal with a repair and the default circuit breaker.
 const MATCH_ALL_GOAL: &str = "\
@@ -31,18 +31,23 @@ SELECT id AS repository_id FROM repositories WHERE true
 
 /// Merges one violation for each of the given number of repositories, as a controller does.
 pub(super) async fn merge(fixture: &ApiFixture, goal: &Goal, count: i64) {
-    merge_subjects(fixture, goal, (1..=count).map(|id| Subject::Repository(RepositoryId(id)))).await;
+    merge_subjects(fixture, goal, (1..=count).map(|id| Subject::Repository(RepositoryId(id))))
+        .await;
 }
 
-async fn merge_subjects(fixture: &ApiFixture, goal: &Goal, subjects: impl Iterator<Item = Subject>) {
-    let db = &fixture.api.db;
+async fn merge_subjects(
+    fixture: &ApiFixture,
+    goal: &Goal,
+    subjects: impl Iterator<Item = Subject>,
+) {
+    let db = &fixture.api.admin.db;
     let into = MergeParams {
         goal: goal.name.clone(),
         digest: goal.digest.clone(),
         subject: goal.subject,
         repair: goal.repair.clone(),
         last_replicas: false,
-        began_at: db.now().await.unwrap(),
+        started_at: db.now().await.unwrap(),
         lag_ms: 0,
         backoff_ms: vec![0],
         stuck_after: 3,
@@ -76,19 +81,29 @@ fn raises(status: &Value, code: &str) -> bool {
 #[tokio::test]
 async fn no_forecast_while_awaiting_approval() {
     for fixture in fixtures().await {
-        let (path, engine) = (Path::new("goals/everything-is-wrong.sql"), fixture.api.source.engine());
+        let (path, engine) =
+            (Path::new("goals/everything-is-wrong.sql"), fixture.api.admin.source.engine());
         let goal = Goal::parse(path, MATCH_ALL_GOAL, engine).unwrap();
         for left in [300, 250, 200] {
             merge(&fixture, &goal, left).await;
         }
         let forecast_seconds = async || {
-            let rows = crate::forecasts::rows(&fixture.api, fixture.api.db.now().await.unwrap()).await;
+            let rows = trued_admin::forecasts::rows(
+                &fixture.api.admin,
+                fixture.api.admin.db.now().await.unwrap(),
+            )
+            .await;
             rows.unwrap()[0].seconds
         };
         assert_eq!(forecast_seconds().await, None);
-        circuit_breakers::approve(&fixture.api.db, &[format!("goal:{}", goal.name)], "local", "it is so")
-            .await
-            .unwrap();
+        circuit_breakers::approve(
+            &fixture.api.admin.db,
+            &[format!("goal:{}", goal.name)],
+            "local",
+            "it is so",
+        )
+        .await
+        .unwrap();
         assert!(forecast_seconds().await.is_some());
         fixture.scratch.close().await;
     }
@@ -101,51 +116,72 @@ async fn tripped_breaker_is_reported_and_approval_is_audited() {
         let plan = fixture.plan("a").await;
         let finish = format!("/api/v1/imports/{}/finish", plan.id);
         fixture.send("POST", &finish, Some(ApiFixture::receipts(&plan, &[7, 7, 7]))).await;
-        let (path, engine) = (Path::new("goals/everything-is-wrong.sql"), fixture.api.source.engine());
+        let (path, engine) =
+            (Path::new("goals/everything-is-wrong.sql"), fixture.api.admin.source.engine());
         let goal = Goal::parse(path, MATCH_ALL_GOAL, engine).unwrap();
         merge(&fixture, &goal, 100).await;
         let before = status(&fixture).await;
-        assert!(before["brakes"] == json!([]) && !raises(&before, "GOAL_BRAKED"), "{before}");
+        assert!(before["breakers"] == json!([]) && !raises(&before, "BREAKER_OPEN"), "{before}");
         merge(&fixture, &goal, 101).await;
         let tripped = status(&fixture).await;
-        let brake = &tripped["brakes"][0];
+        let breaker = &tripped["breakers"][0];
         assert_eq!(
-            (&brake["name"], &brake["holds"], &brake["held"]),
+            (&breaker["name"], &breaker["tripped"], &breaker["held"]),
             (&json!("goal:everything-is-wrong"), &json!(true), &json!(101)),
             "{tripped}"
         );
-        assert!(raises(&tripped, "GOAL_BRAKED") && tripped["backlog"]["held"] == 101, "{tripped}");
+        assert!(raises(&tripped, "BREAKER_OPEN") && tripped["backlog"]["held"] == 101, "{tripped}");
         let (_, why) = fixture.send("GET", "/api/v1/why?subject=a", None).await;
-        assert!(why.to_string().contains("held by the brake goal:everything-is-wrong"), "{why}");
+        assert!(
+            why.to_string().contains("blocked by circuit breaker goal:everything-is-wrong"),
+            "{why}"
+        );
         let request = json!({ "goal": goal.name, "reason": "it is so", "dry_run": false });
-        let (code, changed) = fixture.send("POST", "/api/v1/brakes/approve", Some(request)).await;
+        let (code, changed) = fixture.send("POST", "/api/v1/breakers/approve", Some(request)).await;
         assert_eq!((code, &changed["changed"]), (StatusCode::OK, &json!(true)), "{changed}");
-        assert_eq!(circuit_breakers::release(&fixture.api.db, 1_000).await.unwrap(), 101);
+        assert_eq!(circuit_breakers::release(&fixture.api.admin.db, 1_000).await.unwrap(), 101);
         let released = status(&fixture).await;
-        assert!(!raises(&released, "GOAL_BRAKED") && released["backlog"]["held"] == 0, "{released}");
-        assert_eq!(released["brakes"][0]["holds"], false, "{released}");
-        let (_, audit) = fixture.send("GET", "/api/v1/audit?what=brake.approve", None).await;
+        assert!(
+            !raises(&released, "BREAKER_OPEN") && released["backlog"]["held"] == 0,
+            "{released}"
+        );
+        assert_eq!(released["breakers"][0]["tripped"], false, "{released}");
+        let (_, audit) = fixture.send("GET", "/api/v1/audit?action=breaker.approve", None).await;
         assert_eq!(audit["changes"].as_array().unwrap().len(), 1, "{audit}");
         let entry = &audit["changes"][0];
         assert_eq!(
-            (&entry["who"], &entry["what"], &entry["subject"], &entry["reason"]),
-            (&json!("local"), &json!("brake.approve"), &brake["name"], &json!("it is so")),
+            (&entry["actor"], &entry["action"], &entry["subject"], &entry["reason"]),
+            (&json!("local"), &json!("breaker.approve"), &breaker["name"], &json!("it is so")),
             "{audit}"
         );
-        assert!(entry["detail"].to_string().contains("101 unexplained findings"), "the audit entry records the cause: {audit}");
+        assert!(
+            entry["detail"].to_string().contains("101 unexplained findings"),
+            "the audit entry records the cause: {audit}"
+        );
         fixture.scratch.close().await;
     }
 }
 
-// Case 24: the controller's stored partition state is reported to operators.
+// The controller's stored partition state is reported to operators.
 #[tokio::test]
 async fn partitioned_controller_raises_health_code() {
     for fixture in fixtures().await {
-        assert!(!raises(&status(&fixture).await, "CONTROLLER_BLIND"));
-        let observation = BreakerObservation { cause: Some("4 of 4 fell silent".into()), at: 1, reset_count: 3, reset_delay: 0 };
-        circuit_breakers::observe(&fixture.api.db, &[(PARTITIONED.to_owned(), observation)]).await.unwrap();
+        assert!(!raises(&status(&fixture).await, "CONTROLLER_PARTITIONED"));
+        let observation = BreakerObservation {
+            cause: Some("4 of 4 fell silent".into()),
+            at: 1,
+            reset_count: 3,
+            reset_delay: 0,
+        };
+        circuit_breakers::observe(&fixture.api.admin.db, &[(PARTITIONED.to_owned(), observation)])
+            .await
+            .unwrap();
         let partitioned = status(&fixture).await;
-        assert!(raises(&partitioned, "CONTROLLER_BLIND") && partitioned["health"]["level"] == "HEALTH_ERR", "{partitioned}");
+        assert!(
+            raises(&partitioned, "CONTROLLER_PARTITIONED")
+                && partitioned["health"]["level"] == "HEALTH_ERR",
+            "{partitioned}"
+        );
         fixture.scratch.close().await;
     }
 }
@@ -153,7 +189,7 @@ async fn partitioned_controller_raises_health_code() {
 #[tokio::test]
 async fn invalid_repair_file_is_reported_until_fixed() {
     for fixture in fixtures().await {
-        let repairs = &fixture.api.limits.repairs;
+        let repairs = &fixture.api.admin.limits.repairs;
         repairs.set_load_error(Some("repairs/trim.toml:7: no".into()));
         let wrong = status(&fixture).await;
         assert!(raises(&wrong, "REPAIR_INVALID"), "{wrong}");
@@ -166,10 +202,11 @@ async fn invalid_repair_file_is_reported_until_fixed() {
 #[tokio::test]
 async fn missing_repair_file_is_reported_before_restart() {
     for mut fixture in fixtures().await {
-        let (path, engine) = (Path::new("goals/everything-is-wrong.sql"), fixture.api.source.engine());
+        let (path, engine) =
+            (Path::new("goals/everything-is-wrong.sql"), fixture.api.admin.source.engine());
         let goal = Arc::new(Goal::parse(path, MATCH_ALL_GOAL, engine).unwrap());
-        fixture.api.hooks.goals = Arc::new(move || vec![entry(&goal)]);
-        let repairs = fixture.api.limits.repairs.clone();
+        fixture.api.admin.hooks.goals = Arc::new(move || vec![entry(&goal)]);
+        let repairs = fixture.api.admin.limits.repairs.clone();
         let all = repairs.snapshot();
         let without = |name: &str| {
             let mut left = RepairSet::clone(&all);
@@ -179,9 +216,12 @@ async fn missing_repair_file_is_reported_before_restart() {
         repairs.update(&without("trim"));
         assert!(!raises(&status(&fixture).await, "REPAIR_INVALID"), "no goal uses this repair");
         repairs.update(&without("re-replicate"));
-        let gone = status(&fixture).await;
-        assert!(raises(&gone, "REPAIR_INVALID"), "{gone}");
-        assert!(gone["health"].to_string().contains("everything-is-wrong"), "{gone}");
+        let after_deletion = status(&fixture).await;
+        assert!(raises(&after_deletion, "REPAIR_INVALID"), "{after_deletion}");
+        assert!(
+            after_deletion["health"].to_string().contains("everything-is-wrong"),
+            "{after_deletion}"
+        );
         repairs.update(&all);
         assert!(!raises(&status(&fixture).await, "REPAIR_INVALID"), "the file was restored");
         fixture.scratch.close().await;
@@ -192,12 +232,14 @@ async fn missing_repair_file_is_reported_before_restart() {
 async fn goal_is_unevaluated_for_newer_repository() {
     for mut fixture in fixtures().await {
         fixture.add_fileservers(3).await;
-        let (path, engine) = (Path::new("goals/everything-is-wrong.sql"), fixture.api.source.engine());
+        let (path, engine) =
+            (Path::new("goals/everything-is-wrong.sql"), fixture.api.admin.source.engine());
         let goal = Arc::new(Goal::parse(path, MATCH_ALL_GOAL, engine).unwrap());
         let running = Arc::clone(&goal);
-        fixture.api.hooks.goals = Arc::new(move || vec![entry(&running)]);
+        fixture.api.admin.hooks.goals = Arc::new(move || vec![entry(&running)]);
         let default_schedule = cron::parse("0 */2 * * * *").unwrap();
-        fixture.api.sampler = Arc::new(MetricsSampler::new(Metrics::default(), default_schedule));
+        fixture.api.admin.sampler =
+            Arc::new(MetricsSampler::new(Metrics::default(), default_schedule));
         merge(&fixture, &goal, 0).await;
         // The clock has millisecond resolution.
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -206,23 +248,31 @@ async fn goal_is_unevaluated_for_newer_repository() {
         fixture.send("POST", &finish, Some(ApiFixture::receipts(&plan, &[7, 7, 7]))).await;
         let (_, why) = fixture.send("GET", "/api/v1/why?subject=a", None).await;
         let result = &why["goals"][0];
-        assert_eq!((&result["state"], &result["unasked"]), (&json!("met"), &json!(true)), "{why}");
+        assert_eq!(
+            (&result["state"], &result["not_evaluated"]),
+            (&json!("met"), &json!(true)),
+            "{why}"
+        );
         let wait = result["due_at"].as_i64().unwrap() - why["now"].as_i64().unwrap();
         assert!((1..=120_000).contains(&wait), "{why}");
         merge(&fixture, &goal, 0).await;
         let (_, why) = fixture.send("GET", "/api/v1/why?subject=a", None).await;
-        assert!(why["goals"][0].get("unasked").is_none(), "{why}");
+        assert!(why["goals"][0].get("not_evaluated").is_none(), "{why}");
         fixture.scratch.close().await;
     }
 }
 
 #[tokio::test]
 async fn why_reports_key_subjects() {
-    let text = "-- goal: backups-work\n-- summary: They do.\n-- subject: key\n\nSELECT 'db 1' AS key;";
+    let text =
+        "-- goal: backups-work\n-- summary: They do.\n-- subject: key\n\nSELECT 'db 1' AS key;";
     for fixture in fixtures().await {
-        let (path, engine) = (Path::new("goals/backups-work.sql"), fixture.api.source.engine());
+        let (path, engine) =
+            (Path::new("goals/backups-work.sql"), fixture.api.admin.source.engine());
         let goal = Goal::parse(path, text, engine).unwrap();
-        let request = async |key: &str| fixture.send("GET", &format!("/api/v1/why?subject=key:{key}"), None).await;
+        let request = async |key: &str| {
+            fixture.send("GET", &format!("/api/v1/why?subject=key:{key}"), None).await
+        };
         merge_subjects(&fixture, &goal, std::iter::once(Subject::Key("db 1".into()))).await;
         let (code, why) = request("db%201").await;
         assert_eq!((code, &why["subject"]), (StatusCode::OK, &json!("key db 1")), "{why}");

@@ -1,15 +1,15 @@
 //! Tests limits, bulk backlog actions and stall detection through the API.
 
-use super::super::backlog::BacklogQuery;
-use super::{Body, ApiFixture, Request, fixture, loopback_peer, key, router, to_bytes};
-use trued_db::{drains, fileservers};
-use trued_model::fleet::{Health, Intent};
+use super::{ApiFixture, Body, Request, fixture, key, loopback_peer, router, to_bytes};
 use axum::http::StatusCode;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use std::time::Duration;
 use tower::ServiceExt as _;
+use trued_admin::backlog::BacklogQuery;
+use trued_db::{drains, fileservers};
+use trued_model::fleet::{Health, Intent};
 
 // In another system, a limit of 100 million once hung a store for eight hours.
 #[tokio::test]
@@ -23,13 +23,14 @@ async fn limit_override_is_range_checked() {
     let effective = async || {
         let (_, list) = fixture.send("GET", "/api/v1/limits", None).await;
         let rows = list["limits"].as_array().unwrap().clone();
-        let item = rows.into_iter().find(|row| row["name"] == "re-replicate.per_fileserver").unwrap();
+        let item =
+            rows.into_iter().find(|row| row["name"] == "re-replicate.per_fileserver").unwrap();
         (item["value"].as_i64().unwrap(), item["owner"].as_str().unwrap().to_owned())
     };
     assert_eq!(effective().await, (4, "file".to_owned()));
     let (status, problem) = set(Some("100000000")).await;
     assert_eq!((status, problem["code"].as_str()), (StatusCode::BAD_REQUEST, Some("bad-request")));
-    let message = "re-replicate.per_fileserver: 100000000 is not within 1 to 1000; it stays 4";
+    let message = "re-replicate.per_fileserver: 100000000 is not within 1 to 1000; keeping 4";
     assert_eq!(problem["message"], message);
     assert_eq!(effective().await, (4, "file".to_owned()));
     let (status, changed) = set(Some("9")).await;
@@ -43,7 +44,8 @@ async fn limit_override_is_range_checked() {
     let payload = json!({ "value": "1", "reason": " " });
     assert_eq!(fixture.send("PUT", path, Some(payload)).await.0, StatusCode::BAD_REQUEST);
     let payload = json!({ "value": "1", "reason": "x" });
-    let (status, problem) = fixture.send("PUT", "/api/v1/limits/re-replicate.per_rak", Some(payload)).await;
+    let (status, problem) =
+        fixture.send("PUT", "/api/v1/limits/re-replicate.per_rak", Some(payload)).await;
     assert_eq!(
         (status, problem["hint"].as_str()),
         (StatusCode::NOT_FOUND, Some("did you mean re-replicate.per_rack?"))
@@ -53,26 +55,35 @@ async fn limit_override_is_range_checked() {
 #[tokio::test]
 async fn bulk_actions_apply_to_snapshot_ids() {
     let fixture = fixture().await;
-    let crowd = trued_db::scratch::SyntheticBacklog { fileservers: 9, open: 40, due: 3 };
-    crowd.fill(&fixture.api.db).await.unwrap();
-    let (_, page) =
-        fixture.send("GET", "/api/v1/backlog/ids?goal=copies-suffice&state=waiting&after=10", None).await;
+    let synthetic = trued_db::scratch::SyntheticBacklog { fileservers: 9, open: 40, due: 3 };
+    synthetic.fill(&fixture.api.admin.db).await.unwrap();
+    let (_, page) = fixture
+        .send("GET", "/api/v1/backlog/ids?goal=copies-suffice&state=waiting&after=10", None)
+        .await;
     let ids = page["ids"].as_array().unwrap().clone();
     assert_eq!((ids.len(), &ids[0], page["next"].is_null()), (30, &json!(11), true));
     let payload = |more: Value| {
-        let mut payload = json!({ "ids": ids, "reason": "the rack is back", "filter": "goal=copies-suffice" });
+        let mut payload =
+            json!({ "ids": ids, "reason": "the rack is back", "filter": "goal=copies-suffice" });
         payload.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
         Some(payload)
     };
-    for (verb, more) in
-        [("retry", json!({})), ("bump", json!({ "priority": 7 })), ("cancel", json!({ "wait_ms": 60_000 }))]
-    {
-        let (status, moved) = fixture.send("POST", &format!("/api/v1/backlog/{verb}"), payload(more)).await;
-        assert_eq!((status, moved["moved"].as_i64()), (StatusCode::OK, Some(30)), "{verb}: {moved}");
+    for (verb, more) in [
+        ("retry", json!({})),
+        ("bump", json!({ "priority": 7 })),
+        ("cancel", json!({ "wait_ms": 60_000 })),
+    ] {
+        let (status, moved) =
+            fixture.send("POST", &format!("/api/v1/backlog/{verb}"), payload(more)).await;
+        assert_eq!(
+            (status, moved["moved"].as_i64()),
+            (StatusCode::OK, Some(30)),
+            "{verb}: {moved}"
+        );
     }
     let (_, details) = fixture.send("GET", "/api/v1/backlog/11", None).await;
     assert_eq!(details["open"]["priority"], 7);
-    assert_eq!(details["open"]["waits"], "paused by local: the rack is back");
+    assert_eq!(details["open"]["wait_reason"], "paused by local: the rack is back");
     assert_eq!(details["evidence"]["countable"], 2);
     assert_eq!(fixture.send("GET", "/api/v1/backlog/999", None).await.0, StatusCode::NOT_FOUND);
     assert_eq!(
@@ -80,12 +91,15 @@ async fn bulk_actions_apply_to_snapshot_ids() {
         StatusCode::BAD_REQUEST
     );
     let cancel = Some(json!({ "reason": "x" }));
-    assert_eq!(fixture.send("POST", "/api/v1/attempts/5/cancel", cancel).await.0, StatusCode::NOT_FOUND);
+    assert_eq!(
+        fixture.send("POST", "/api/v1/attempts/5/cancel", cancel).await.0,
+        StatusCode::NOT_FOUND
+    );
     let (_, list) = fixture.send("GET", "/api/v1/attempts", None).await;
     assert_eq!(list["attempts"], json!([]));
 }
 
-// Case 1: in another system, 351,424 ready jobs made no progress for a week.
+// In another system, 351,424 ready jobs made no progress for a week.
 #[tokio::test]
 async fn stalled_backlog_names_bottleneck() {
     for fixture in super::dry_runs::fixtures().await {
@@ -95,9 +109,9 @@ async fn stalled_backlog_names_bottleneck() {
 }
 
 async fn assert_reports_stall(fixture: &ApiFixture) {
-    let crowd = trued_db::scratch::SyntheticBacklog { fileservers: 9, open: 40, due: 30 };
-    crowd.fill(&fixture.api.db).await.unwrap();
-    let db = &fixture.api.db;
+    let synthetic = trued_db::scratch::SyntheticBacklog { fileservers: 9, open: 40, due: 30 };
+    synthetic.fill(&fixture.api.admin.db).await.unwrap();
+    let db = &fixture.api.admin.db;
     trued_db::findings::promote_due(db, 100).await.unwrap();
     let stall_message = async || {
         let (_, status) = fixture.send("GET", "/api/v1/status", None).await;
@@ -105,19 +119,24 @@ async fn assert_reports_stall(fixture: &ApiFixture) {
         details
             .into_iter()
             .find(|item| item["code"] == "BACKLOG_STALLED")
-            .map(|item| item["sentence"].to_string())
+            .map(|item| item["message"].to_string())
     };
     assert_eq!(stall_message().await, None, "the findings only just became ready");
     fixture.scratch.age_ready(11 * 60_000).await.unwrap();
-    let head = trued_db::findings::class_head(db, trued_model::finding::PriorityClass::from_sql(2), 9, 0)
-        .await
-        .unwrap();
+    let head =
+        trued_db::findings::class_head(db, trued_model::finding::PriorityClass::from_sql(2), 9, 0)
+            .await
+            .unwrap();
     let repair = "re-replicate".into();
-    let limit = trued_model::finding::Deferral::RepairAtLimit { repair, limit: 400, per_minute: false };
+    let limit =
+        trued_model::finding::Deferral::RepairAtLimit { repair, limit: 400, per_minute: false };
     trued_db::findings::defer(db, &[(head[0].id, limit, None)]).await.unwrap();
-    let sentence = stall_message().await.unwrap();
-    assert!(sentence.contains("no progress on 30 findings ready for re-replicate in 11 minutes"), "{sentence}");
-    assert!(sentence.contains("repair re-replicate is at its limit of 400 attempts"), "{sentence}");
+    let message = stall_message().await.unwrap();
+    assert!(
+        message.contains("no progress on 30 findings ready for re-replicate in 11 minutes"),
+        "{message}"
+    );
+    assert!(message.contains("repair re-replicate is at its limit of 400 attempts"), "{message}");
 }
 
 // In another system, "retry all" followed by "clear" deleted failures that had just arrived.
@@ -127,12 +146,11 @@ async fn bulk_retry_ignores_later_failures() {
     fixture.scratch.add_failed_findings(1, 10_000).await.unwrap();
     let (_, snapshot) = fixture.send("GET", "/api/v1/backlog/ids?goal=copies-suffice", None).await;
     fixture.scratch.add_failed_findings(10_001, 10_050).await.unwrap();
-    let payload =
-        json!({ "ids": snapshot["ids"], "reason": "the rack is back", "filter": "goal=copies-suffice" });
+    let payload = json!({ "ids": snapshot["ids"], "reason": "the rack is back", "filter": "goal=copies-suffice" });
     let started = std::time::Instant::now();
     let (status, moved) = fixture.send("POST", "/api/v1/backlog/retry", Some(payload)).await;
-    let took = started.elapsed();
-    assert!(took < Duration::from_secs(10), "10,000 findings were retried in {took:?}");
+    let elapsed = started.elapsed();
+    assert!(elapsed < Duration::from_secs(10), "10,000 findings were retried in {elapsed:?}");
     assert_eq!((status, &moved["moved"]), (StatusCode::OK, &json!(10_000)));
     let (mut listed, mut failed, mut after) = (0, 0, String::new());
     loop {
@@ -147,8 +165,14 @@ async fn bulk_retry_ignores_later_failures() {
     assert_eq!((listed, failed), (10_050, 50), "no finding is lost, and later ones still back off");
     let (_, audit) = fixture.send("GET", "/api/v1/audit", None).await;
     let entry = &audit["changes"][0];
-    assert_eq!((&entry["what"], &entry["subject"]), (&json!("backlog.retry"), &json!("10000 findings")));
-    assert_eq!((&entry["reason"], &entry["detail"]["count"]), (&json!("the rack is back"), &json!(10_000)));
+    assert_eq!(
+        (&entry["action"], &entry["subject"]),
+        (&json!("backlog.retry"), &json!("10000 findings"))
+    );
+    assert_eq!(
+        (&entry["reason"], &entry["detail"]["count"]),
+        (&json!("the rack is back"), &json!(10_000))
+    );
     fixture.scratch.close().await;
 }
 
@@ -156,13 +180,17 @@ async fn bulk_retry_ignores_later_failures() {
 async fn ui_bulk_action_applies_only_to_previewed_findings() {
     let fixture = fixture().await;
     fixture.scratch.add_failed_findings(1, 10_000).await.unwrap();
-    let form_token = super::super::auth::csrf::derive_token(&fixture.api.checksum_key.secret);
+    let form_token = super::super::auth::csrf::derive_token(&fixture.api.admin.checksum_key.secret);
     let send = async |confirmed: String| {
-        let form = format!("form_token={form_token}&goal=copies-suffice&verb=retry&reason=back{confirmed}");
+        let form = format!(
+            "form_token={form_token}&goal=copies-suffice&verb=retry&reason=back{confirmed}"
+        );
         let request = Request::post("/backlog/bulk").extension(loopback_peer());
         let request = request.header("content-type", "application/x-www-form-urlencoded");
-        let response =
-            router(fixture.api.clone()).oneshot(request.body(Body::from(form)).unwrap()).await.unwrap();
+        let response = router(fixture.api.clone())
+            .oneshot(request.body(Body::from(form)).unwrap())
+            .await
+            .unwrap();
         String::from_utf8(to_bytes(response.into_body(), 1 << 20).await.unwrap().to_vec()).unwrap()
     };
     let counted = |page: &str| {
@@ -173,7 +201,12 @@ async fn ui_bulk_action_applies_only_to_previewed_findings() {
     assert!(preview.contains("10,000 findings match"), "{preview}");
     fixture.scratch.add_failed_findings(10_001, 10_050).await.unwrap();
     let others = send(format!("&counted={}&confirm=10000", counted(&preview))).await;
-    assert!(others.contains("The matching findings have changed; nothing was applied. 10,050 findings match"), "{others}");
+    assert!(
+        others.contains(
+            "The matching findings have changed; nothing was applied. 10,050 findings match"
+        ),
+        "{others}"
+    );
     let wrong = send(format!("&counted={}&confirm=10000", counted(&others))).await;
     assert!(wrong.contains("10,050 findings match"), "the typed count is wrong: {wrong}");
     let (_, audit) = fixture.send("GET", "/api/v1/audit", None).await;
@@ -190,29 +223,34 @@ async fn drain_reports_retained_replicas() {
     let plan = fixture.plan("a/b").await;
     let path = format!("/api/v1/imports/{}/finish", plan.id);
     fixture.send("POST", &path, Some(ApiFixture::receipts(&plan, &[1, 1, 1]))).await;
-    trued_db::repositories::remove(&fixture.api.db, plan.id).await.unwrap();
-    let why = "1 copy of removed repositories, kept until the removals-finish retention period ends";
+    trued_db::repositories::remove(&fixture.api.admin.db, plan.id).await.unwrap();
+    let why =
+        "1 replica of removed repositories, kept until the removals-finish retention period ends";
     let dry = json!({ "fileservers": ["fs-1"], "dry_run": true });
     let (_, dry) = fixture.send("POST", "/api/v1/drains", Some(dry)).await;
     let output = dry["message"].as_str().unwrap();
-    assert!(output.ends_with(&format!("\nfs-1  blocked by fs-1: {why}")), "the dry run lists the blocker: {output}");
-    let (_, begun) = fixture.send("POST", "/api/v1/drains", Some(json!({ "fileservers": ["fs-1"] }))).await;
-    assert_eq!(begun["changed"], true, "{begun}");
+    assert!(
+        output.ends_with(&format!("\nfs-1  blocked by fs-1: {why}")),
+        "the dry run lists the blocker: {output}"
+    );
+    let (_, evacuation) =
+        fixture.send("POST", "/api/v1/drains", Some(json!({ "fileservers": ["fs-1"] }))).await;
+    assert_eq!(evacuation["changed"], true, "{evacuation}");
     let (_, list) = fixture.send("GET", "/api/v1/drains", None).await;
-    assert_eq!(list["drains"][0]["blockers"], json!([{ "subject": "fs-1", "why": why }]));
+    assert_eq!(list["drains"][0]["blockers"], json!([{ "subject": "fs-1", "reason": why }]));
     fixture.scratch.close().await;
 }
 
-// Case 9: a dry run lists a drain's blockers, one per line.
+// A dry run lists a drain's blockers, one per line.
 #[tokio::test]
 async fn drain_dry_run_lists_all_blockers() {
     let fixture = fixture().await;
-    let crowd = trued_db::scratch::SyntheticBacklog { fileservers: 9, open: 3, due: 3 };
-    crowd.fill(&fixture.api.db).await.unwrap();
-    let db = &fixture.api.db;
+    let synthetic = trued_db::scratch::SyntheticBacklog { fileservers: 9, open: 3, due: 3 };
+    synthetic.fill(&fixture.api.admin.db).await.unwrap();
+    let db = &fixture.api.admin.db;
     trued_db::findings::promote_due(db, 10).await.unwrap();
-    let lanes = trued_db::findings::ready_classes(db).await.unwrap();
-    let ready = trued_db::findings::class_heads(db, &lanes, 5, 0).await.unwrap();
+    let classes = trued_db::findings::ready_classes(db).await.unwrap();
+    let ready = trued_db::findings::class_heads(db, &classes, 5, 0).await.unwrap();
     let full = trued_model::finding::Deferral::NotEnoughSpace { needed: 5, placeable: 1 };
     let waits: Vec<_> = ready.iter().map(|item| (item.id, full.clone(), None)).collect();
     trued_db::findings::defer(db, &waits).await.unwrap();
@@ -222,7 +260,9 @@ async fn drain_dry_run_lists_all_blockers() {
     assert_eq!((status, &dry["changed"]), (StatusCode::OK, &json!(false)), "{dry}");
     let output: Vec<_> = dry["message"].as_str().unwrap().lines().skip(1).collect();
     let line = |fileserver, repository| {
-        format!("{fileserver}  blocked by repository crowd/{repository}: needs 5 B, 1 B can be placed")
+        format!(
+            "{fileserver}  blocked by repository crowd/{repository}: needs 5 B, only 1 B available"
+        )
     };
     assert_eq!(output, [line("fs-2", 1), line("fs-3", 2)]);
     let (_, none) = fixture.send("GET", "/api/v1/drains", None).await;
@@ -234,7 +274,7 @@ async fn drain_dry_run_lists_all_blockers() {
 async fn retired_and_lost_fileservers_are_not_offline() {
     let fixture = fixture().await;
     fixture.add_fileservers(4).await;
-    let db = &fixture.api.db;
+    let db = &fixture.api.admin.db;
     let all = fileservers::all(db).await.unwrap();
     for item in &all[1..] {
         let verdict = fileservers::HealthAssessment {
@@ -250,7 +290,9 @@ async fn retired_and_lost_fileservers_are_not_offline() {
     fileservers::set_intent(db, all[2].id, Intent::Retire).await.unwrap();
     drains::evacuate(db, &[all[3].id], true, true, |_, _| Ok::<_, ()>(())).await.unwrap().unwrap();
     let (_, text) = fixture.send("GET", "/metrics", None).await;
-    for line in ["trued_fileservers{health=\"online\"} 1", "trued_fileservers{health=\"offline\"} 1"] {
+    for line in
+        ["trued_fileservers{health=\"online\"} 1", "trued_fileservers{health=\"offline\"} 1"]
+    {
         assert!(text.as_str().unwrap().contains(line), "{text}");
     }
     fixture.scratch.close().await;
@@ -263,11 +305,11 @@ async fn revocation_is_permanent_and_spares_last_of_role() {
     let add = async |name: &str, number: u8| {
         let public_key = STANDARD.encode(key(number).verifying_key().as_bytes());
         let payload = json!({ "name": name, "role": "worker", "public_key": public_key });
-        fixture.send("POST", "/api/v1/parts", Some(payload)).await.0
+        fixture.send("POST", "/api/v1/components", Some(payload)).await.0
     };
     let revoke = async |name: &str| {
         let payload = json!({ "reason": "its key was seen" });
-        fixture.send("POST", &format!("/api/v1/parts/{name}/withdraw"), Some(payload)).await.1
+        fixture.send("POST", &format!("/api/v1/components/{name}/revoke"), Some(payload)).await.1
     };
     assert_eq!(add("w-1", 7).await, StatusCode::OK);
     for (name, code) in [("w-1", "refused"), ("fs-1", "refused"), ("w-2", "not-found")] {
@@ -277,8 +319,13 @@ async fn revocation_is_permanent_and_spares_last_of_role() {
     assert_eq!(add("w-2", 8).await, StatusCode::OK);
     let (first, again) = (revoke("w-1").await, revoke("w-1").await);
     assert_eq!([&first["changed"], &again["changed"]], [true, false], "{first} {again}");
-    let (_, list) = fixture.send("GET", "/api/v1/parts", None).await;
-    let left: Vec<_> = list["parts"].as_array().unwrap().iter().map(|part| part["id"].clone()).collect();
+    let (_, list) = fixture.send("GET", "/api/v1/components", None).await;
+    let left: Vec<_> = list["components"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|component| component["id"].clone())
+        .collect();
     assert_eq!(left, ["fs-1", "w-2"]);
     assert_eq!(add("w-1", 7).await, StatusCode::CONFLICT, "a name cannot be reused");
     fixture.scratch.close().await;
@@ -289,19 +336,27 @@ async fn set_url_changes_only_the_url() {
     let fixture = fixture().await;
     fixture.add_fileservers(1).await;
     let path = "/api/v1/fileservers/fs-1/url";
-    let set = |url: &str, dry_run| Some(json!({ "url": url, "reason": "moved", "dry_run": dry_run }));
+    let set =
+        |url: &str, dry_run| Some(json!({ "url": url, "reason": "moved", "dry_run": dry_run }));
     let (status, _) = fixture.send("PUT", path, set("10.0.0.7:7100", false)).await;
     assert_eq!(status, StatusCode::BAD_REQUEST);
     let (_, dry) = fixture.send("PUT", path, set("http://10.0.0.7:7100", true)).await;
-    let before = fileservers::all(&fixture.api.db).await.unwrap().remove(0);
-    assert_eq!((&dry["changed"], before.url.as_str()), (&json!(false), "http://127.0.0.1:1"), "{dry}");
+    let before = fileservers::all(&fixture.api.admin.db).await.unwrap().remove(0);
+    assert_eq!(
+        (&dry["changed"], before.url.as_str()),
+        (&json!(false), "http://127.0.0.1:1"),
+        "{dry}"
+    );
     let (_, first) = fixture.send("PUT", path, set("http://10.0.0.7:7100/", false)).await;
     let (_, again) = fixture.send("PUT", path, set("http://10.0.0.7:7100", false)).await;
     assert_eq!([&first["changed"], &again["changed"]], [true, false], "{first} {again}");
-    let after = fileservers::all(&fixture.api.db).await.unwrap().remove(0);
-    assert_eq!(after, trued_model::fleet::Fileserver { url: "http://10.0.0.7:7100".into(), ..before });
+    let after = fileservers::all(&fixture.api.admin.db).await.unwrap().remove(0);
+    assert_eq!(
+        after,
+        trued_model::fleet::Fileserver { url: "http://10.0.0.7:7100".into(), ..before }
+    );
     let (_, audit) = fixture.send("GET", "/api/v1/audit", None).await;
-    assert_eq!(audit["changes"][0]["what"], "fileserver.set");
+    assert_eq!(audit["changes"][0]["action"], "fileserver.set");
     fixture.scratch.close().await;
 }
 
@@ -318,11 +373,15 @@ async fn fileserver_name_takes_precedence_over_id() {
         let (_, details) = fixture.send("GET", &format!("/api/v1/fileservers/{input}"), None).await;
         assert_eq!(details["name"], expected, "{input}: {details}");
         let filter: BacklogQuery = serde_json::from_value(json!({ "fileserver": input })).unwrap();
-        let filter = filter.filter(&fixture.api).await.unwrap();
+        let filter = filter.filter(&fixture.api.admin).await.unwrap();
         assert_eq!(filter.fileserver.as_deref(), Some(expected), "findings are filtered by name");
     }
     let (_, why) = fixture.send("GET", "/api/v1/why?subject=fileserver:1", None).await;
-    assert_eq!((&why["subject"], &why["id"]), (&json!("fileserver 0-a"), &json!("fileserver:1")), "{why}");
+    assert_eq!(
+        (&why["subject"], &why["id"]),
+        (&json!("fileserver 0-a"), &json!("fileserver:1")),
+        "{why}"
+    );
     let (_, page) = fixture.send("GET", "/fileservers/0-a", None).await;
     assert!(page.as_str().unwrap().contains("<title>0-a"), "{page}");
     fixture.scratch.close().await;
@@ -331,14 +390,22 @@ async fn fileserver_name_takes_precedence_over_id() {
 #[tokio::test]
 async fn rejects_blank_filter() {
     let fixture = fixture().await;
-    for filter in
-        ["backlog/ids?goal", "backlog/ids?fileserver", "backlog?state", "audit?who", "drains?fileservers"]
-    {
+    for filter in [
+        "backlog/ids?goal",
+        "backlog/ids?fileserver",
+        "backlog?state",
+        "audit?actor",
+        "drains?fileservers",
+    ] {
         for blank in ["", "=", "=+", "=%09"] {
-            let (status, body) = fixture.send("GET", &format!("/api/v1/{filter}{blank}"), None).await;
+            let (status, body) =
+                fixture.send("GET", &format!("/api/v1/{filter}{blank}"), None).await;
             assert_eq!(status, StatusCode::BAD_REQUEST, "{filter}{blank}: {body}");
         }
     }
-    assert_eq!(fixture.send("GET", "/api/v1/drains?fileservers=,", None).await.0, StatusCode::NOT_FOUND);
+    assert_eq!(
+        fixture.send("GET", "/api/v1/drains?fileservers=,", None).await.0,
+        StatusCode::NOT_FOUND
+    );
     fixture.scratch.close().await;
 }

@@ -1,14 +1,13 @@
 //! The audit log page.
 
 use super::super::auth::UiUser;
-use super::super::history;
-use super::super::types::AuditList;
-use super::super::state::ApiState;
 use super::filters;
-use super::layout::{PageLayout, PageResult, asked, next, page};
+use super::layout::{PageLayout, PageResult, page, parse_query, url_with_query};
 use askama::Template;
 use axum::extract::{Query, State};
 use serde::Deserialize;
+use trued_admin::{Admin, history};
+use trued_api_types::AuditList;
 
 /// Rows per page.
 const PAGE_SIZE: i64 = 50;
@@ -26,22 +25,37 @@ pub struct AuditParams {
 #[derive(Template)]
 #[template(path = "audit.html")]
 struct AuditPage {
-    frame: PageLayout,
+    layout: PageLayout,
     query: AuditParams,
     next: Option<String>,
     list: AuditList,
 }
 
-/// `GET /audit?who=&what=&subject=&before=`
+/// `GET /audit?actor=&action=&subject=&before=`
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn list(State(api): State<ApiState>, user: UiUser, Query(params): Query<AuditParams>) -> PageResult {
+pub async fn list(
+    State(admin): State<Admin>,
+    user: UiUser,
+    Query(params): Query<AuditParams>,
+) -> PageResult {
     let query = serde_json::json!({
-        "who": params.actor, "what": params.action, "subject": params.subject, "before": params.before, "limit": PAGE_SIZE
+        "actor": params.actor, "action": params.action, "subject": params.subject, "before": params.before, "limit": PAGE_SIZE
     });
-    let list = history::changes(State(api), asked(query)?).await?.0;
-    let pairs = [("who", params.actor.as_str()), ("what", &params.action), ("subject", &params.subject)];
-    let next_url = |before: i64| next("/audit", &[&pairs[..], &[("before", &before.to_string())]].concat());
-    page(&AuditPage { frame: PageLayout::new("/audit", &user), next: list.next.map(next_url), query: params, list })
+    let list = history::changes(&admin, parse_query(query)?).await?;
+    let pairs = [
+        ("actor", params.actor.as_str()),
+        ("action", &params.action),
+        ("subject", &params.subject),
+    ];
+    let next_url = |before: i64| {
+        url_with_query("/audit", &[&pairs[..], &[("before", &before.to_string())]].concat())
+    };
+    page(&AuditPage {
+        layout: PageLayout::new("/audit", &user),
+        next: list.next.map(next_url),
+        query: params,
+        list,
+    })
 }

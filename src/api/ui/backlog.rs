@@ -1,18 +1,16 @@
 //! The backlog page. The filter is kept in the URL.
 
 use super::super::auth::UiUser;
-use super::super::backlog;
-use super::super::goals;
-use super::super::types::BacklogList;
-use super::super::state::ApiState;
 use super::filters;
-use super::layout::{PageLayout, PageResult, asked, next, page};
-use trued_model::Millis;
-use trued_model::humanize::format_count;
-use trued_model::finding::FindingState;
+use super::layout::{PageLayout, PageResult, page, parse_query, url_with_query};
 use askama::Template;
 use axum::extract::{Query, State};
 use serde::Deserialize;
+use trued_admin::{Admin, backlog, goals};
+use trued_api_types::BacklogList;
+use trued_model::Timestamp;
+use trued_model::finding::FindingState;
+use trued_model::humanize::format_count;
 
 /// Rows per page.
 const PAGE_SIZE: i64 = 100;
@@ -46,8 +44,8 @@ impl BacklogParams {
 #[derive(Template)]
 #[template(path = "backlog.html")]
 struct BacklogPage {
-    frame: PageLayout,
-    now: Millis,
+    layout: PageLayout,
+    now: Timestamp,
     caption: String,
     goals: Vec<String>,
     states: &'static [&'static str],
@@ -60,25 +58,36 @@ struct BacklogPage {
 ///
 /// # Errors
 /// Fails if the goal, state or fileserver is unknown, or on a database error.
-pub async fn list(State(api): State<ApiState>, user: UiUser, Query(params): Query<BacklogParams>) -> PageResult {
-    let now = api.db.now().await?;
-    let goals = goals::list(State(api.clone())).await?.0.goals;
+pub async fn list(
+    State(admin): State<Admin>,
+    user: UiUser,
+    Query(params): Query<BacklogParams>,
+) -> PageResult {
+    let now = admin.db.now().await?;
+    let goals = goals::list(&admin).await?.goals;
     let query = serde_json::json!({
         "goal": params.goal, "state": params.state, "fileserver": params.fileserver, "after": params.after, "limit": PAGE_SIZE
     });
-    let list = backlog::list(State(api), asked(query)?).await?.0;
+    let list = backlog::list(&admin, parse_query(query)?).await?;
     let [goal, state, fileserver] = params.pairs();
     page(&BacklogPage {
-        frame: PageLayout::new("/backlog", &user),
+        layout: PageLayout::new("/backlog", &user),
         now,
         caption: format!(
             "{}{}",
             format_count(list.findings.len(), "finding"),
             if list.more { ", more on the next page" } else { "" }
         ),
-        goals: goals.into_iter().filter(|details| details.repair.is_some()).map(|details| details.row.name).collect(),
+        goals: goals
+            .into_iter()
+            .filter(|details| details.repair.is_some())
+            .map(|details| details.row.name)
+            .collect(),
         states: STATES,
-        next: list.next.as_ref().map(|after| next("/backlog", &[goal, state, fileserver, ("after", after)])),
+        next: list
+            .next
+            .as_ref()
+            .map(|after| url_with_query("/backlog", &[goal, state, fileserver, ("after", after)])),
         query: params,
         list,
     })

@@ -5,18 +5,17 @@
 
 use super::super::auth::UiUser;
 use super::super::error::ApiError;
-use super::super::types::{ChangeResponse, BulkActionRequest};
-use super::super::state::ApiState;
-use super::super::work;
 use super::backlog::BacklogParams;
-use super::layout::{PageResult, asked, next};
-use super::outcome::{ConfirmationForm, render_confirmation, done};
-use trued_model::humanize::{format_count, format_number};
+use super::layout::{PageResult, parse_query, url_with_query};
+use super::outcome::{ConfirmationForm, done, render_confirmation};
+use axum::Form;
 use axum::extract::State;
-use axum::{Form, Json};
 use serde::Deserialize;
+use trued_admin::{Admin, work};
+use trued_api_types::{BulkActionRequest, ChangeResponse};
+use trued_model::humanize::{format_count, format_number};
 
-/// Number of findings per API call.
+/// Number of findings per admin operation.
 const BATCH_SIZE: usize = 10_000;
 
 /// Fields of the bulk action forms.
@@ -39,12 +38,19 @@ pub struct BulkForm {
 /// `POST /backlog/bulk`
 ///
 /// # Errors
-/// Returns the errors of the API handler.
-pub async fn submit(State(api): State<ApiState>, user: UiUser, Form(form): Form<BulkForm>) -> PageResult {
+/// Returns the errors of the admin operation.
+pub async fn submit(
+    State(admin): State<Admin>,
+    user: UiUser,
+    Form(form): Form<BulkForm>,
+) -> PageResult {
     if let Some(id) = form.id {
-        let affected = apply_in_batches(&api, &user, &form, &[id], "").await?;
-        let message =
-            if affected == 1 { format!("finding {id}: {}", result_text(&form.verb)) } else { no_change_text(&form.verb) };
+        let affected = apply_in_batches(&admin, &user, &form, &[id], "").await?;
+        let message = if affected == 1 {
+            format!("finding {id}: {}", result_text(&form.verb))
+        } else {
+            no_change_text(&form.verb)
+        };
         return done(
             &user,
             ChangeResponse { message, changed: affected > 0 },
@@ -57,13 +63,13 @@ pub async fn submit(State(api): State<ApiState>, user: UiUser, Form(form): Form<
         fileserver: form.fileserver.clone(),
         after: String::new(),
     };
-    let ids = matching(&api, &filter).await?;
+    let ids = matching_ids(&admin, &filter).await?;
     let digest = digest(&ids);
-    let back = (next("/backlog", &filter.pairs()), "the backlog");
+    let back = (url_with_query("/backlog", &filter.pairs()), "the backlog");
     let typed: String = form.confirm.chars().filter(char::is_ascii_digit).collect();
     if ids.is_empty() || (form.counted == digest && typed == ids.len().to_string()) {
         let filter_text = filter.pairs().map(|(name, value)| format!("{name}={value}")).join(" ");
-        let affected = apply_in_batches(&api, &user, &form, &ids, &filter_text).await?;
+        let affected = apply_in_batches(&admin, &user, &form, &ids, &filter_text).await?;
         let total = format_count(ids.len(), "finding");
         let message = if affected == 0 {
             no_change_text(&form.verb)
@@ -77,7 +83,11 @@ pub async fn submit(State(api): State<ApiState>, user: UiUser, Form(form): Form<
     } else {
         "The matching findings have changed; nothing was applied. "
     };
-    let message = format!("{changed}{} {}.", format_number(as_i64(ids.len() as u64)), preview_text(&form.verb)?);
+    let message = format!(
+        "{changed}{} {}.",
+        format_number(as_i64(ids.len() as u64)),
+        preview_text(&form.verb)?
+    );
     let fields = vec![
         ("verb", form.verb),
         ("reason", form.reason),
@@ -87,17 +97,22 @@ pub async fn submit(State(api): State<ApiState>, user: UiUser, Form(form): Form<
         ("counted", digest),
     ];
     let confirm = ids.len().to_string();
-    render_confirmation(&user, message, ConfirmationForm { action: "/backlog/bulk".into(), verb: "Apply", confirm, fields }, back)
+    render_confirmation(
+        &user,
+        message,
+        ConfirmationForm { action: "/backlog/bulk".into(), verb: "Apply", confirm, fields },
+        back,
+    )
 }
 
 /// Returns the IDs of all findings that match the filter.
-async fn matching(api: &ApiState, filter: &BacklogParams) -> Result<Vec<i64>, ApiError> {
+async fn matching_ids(admin: &Admin, filter: &BacklogParams) -> Result<Vec<i64>, ApiError> {
     let (mut all, mut after) = (Vec::new(), String::new());
     loop {
         let query = serde_json::json!({
             "goal": filter.goal, "state": filter.state, "fileserver": filter.fileserver, "after": after
         });
-        let page = work::ids(State(api.clone()), asked(query)?).await?.0;
+        let page = work::ids(admin, parse_query(query)?).await?;
         all.extend(page.ids);
         match page.next {
             Some(next) => after = next.to_string(),
@@ -106,7 +121,13 @@ async fn matching(api: &ApiState, filter: &BacklogParams) -> Result<Vec<i64>, Ap
     }
 }
 
-async fn apply_in_batches(api: &ApiState, user: &UiUser, form: &BulkForm, ids: &[i64], filter: &str) -> Result<u64, ApiError> {
+async fn apply_in_batches(
+    admin: &Admin,
+    user: &UiUser,
+    form: &BulkForm,
+    ids: &[i64],
+    filter: &str,
+) -> Result<u64, ApiError> {
     preview_text(&form.verb)?;
     let mut affected = 0;
     for ids in ids.chunks(BATCH_SIZE) {
@@ -116,13 +137,13 @@ async fn apply_in_batches(api: &ApiState, user: &UiUser, form: &BulkForm, ids: &
             filter: filter.into(),
             ..BulkActionRequest::default()
         };
-        let (api, who, request) = (State(api.clone()), user.operator.clone(), Json(request));
+        let operator = user.operator.clone();
         let response = match form.verb.as_str() {
-            "retry" => work::retry(api, who, request).await?,
-            "cancel" => work::cancel(api, who, request).await?,
-            _ => work::bump(api, who, request).await?,
+            "retry" => work::retry(admin, operator, request).await?,
+            "cancel" => work::cancel(admin, operator, request).await?,
+            _ => work::bump(admin, operator, request).await?,
         };
-        affected += response.0.moved;
+        affected += response.moved;
     }
     Ok(affected)
 }
@@ -142,7 +163,9 @@ fn as_i64(count: u64) -> i64 {
 fn preview_text(verb: &str) -> Result<&'static str, ApiError> {
     Ok(match verb {
         "retry" => "findings match; those that are stuck or backing off would be retried",
-        "cancel" => "findings match; their attempts would be cancelled and none would start for an hour",
+        "cancel" => {
+            "findings match; their attempts would be cancelled and none would start for an hour"
+        }
         "bump" => "findings match; they would get the highest priority",
         _ => return Err(ApiError::bad_request("unknown action; expected retry, cancel or bump")),
     })

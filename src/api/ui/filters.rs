@@ -8,11 +8,11 @@
     reason = "required by the filter signature and its generated code"
 )]
 
-use trued_model::Millis;
-use trued_model::humanize;
 use askama::filters::Safe;
 use askama::{Result, Values};
 use std::fmt::{Display, Write as _};
+use trued_model::Timestamp;
+use trued_model::humanize;
 
 /// Maximum characters of a single-line name or reason.
 const MAX_LINE_CHARS: usize = 300;
@@ -24,42 +24,51 @@ const MAX_OUTPUT_CHARS: usize = 8_000;
 /// An integer behind any number of references, as templates pass it.
 pub trait TemplateInt {
     /// Returns the value.
-    fn whole(&self) -> i64;
+    fn to_i64(&self) -> i64;
 }
 
 impl TemplateInt for i64 {
-    fn whole(&self) -> i64 {
+    fn to_i64(&self) -> i64 {
         *self
     }
 }
 
 impl<T: TemplateInt> TemplateInt for &T {
-    fn whole(&self) -> i64 {
-        (*self).whole()
+    fn to_i64(&self) -> i64 {
+        (*self).to_i64()
     }
 }
 
 /// Formats untrusted text as one truncated line.
 #[askama::filter_fn]
 pub fn line(text: impl Display, _: &dyn Values) -> Result<String> {
-    Ok(replace_invisible(&humanize::truncate(&format_prefix(&text, MAX_LINE_CHARS), MAX_LINE_CHARS), false))
+    Ok(replace_invisible(
+        &humanize::truncate(&format_prefix(&text, MAX_LINE_CHARS), MAX_LINE_CHARS),
+        false,
+    ))
 }
 
 /// Formats a short excerpt of text that is shown in full elsewhere.
 #[askama::filter_fn]
 pub fn short(text: impl Display, _: &dyn Values) -> Result<String> {
-    Ok(replace_invisible(&humanize::truncate(&format_prefix(&text, MAX_EXCERPT_CHARS), MAX_EXCERPT_CHARS), false))
+    Ok(replace_invisible(
+        &humanize::truncate(&format_prefix(&text, MAX_EXCERPT_CHARS), MAX_EXCERPT_CHARS),
+        false,
+    ))
 }
 
 /// Formats program output or a query, preserving line breaks.
 #[askama::filter_fn]
-pub fn words(text: impl Display, _: &dyn Values) -> Result<String> {
-    Ok(replace_invisible(&humanize::truncate(&format_prefix(&text, MAX_OUTPUT_CHARS), MAX_OUTPUT_CHARS), true))
+pub fn multiline(text: impl Display, _: &dyn Values) -> Result<String> {
+    Ok(replace_invisible(
+        &humanize::truncate(&format_prefix(&text, MAX_OUTPUT_CHARS), MAX_OUTPUT_CHARS),
+        true,
+    ))
 }
 
 /// Percent-encodes a URL path segment. Text longer than any valid name is truncated.
 #[askama::filter_fn]
-pub fn step(text: impl Display, _: &dyn Values) -> Result<String> {
+pub fn path_segment(text: impl Display, _: &dyn Values) -> Result<String> {
     let text = format_prefix(&text, MAX_LINE_CHARS * 4);
     Ok(percent_encoding::utf8_percent_encode(&text, percent_encoding::NON_ALPHANUMERIC).to_string())
 }
@@ -74,78 +83,83 @@ pub fn number(value: impl Display, _: &dyn Values) -> Result<String> {
 /// Formats a byte count in a suitable unit.
 #[askama::filter_fn]
 pub fn size(bytes: impl TemplateInt, _: &dyn Values) -> Result<String> {
-    Ok(humanize::format_size(bytes.whole()))
+    Ok(humanize::format_size(bytes.to_i64()))
 }
 
 /// Formats a duration.
 #[askama::filter_fn]
-pub fn length(time: impl TemplateInt, _: &dyn Values) -> Result<String> {
-    Ok(humanize::format_duration(time.whole()))
+pub fn duration(time: impl TemplateInt, _: &dyn Values) -> Result<String> {
+    Ok(humanize::format_duration(time.to_i64()))
 }
 
 /// Formats a timestamp as relative time, with UTC in the tooltip.
 #[askama::filter_fn]
-pub fn ago(at: impl TemplateInt, _: &dyn Values, now: &Millis) -> Result<Safe<String>> {
-    let (at, now) = (at.whole(), *now);
-    let words = if at > now {
+pub fn ago(at: impl TemplateInt, _: &dyn Values, now: &Timestamp) -> Result<Safe<String>> {
+    let (at, now) = (at.to_i64(), *now);
+    let relative = if at > now {
         format!("in {}", humanize::format_duration(at - now))
     } else {
         format!("{} ago", humanize::format_duration(now - at))
     };
-    Ok(Safe(format!("<time datetime=\"{0}\" title=\"{0}\">{words}</time>", utc(at))))
+    Ok(Safe(format!("<time datetime=\"{0}\" title=\"{0}\">{relative}</time>", format_utc(at))))
 }
 
 /// Formats a timestamp in UTC.
 #[askama::filter_fn]
-pub fn moment(at: impl TemplateInt, _: &dyn Values) -> Result<Safe<String>> {
-    let text = utc(at.whole());
+pub fn timestamp(at: impl TemplateInt, _: &dyn Values) -> Result<Safe<String>> {
+    let text = format_utc(at.to_i64());
     Ok(Safe(format!("<time datetime=\"{text}\">{}</time>", text.replace('T', " "))))
 }
 
 /// Formats a state as a badge with a symbol and a colour.
 #[askama::filter_fn]
 pub fn state(word: impl Display, _: &dyn Values) -> Result<Safe<String>> {
-    let word: String =
-        format_prefix(&word, 40).chars().filter(|c| c.is_ascii_alphanumeric() || " -_".contains(*c)).collect();
+    let word: String = format_prefix(&word, 40)
+        .chars()
+        .filter(|c| c.is_ascii_alphanumeric() || " -_".contains(*c))
+        .collect();
     let (tone, symbol) = state_style(&word);
-    Ok(Safe(format!("<span class=\"state {tone}\"><span aria-hidden=\"true\">{symbol}</span> {word}</span>")))
+    Ok(Safe(format!(
+        "<span class=\"state {tone}\"><span aria-hidden=\"true\">{symbol}</span> {word}</span>"
+    )))
 }
 
 /// Renders utilization as a bar. The template shows the number beside it.
 #[askama::filter_fn]
 pub fn bar(percent: impl TemplateInt, _: &dyn Values) -> Result<Safe<String>> {
-    let tone = match percent.whole() {
+    let tone = match percent.to_i64() {
         90.. => "bad",
         75.. => "warn",
         _ => "plain",
     };
-    Ok(render_bar(percent.whole(), tone))
+    Ok(render_bar(percent.to_i64(), tone))
 }
 
 /// Renders progress as a bar, without warning colours.
 #[askama::filter_fn]
 pub fn progress(percent: impl TemplateInt, _: &dyn Values) -> Result<Safe<String>> {
-    Ok(render_bar(percent.whole(), "plain"))
+    Ok(render_bar(percent.to_i64(), "plain"))
 }
 
 fn render_bar(percent: i64, tone: &str) -> Safe<String> {
     let percent = percent.clamp(0, 100);
     Safe(format!(
-        "<svg class=\"bar {tone}\" viewBox=\"0 0 100 10\" preserveAspectRatio=\"none\" aria-hidden=\"true\" \
-         focusable=\"false\"><rect class=\"track\" width=\"100\" height=\"10\"/><rect class=\"fill\" \
-         width=\"{percent}\" height=\"10\"/></svg>"
+        "<svg class=\"bar {tone}\" viewBox=\"0 0 100 10\" preserveAspectRatio=\"none\" \
+         aria-hidden=\"true\" focusable=\"false\"><rect class=\"track\" width=\"100\" \
+         height=\"10\"/><rect class=\"fill\" width=\"{percent}\" height=\"10\"/></svg>"
     ))
 }
 
 /// Returns the CSS class and symbol of a state.
 fn state_style(word: &str) -> (&'static str, &'static str) {
     match word {
-        "met" | "online" | "succeeded" | "in sync" | "good" | "committed" | "empty" => ("good", "✓"),
-        "unmet" | "suspect" | "held" | "quiesce" | "evacuate" | "leaving" | "paused" | "too few"
-        | "not counted" => ("warn", "!"),
-        "unknown" | "offline" | "stuck" | "failed" | "not in sync" | "lost" | "aborted" | "other root" => {
-            ("bad", "✕")
+        "met" | "online" | "succeeded" | "in sync" | "healthy" | "committed" | "empty" => {
+            ("good", "✓")
         }
+        "unmet" | "suspect" | "held" | "quiesce" | "evacuate" | "leaving" | "paused"
+        | "under-replicated" | "not counted" => ("warn", "!"),
+        "unknown" | "offline" | "stuck" | "failed" | "not in sync" | "lost" | "aborted"
+        | "root changed" => ("bad", "✕"),
         "running" => ("busy", "▸"),
         _ => ("plain", "·"),
     }
@@ -157,8 +171,11 @@ fn format_prefix(text: &impl Display, max_chars: usize) -> String {
     impl std::fmt::Write for PrefixWriter {
         fn write_str(&mut self, text: &str) -> std::fmt::Result {
             let remaining = self.1.saturating_sub(self.0.len());
-            let end =
-                text.char_indices().map(|(at, c)| at + c.len_utf8()).take_while(|end| *end <= remaining).last();
+            let end = text
+                .char_indices()
+                .map(|(at, c)| at + c.len_utf8())
+                .take_while(|end| *end <= remaining)
+                .last();
             self.0.push_str(&text[..end.unwrap_or(0)]);
             if end.unwrap_or(0) < text.len() { Err(std::fmt::Error) } else { Ok(()) }
         }
@@ -170,16 +187,19 @@ fn format_prefix(text: &impl Display, max_chars: usize) -> String {
 }
 
 /// Replaces control, bidirectional and zero-width characters with U+FFFD.
-fn replace_invisible(text: &str, lines: bool) -> String {
+fn replace_invisible(text: &str, keep_newlines: bool) -> String {
     let hidden = |c: char| {
-        (c.is_control() && !(lines && c == '\n'))
+        (c.is_control() && !(keep_newlines && c == '\n'))
             || matches!(c, '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}')
     };
     text.chars().map(|c| if hidden(c) { '\u{fffd}' } else { c }).collect()
 }
 
-fn utc(at: Millis) -> String {
-    chrono::DateTime::from_timestamp_millis(at).unwrap_or_default().format("%Y-%m-%dT%H:%M:%SZ").to_string()
+fn format_utc(at: Timestamp) -> String {
+    chrono::DateTime::from_timestamp_millis(at)
+        .unwrap_or_default()
+        .format("%Y-%m-%dT%H:%M:%SZ")
+        .to_string()
 }
 
 #[cfg(test)]
@@ -196,13 +216,19 @@ mod tests {
 
     #[test]
     fn replaces_invisible_characters() {
-        assert_eq!(replace_invisible("a\u{1b}[31mb\nc\u{202e}d", false), "a\u{fffd}[31mb\u{fffd}c\u{fffd}d");
+        assert_eq!(
+            replace_invisible("a\u{1b}[31mb\nc\u{202e}d", false),
+            "a\u{fffd}[31mb\u{fffd}c\u{fffd}d"
+        );
         assert_eq!(replace_invisible("a\nb", true), "a\nb");
     }
 
     #[test]
     fn every_state_has_a_symbol() {
-        assert_eq!([state_style("met").1, state_style("unmet").1, state_style("unknown").1], ["✓", "!", "✕"]);
+        assert_eq!(
+            [state_style("met").1, state_style("unmet").1, state_style("unknown").1],
+            ["✓", "!", "✕"]
+        );
         assert_eq!(state_style("anything else"), ("plain", "·"));
     }
 }

@@ -1,14 +1,13 @@
 //! The finding page: evidence, deferral reason, attempts and Git output.
 
 use super::super::auth::UiUser;
-use super::super::types::FindingDetails;
-use super::super::state::ApiState;
-use super::super::work;
 use super::filters;
 use super::layout::{PageLayout, PageResult, page};
 use askama::Template;
 use axum::extract::{Path, State};
 use serde_json::Value;
+use trued_admin::{Admin, work};
+use trued_api_types::FindingDetails;
 
 /// Maximum number of evidence values shown. Goal rows normally have only a few.
 const MAX_EVIDENCE_VALUES: usize = 50;
@@ -16,7 +15,7 @@ const MAX_EVIDENCE_VALUES: usize = 50;
 #[derive(Template)]
 #[template(path = "finding.html")]
 struct FindingPage {
-    frame: PageLayout,
+    layout: PageLayout,
     id: i64,
     repository: String,
     evidence: Vec<(String, String)>,
@@ -27,12 +26,19 @@ struct FindingPage {
 ///
 /// # Errors
 /// Fails if the finding does not exist, or on a database error.
-pub async fn show(State(api): State<ApiState>, user: UiUser, Path(id): Path<i64>) -> PageResult {
-    let story = work::show(State(api), Path(id)).await?.0;
-    let repository = story.open.as_ref().and_then(|row| row.repository.clone()).unwrap_or_default();
-    let evidence = story.evidence.as_object().into_iter().flatten().take(MAX_EVIDENCE_VALUES);
+pub async fn show(State(admin): State<Admin>, user: UiUser, Path(id): Path<i64>) -> PageResult {
+    let history = work::show(&admin, id).await?;
+    let repository =
+        history.open.as_ref().and_then(|row| row.repository.clone()).unwrap_or_default();
+    let evidence = history.evidence.as_object().into_iter().flatten().take(MAX_EVIDENCE_VALUES);
     let evidence = evidence.map(|(name, value)| (name.clone(), display_value(value))).collect();
-    page(&FindingPage { frame: PageLayout::new("/backlog", &user), id, repository, evidence, history: story })
+    page(&FindingPage {
+        layout: PageLayout::new("/backlog", &user),
+        id,
+        repository,
+        evidence,
+        history,
+    })
 }
 
 /// Returns a string as is, and any other value as JSON.
@@ -43,7 +49,7 @@ fn display_value(value: &Value) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use trued_db::report::{AttemptRow, BacklogRow};
+    use trued_api_types::{AttemptRow, BacklogRow};
     use trued_model::finding::FindingState;
 
     /// Returns a megabyte of text with markup, escape codes, a line break and a bidirectional
@@ -55,7 +61,7 @@ mod tests {
         )
     }
 
-    fn story() -> FindingDetails {
+    fn history() -> FindingDetails {
         let attempt = AttemptRow {
             id: 1,
             goal: hostile(),
@@ -84,6 +90,7 @@ mod tests {
             priority: 1,
             reason: Some(hostile()),
             wait_reason: Some(hostile()),
+            occupied_fileservers: None,
             opened_at: 0,
             tries: 1,
             ineffective: 0,
@@ -96,20 +103,26 @@ mod tests {
 
     #[test]
     fn escapes_and_truncates_untrusted_text() {
-        let story = story();
-        let evidence = story.evidence.as_object().unwrap();
+        let history = history();
+        let evidence = history.evidence.as_object().unwrap();
         let page = FindingPage {
-            frame: PageLayout { who: hostile(), ..PageLayout::default() },
+            layout: PageLayout { user_name: hostile(), ..PageLayout::default() },
             id: 1,
             repository: hostile(),
-            evidence: evidence.iter().map(|(name, value)| (name.clone(), self::display_value(value))).collect(),
-            history: story.clone(),
+            evidence: evidence
+                .iter()
+                .map(|(name, value)| (name.clone(), self::display_value(value)))
+                .collect(),
+            history: history.clone(),
         };
         let text = page.render().unwrap();
         let (head, body) = text.split_once("</head>").unwrap();
         assert!(!head.contains("alert"), "{head}");
         assert!(!body.contains("<script") && !body.contains("\" onclick"), "markup is not escaped");
-        assert!(!text.contains(['\u{1b}', '\r', '\u{202e}']), "the page contains an invisible character");
+        assert!(
+            !text.contains(['\u{1b}', '\r', '\u{202e}']),
+            "the page contains an invisible character"
+        );
         assert!(text.len() < 200_000, "{} bytes", text.len());
     }
 }

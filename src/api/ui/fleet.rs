@@ -1,17 +1,16 @@
 //! Pages that show fileservers by rack, as a tile map and as a table.
 
 use super::super::auth::UiUser;
-use super::super::fileservers;
-use super::super::types::FileserverDetails;
-use super::super::state::ApiState;
 use super::filters;
 use super::layout::{PageLayout, PageResult, page};
-use trued_model::humanize::{format_count, format_number, percent};
-use trued_model::fleet::{Health, Intent};
 use askama::Template;
 use axum::extract::{Query, State};
 use serde::Deserialize;
 use std::collections::BTreeMap;
+use trued_admin::{Admin, fileservers};
+use trued_api_types::FileserverDetails;
+use trued_model::fleet::{Health, Intent};
+use trued_model::humanize::{format_count, format_number, percent};
 
 /// Selects the attribute that colours the map.
 #[derive(Debug, Deserialize)]
@@ -23,30 +22,32 @@ pub struct FleetMapParams {
 #[derive(Template)]
 #[template(path = "fleet.html")]
 struct FleetMapPage {
-    frame: PageLayout,
+    layout: PageLayout,
     summary: String,
     by: String,
     legend: &'static [(&'static str, &'static str)],
     racks: Vec<RackTiles>,
 }
 
+/// One rack of the fleet map.
 struct RackTiles {
     name: String,
-    fill: i64,
+    utilization: i64,
     tiles: Vec<Tile>,
 }
 
+/// One fileserver of the fleet map. `tone` is its CSS class.
 struct Tile {
     name: String,
     tone: &'static str,
-    words: String,
-    fill: i64,
+    label: String,
+    utilization: i64,
 }
 
 #[derive(Template)]
 #[template(path = "fileservers.html")]
 struct FileserversPage {
-    frame: PageLayout,
+    layout: PageLayout,
     summary: String,
     racks: Vec<RackGroup>,
     /// Load that fills a bar, in thousandths. Uses the highest load because machine capacity is
@@ -71,19 +72,27 @@ struct RackGroup {
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn map(State(api): State<ApiState>, user: UiUser, Query(params): Query<FleetMapParams>) -> PageResult {
-    let all = fileservers::all(&api).await?;
-    let by = if matches!(params.by.as_str(), "fill" | "backlog") { params.by } else { "health".to_owned() };
+pub async fn map(
+    State(admin): State<Admin>,
+    user: UiUser,
+    Query(params): Query<FleetMapParams>,
+) -> PageResult {
+    let all = fileservers::all(&admin).await?;
+    let by = if matches!(params.by.as_str(), "fill" | "backlog") {
+        params.by
+    } else {
+        "health".to_owned()
+    };
     let busiest = all.iter().map(|server| server.findings).max().unwrap_or(0);
-    let racks = racks(&all).into_iter().map(|rack| RackTiles {
-        fill: fill(&rack.servers),
+    let racks = group_by_rack(&all).into_iter().map(|rack| RackTiles {
+        utilization: utilization(&rack.servers),
         tiles: rack.servers.iter().map(|server| tile(server, &by, busiest)).collect(),
         name: rack.name,
     });
     let racks = racks.collect();
     page(&FleetMapPage {
-        frame: PageLayout::new("/fleet", &user),
-        summary: summary(&all),
+        layout: PageLayout::new("/fleet", &user),
+        summary: fleet_summary(&all),
         legend: legend(&by),
         by,
         racks,
@@ -94,19 +103,19 @@ pub async fn map(State(api): State<ApiState>, user: UiUser, Query(params): Query
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn list(State(api): State<ApiState>, user: UiUser) -> PageResult {
-    let all = fileservers::all(&api).await?;
+pub async fn list(State(admin): State<Admin>, user: UiUser) -> PageResult {
+    let all = fileservers::all(&admin).await?;
     // Use a load of at least 1.0, so that an idle fleet shows no full bar.
     let busiest = all.iter().map(|server| server.load).fold(1_000, i64::max);
     page(&FileserversPage {
         busiest,
-        frame: PageLayout::new("/fileservers", &user),
-        summary: summary(&all),
-        racks: racks(&all),
+        layout: PageLayout::new("/fileservers", &user),
+        summary: fleet_summary(&all),
+        racks: group_by_rack(&all),
     })
 }
 
-fn racks(all: &[FileserverDetails]) -> Vec<RackGroup> {
+fn group_by_rack(all: &[FileserverDetails]) -> Vec<RackGroup> {
     let mut racks: BTreeMap<&str, Vec<FileserverDetails>> = BTreeMap::new();
     for server in all {
         racks.entry(&server.row.rack).or_default().push(server.clone());
@@ -114,23 +123,26 @@ fn racks(all: &[FileserverDetails]) -> Vec<RackGroup> {
     racks.into_iter().map(|(name, servers)| RackGroup { name: name.to_owned(), servers }).collect()
 }
 
-fn summary(all: &[FileserverDetails]) -> String {
+fn fleet_summary(all: &[FileserverDetails]) -> String {
     let online = all.iter().filter(|server| server.row.health == Health::Online).count();
-    let racks = racks(all).len();
+    let racks = group_by_rack(all).len();
     format!(
         "{online} of {} online, in {}, {} % full.",
         format_count(all.len(), "fileserver"),
         format_count(racks, "rack"),
-        fill(all)
+        utilization(all)
     )
 }
 
-fn fill(all: &[FileserverDetails]) -> i64 {
-    let sum =
-        |field: fn(&FileserverDetails) -> i64| all.iter().fold(0_i64, |sum, server| sum.saturating_add(field(server)));
+/// Returns the combined disk utilization in percent.
+fn utilization(all: &[FileserverDetails]) -> i64 {
+    let sum = |field: fn(&FileserverDetails) -> i64| {
+        all.iter().fold(0_i64, |sum, server| sum.saturating_add(field(server)))
+    };
     percent(sum(|server| server.row.disk_used), sum(|server| server.capacity))
 }
 
+/// Returns the CSS class and label of each legend entry.
 fn legend(by: &str) -> &'static [(&'static str, &'static str)] {
     match by {
         "fill" => &[
@@ -140,21 +152,28 @@ fn legend(by: &str) -> &'static [(&'static str, &'static str)] {
             ("fill-3", "90 % or more"),
         ],
         "backlog" => {
-            &[("fill-0", "no findings"), ("fill-1", "few"), ("fill-2", "more"), ("fill-3", "most")]
+            &[("fill-0", "no findings"), ("fill-1", "few"), ("fill-2", "many"), ("fill-3", "most")]
         }
         _ => &[("good", "online"), ("warn", "suspect or draining"), ("bad", "offline")],
     }
 }
 
 fn tile(server: &FileserverDetails, by: &str, busiest: i64) -> Tile {
-    let fill = server.fill();
-    let intent =
-        if server.row.intent == Intent::Serve { String::new() } else { format!(", {}", server.row.intent) };
-    let (tone, words) = match by {
-        "fill" => (step(fill, [50, 75, 90]), format!("{fill} % full")),
+    let utilization = server.utilization();
+    let intent = if server.row.intent == Intent::Serve {
+        String::new()
+    } else {
+        format!(", {}", server.row.intent)
+    };
+    let (tone, label) = match by {
+        "fill" => (colour_class(utilization, [50, 75, 90]), format!("{utilization} % full")),
         "backlog" => {
-            let share = if server.findings == 0 { 0 } else { percent(server.findings, busiest).max(1) };
-            (step(share, [1, 33, 67]), format!("{} findings", format_number(server.findings)))
+            let share =
+                if server.findings == 0 { 0 } else { percent(server.findings, busiest).max(1) };
+            (
+                colour_class(share, [1, 33, 67]),
+                format!("{} findings", format_number(server.findings)),
+            )
         }
         _ => match (server.row.health, server.row.intent) {
             (Health::Offline, _) => ("bad", format!("✕ offline{intent}")),
@@ -163,12 +182,13 @@ fn tile(server: &FileserverDetails, by: &str, busiest: i64) -> Tile {
             (Health::Online, _) => ("warn", format!("! online{intent}")),
         },
     };
-    Tile { name: server.row.name.clone(), tone, words, fill }
+    Tile { name: server.row.name.clone(), tone, label, utilization }
 }
 
 /// Picks one of four colour classes by threshold.
-fn step(value: i64, thresholds: [i64; 3]) -> &'static str {
-    ["fill-0", "fill-1", "fill-2", "fill-3"][thresholds.iter().filter(|threshold| value >= **threshold).count()]
+fn colour_class(value: i64, thresholds: [i64; 3]) -> &'static str {
+    ["fill-0", "fill-1", "fill-2", "fill-3"]
+        [thresholds.iter().filter(|threshold| value >= **threshold).count()]
 }
 
 #[cfg(test)]
@@ -178,7 +198,7 @@ mod tests {
     #[test]
     fn picks_tile_colour_by_threshold() {
         assert_eq!(
-            [0, 50, 89, 90].map(|value| step(value, [50, 75, 90])),
+            [0, 50, 89, 90].map(|value| colour_class(value, [50, 75, 90])),
             ["fill-0", "fill-1", "fill-2", "fill-3"]
         );
         assert_eq!([percent(1, 0), percent(i64::MAX, i64::MAX), percent(1, 3)], [100, 100, 33]);

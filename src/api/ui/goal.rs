@@ -1,24 +1,26 @@
-//! The goal page: findings, history, query, edit preview and action forms.
+//! The goal list and the goal page: findings, history, query, edit preview and action forms.
+
+use std::fmt::Write as _;
+
+use askama::Template;
+use axum::Form;
+use axum::extract::{Path, State};
+use serde::Deserialize;
+use trued_admin::{Admin, backlog, circuit_breakers, dry_run, goals, overrides};
+use trued_api_types::{
+    ApproveRequest, BacklogRow, ChangeResponse, DiffGoalRequest, EvaluateGoalsRequest,
+    EvaluationRow, GoalDetails, GoalDiff, GoalDiffRow, GoalHistory, GoalList, GoalPlan,
+    PauseGoalRequest, ResumeGoalRequest, SetOverridesRequest, needs_attention,
+};
+use trued_model::Timestamp;
+use trued_model::goal::GoalState;
+use trued_model::humanize::format_count;
 
 use super::super::auth::UiUser;
 use super::super::error::ApiError;
-use super::super::types::{
-    ApproveRequest, ChangeResponse, DiffGoalRequest, EvaluateGoalsRequest, GoalDiff, GoalHistory, GoalDetails, GoalPlan, PauseGoalRequest,
-    ResumeGoalRequest, SetOverridesRequest,
-};
-use super::super::state::ApiState;
-use super::super::{backlog, circuit_breakers, goals, overrides, dry_run};
-use super::chart::{self, HistoryChart};
-use super::filters;
-use super::layout::{PageLayout, PageResult, asked, page};
-use super::help;
+use super::layout::{PageLayout, PageResult, page, parse_query};
 use super::outcome::{BackLink, done};
-use trued_db::report::BacklogRow;
-use trued_goals::dry_run::GoalDiffRow;
-use askama::Template;
-use axum::extract::{Path, State};
-use axum::{Form, Json};
-use serde::Deserialize;
+use super::{filters, help};
 
 /// Number of evaluations in the chart: over half a day at one every two minutes.
 const CHART_EVALUATIONS: usize = 500;
@@ -30,7 +32,7 @@ const MAX_DIFF_ROWS: usize = 50;
 #[derive(Template)]
 #[template(path = "goal.html")]
 struct GoalPage {
-    frame: PageLayout,
+    layout: PageLayout,
     documented: bool,
     rows: Vec<BacklogRow>,
     chart: Option<HistoryChart>,
@@ -42,21 +44,25 @@ struct GoalPage {
 ///
 /// # Errors
 /// Fails if the goal does not exist, or on a database error.
-pub async fn show(State(api): State<ApiState>, user: UiUser, Path(name): Path<String>) -> PageResult {
-    let goal = goals::show(State(api.clone()), Path(name.clone())).await?.0;
-    let query = asked(serde_json::json!({ "limit": CHART_EVALUATIONS }))?;
-    let history = dry_run::history(State(api.clone()), Path(name.clone()), query).await?.0;
+pub async fn show(
+    State(admin): State<Admin>,
+    user: UiUser,
+    Path(name): Path<String>,
+) -> PageResult {
+    let goal = goals::show(&admin, name.clone()).await?;
+    let query = parse_query(serde_json::json!({ "limit": CHART_EVALUATIONS }))?;
+    let history = dry_run::history(&admin, name.clone(), query).await?;
     let rows = if goal.row.findings > 0 {
-        let query = asked(serde_json::json!({ "goal": name, "limit": MAX_FINDINGS_SHOWN }))?;
-        backlog::list(State(api), query).await?.0.findings
+        let query = parse_query(serde_json::json!({ "goal": name, "limit": MAX_FINDINGS_SHOWN }))?;
+        backlog::list(&admin, query).await?.findings
     } else {
         Vec::new()
     };
     page(&GoalPage {
-        frame: PageLayout::new("/goals", &user),
+        layout: PageLayout::new("/goals", &user),
         documented: help::page_exists(&format!("goals/{name}")),
         rows,
-        chart: chart::chart(&history),
+        chart: chart(&history),
         history,
         goal,
     })
@@ -65,7 +71,7 @@ pub async fn show(State(api): State<ApiState>, user: UiUser, Path(name): Path<St
 #[derive(Template)]
 #[template(path = "explain.html")]
 struct ExplainPage {
-    frame: PageLayout,
+    layout: PageLayout,
     plan: GoalPlan,
 }
 
@@ -73,9 +79,13 @@ struct ExplainPage {
 ///
 /// # Errors
 /// Fails if the goal does not exist, or on a database error.
-pub async fn explain(State(api): State<ApiState>, user: UiUser, name: Path<String>) -> PageResult {
-    let plan = dry_run::explain(State(api), name).await?.0;
-    page(&ExplainPage { frame: PageLayout::new("/goals", &user), plan })
+pub async fn explain(
+    State(admin): State<Admin>,
+    user: UiUser,
+    Path(name): Path<String>,
+) -> PageResult {
+    let plan = dry_run::explain(&admin, name).await?;
+    page(&ExplainPage { layout: PageLayout::new("/goals", &user), plan })
 }
 
 /// Fields of the goal editor form.
@@ -87,7 +97,7 @@ pub struct GoalEditForm {
 #[derive(Template)]
 #[template(path = "diff.html")]
 struct DiffPage {
-    frame: PageLayout,
+    layout: PageLayout,
     name: String,
     text: String,
     rows: Vec<(&'static str, String, GoalDiffRow)>,
@@ -99,27 +109,32 @@ struct DiffPage {
 /// # Errors
 /// Fails if the edited query fails, or on a database error.
 pub async fn diff(
-    State(api): State<ApiState>,
+    State(admin): State<Admin>,
     user: UiUser,
     Path(name): Path<String>,
     Form(edit): Form<GoalEditForm>,
 ) -> PageResult {
     // Browsers submit CRLF line endings.
     let text = edit.text.replace("\r\n", "\n");
-    let request = DiffGoalRequest { path: format!("{name}.sql"), text: text.clone(), limit: Some(MAX_DIFF_ROWS) };
-    let mut diff = dry_run::diff(State(api), Json(request)).await?.0;
+    let request = DiffGoalRequest {
+        path: format!("{name}.sql"),
+        text: text.clone(),
+        limit: Some(MAX_DIFF_ROWS),
+    };
+    let mut diff = dry_run::diff(&admin, request).await?;
     let subject_name = |row: &GoalDiffRow| {
         let subject_id = row.subject.to_string();
         diff.names.get(&subject_id).cloned().unwrap_or(subject_id)
     };
     let change = |sign| match sign {
-        '+' => "more",
-        '-' => "fewer",
+        '+' => "added",
+        '-' => "removed",
         _ => "changed",
     };
-    let rows = diff.rows.iter().map(|row| (change(row.sign), subject_name(row), row.clone())).collect();
+    let rows =
+        diff.rows.iter().map(|row| (change(row.sign), subject_name(row), row.clone())).collect();
     diff.rows.clear();
-    page(&DiffPage { frame: PageLayout::new("/goals", &user), name, text, rows, diff })
+    page(&DiffPage { layout: PageLayout::new("/goals", &user), name, text, rows, diff })
 }
 
 /// Fields of the goal action forms. Each form uses a subset.
@@ -133,91 +148,244 @@ pub struct GoalActionForm {
 }
 
 impl GoalActionForm {
-    fn why(&self) -> Option<String> {
+    fn optional_reason(&self) -> Option<String> {
         Some(self.reason.trim().to_owned()).filter(|reason| !reason.is_empty())
     }
 }
 
-fn back(name: &str) -> BackLink<'_> {
+fn back_link(name: &str) -> BackLink<'_> {
     (format!("/goals/{}", super::layout::url_encode(name)), name)
 }
 
 /// `POST /goals/{name}/pause`
 ///
 /// # Errors
-/// Returns the errors of the API handler.
+/// Returns the errors of the admin operation.
 pub async fn pause(
-    State(api): State<ApiState>,
+    State(admin): State<Admin>,
     user: UiUser,
     Path(name): Path<String>,
     Form(form): Form<GoalActionForm>,
 ) -> PageResult {
     let for_ms = Some(form.minutes.saturating_mul(60_000));
     let request = PauseGoalRequest { until: None, for_ms, reason: form.reason, dry_run: false };
-    let changed = overrides::pause(State(api), user.operator.clone(), Path(name.clone()), Json(request)).await?.0;
-    done(&user, changed, back(&name))
+    let changed = overrides::pause(&admin, user.operator.clone(), name.clone(), request).await?;
+    done(&user, changed, back_link(&name))
 }
 
 /// `POST /goals/{name}/resume`
 ///
 /// # Errors
-/// Returns the errors of the API handler.
+/// Returns the errors of the admin operation.
 pub async fn resume(
-    State(api): State<ApiState>,
+    State(admin): State<Admin>,
     user: UiUser,
     Path(name): Path<String>,
     Form(form): Form<GoalActionForm>,
 ) -> PageResult {
-    let request = ResumeGoalRequest { reason: form.why(), dry_run: false };
-    let changed = overrides::resume(State(api), user.operator.clone(), Path(name.clone()), Json(request)).await?.0;
-    done(&user, changed, back(&name))
+    let request = ResumeGoalRequest { reason: form.optional_reason(), dry_run: false };
+    let changed = overrides::resume(&admin, user.operator.clone(), name.clone(), request).await?;
+    done(&user, changed, back_link(&name))
 }
 
 /// `POST /goals/{name}/approve`
 ///
 /// # Errors
-/// Returns the errors of the API handler.
+/// Returns the errors of the admin operation.
 pub async fn approve(
-    State(api): State<ApiState>,
+    State(admin): State<Admin>,
     user: UiUser,
     Path(name): Path<String>,
     Form(form): Form<GoalActionForm>,
 ) -> PageResult {
-    let request = ApproveRequest { goal: Some(name.clone()), breaker: None, reason: form.reason, dry_run: false };
-    let changed = circuit_breakers::approve(State(api), user.operator.clone(), Json(request)).await?.0;
-    done(&user, changed, back(&name))
+    let request = ApproveRequest {
+        goal: Some(name.clone()),
+        breaker: None,
+        reason: form.reason,
+        dry_run: false,
+    };
+    let changed = circuit_breakers::approve(&admin, user.operator.clone(), request).await?;
+    done(&user, changed, back_link(&name))
 }
 
 /// `POST /goals/{name}/evaluate`
 ///
 /// # Errors
-/// Returns the errors of the API handler.
-pub async fn evaluate(State(api): State<ApiState>, user: UiUser, Path(name): Path<String>) -> PageResult {
+/// Returns the errors of the admin operation.
+pub async fn evaluate(
+    State(admin): State<Admin>,
+    user: UiUser,
+    Path(name): Path<String>,
+) -> PageResult {
     let request = EvaluateGoalsRequest { goals: vec![name.clone()] };
-    let _ = goals::evaluate(State(api), Json(request)).await?;
+    goals::evaluate(&admin, request).await?;
     let message = format!("evaluation of goal {name} requested; its page shows when it last ran");
-    done(&user, ChangeResponse { message, changed: true }, back(&name))
+    done(&user, ChangeResponse { message, changed: true }, back_link(&name))
 }
 
 /// `POST /goals/{name}/settings`
 ///
 /// # Errors
-/// Returns the errors of the API handler.
+/// Returns the errors of the admin operation.
 pub async fn set(
-    State(api): State<ApiState>,
+    State(admin): State<Admin>,
     user: UiUser,
     Path(name): Path<String>,
     Form(form): Form<GoalActionForm>,
 ) -> PageResult {
     let key = form.name.trim().to_owned();
     if key.is_empty() {
-        return Err(ApiError::bad_request("the setting name is required").hint("mode, schedule, brake, param.NAME"));
+        return Err(ApiError::bad_request("the setting name is required")
+            .hint("mode, schedule, breaker, param.NAME"));
     }
     let (set, unset) = match form.value.trim() {
         "" => (vec![], vec![key]),
         value => (vec![(key, value.to_owned())], vec![]),
     };
     let request = SetOverridesRequest { set, unset, reason: form.reason, dry_run: false };
-    let changed = overrides::set(State(api), user.operator.clone(), Path(name.clone()), Json(request)).await?.0;
-    done(&user, changed, back(&name))
+    let changed = overrides::set(&admin, user.operator.clone(), name.clone(), request).await?;
+    done(&user, changed, back_link(&name))
+}
+
+/// Width in SVG user units. The chart scales to the available space.
+const WIDTH: i64 = 1_000;
+const HEIGHT: i64 = 200;
+
+/// Data for rendering the chart.
+#[derive(Debug, PartialEq, Eq)]
+pub struct HistoryChart {
+    /// Text summary of the chart.
+    pub summary: String,
+    /// SVG path of the line.
+    pub line: String,
+    /// SVG path of the area below the line.
+    pub area: String,
+    /// X coordinates of failed evaluations.
+    pub errors: Vec<i64>,
+    /// Highest finding count.
+    pub peak: i64,
+    /// Start of the time axis.
+    pub from: Timestamp,
+    /// End of the time axis.
+    pub until: Timestamp,
+}
+
+/// Builds the chart. Returns `None` if there are fewer than two evaluations or none succeeded.
+#[must_use]
+pub fn chart(history: &GoalHistory) -> Option<HistoryChart> {
+    let (last, first) = (history.evaluations.first()?, history.evaluations.last()?);
+    let (from, until) = (first.started_at, last.started_at);
+    let rows = || history.evaluations.iter().rev();
+    let finished: Vec<&EvaluationRow> = rows().filter(|row| row.error.is_none()).collect();
+    if until <= from || finished.is_empty() {
+        return None;
+    }
+    let peak = finished.iter().map(|row| row.findings).max().unwrap_or(0);
+    let x = |at: Timestamp| (at - from) * WIDTH / (until - from);
+    // Leave 10% headroom so that the line is not clipped at its peak.
+    let y = |findings: i64| HEIGHT - findings * (HEIGHT * 9 / 10) / peak.max(1) - 1;
+    let mut line = String::new();
+    for (index, row) in finished.iter().enumerate() {
+        // A count applies until the next evaluation, so draw steps instead of slopes.
+        let _ = match index {
+            0 => write!(line, "M{} {}", x(row.started_at), y(row.findings)),
+            _ => write!(line, "H{}V{}", x(row.started_at), y(row.findings)),
+        };
+    }
+    let _ = write!(line, "H{WIDTH}");
+    let start = finished.first().map_or(0, |row| x(row.started_at));
+    let errors: Vec<i64> =
+        rows().filter(|row| row.error.is_some()).map(|row| x(row.started_at)).collect();
+    let now = finished.last().map_or(0, |row| row.findings);
+    let mut summary = format!(
+        "{} now; peak of {peak} in {}",
+        format_count(now, "finding"),
+        format_count(rows().count(), "evaluation")
+    );
+    if !errors.is_empty() {
+        let _ = write!(summary, ", of which {} failed", errors.len());
+    }
+    Some(HistoryChart {
+        area: format!("{line}V{HEIGHT}H{start}Z"),
+        line,
+        summary,
+        errors,
+        peak,
+        from,
+        until,
+    })
+}
+
+#[derive(Template)]
+#[template(path = "goals.html")]
+struct GoalsPage {
+    layout: PageLayout,
+    now: Timestamp,
+    list: GoalList,
+}
+
+/// `GET /goals`
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn list(State(admin): State<Admin>, user: UiUser) -> PageResult {
+    let now = admin.db.now().await?;
+    let mut list = goals::list(&admin).await?;
+    list.goals.sort_by_key(|goal| (urgency(goal), goal.row.name.clone()));
+    page(&GoalsPage { layout: PageLayout::new("/goals", &user), now, list })
+}
+
+/// Sort key of the goal list. Lower values are more urgent.
+fn urgency(goal: &GoalDetails) -> u8 {
+    match goal.row.state {
+        GoalState::Unknown => 0,
+        _ if goal.row.error.is_some() => 1,
+        GoalState::Unmet => 2,
+        GoalState::Met if needs_attention(&goal.row) => 3,
+        GoalState::Met => 4,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn row(started_at: Timestamp, findings: i64, error: Option<&str>) -> EvaluationRow {
+        let error = error.map(str::to_owned);
+        EvaluationRow {
+            id: started_at,
+            started_at,
+            duration_ms: 1,
+            findings,
+            opened: 0,
+            closed: 0,
+            changed: 0,
+            error,
+        }
+    }
+
+    fn chart_for(evaluations: Vec<EvaluationRow>) -> Option<HistoryChart> {
+        chart(&GoalHistory { goal: "a".into(), now: 0, evaluations, next: None, note: None })
+    }
+
+    #[test]
+    fn draws_steps_and_marks_failures() {
+        let chart = chart_for(vec![
+            row(400, 0, None),
+            row(300, 0, Some("timeout")),
+            row(200, 10, None),
+            row(0, 5, None),
+        ]);
+        let chart = chart.unwrap();
+        assert_eq!(chart.line, "M0 109H500V19H1000V199H1000");
+        assert_eq!(chart.errors, [750]);
+        assert_eq!(chart.summary, "0 findings now; peak of 10 in 4 evaluations, of which 1 failed");
+    }
+
+    #[test]
+    fn needs_two_evaluations() {
+        assert_eq!(chart_for(vec![]), None);
+        assert_eq!(chart_for(vec![row(1, 1, None)]), None);
+        assert_eq!(chart_for(vec![row(2, 0, Some("x")), row(1, 0, Some("x"))]), None);
+    }
 }

@@ -3,13 +3,12 @@
 
 use super::super::auth::UiUser;
 use super::super::error::ApiError;
-use trued_model::operator::OperatorRole;
 use askama::Template;
-use axum::extract::Query;
 use axum::response::Html;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use trued_model::operator::OperatorRole;
 
-/// Return type of page handlers. [`super::apply`] renders errors as pages.
+/// Return type of page handlers. [`super::security_headers::apply`] renders errors as pages.
 pub type PageResult = Result<Html<String>, ApiError>;
 
 /// Navigation entries: path and label.
@@ -30,55 +29,60 @@ const NAV_ITEMS: &[(&str, &str)] = &[
 #[derive(Debug, Clone, Default)]
 pub struct PageLayout {
     /// Path of the active navigation entry.
-    pub here: &'static str,
+    pub current_path: &'static str,
     /// User name; empty if not authenticated.
-    pub who: String,
+    pub user_name: String,
     /// CSRF token for the user's forms.
     pub form_token: String,
     /// Whether the user can log out.
     pub logged_in: bool,
     /// Whether the user may make changes.
-    pub acts: bool,
+    pub can_modify: bool,
 }
 
 impl PageLayout {
     /// Creates the layout for a user.
-    pub fn new(here: &'static str, user: &UiUser) -> Self {
+    pub fn new(current_path: &'static str, user: &UiUser) -> Self {
         Self {
-            here,
-            who: user.operator.name.clone(),
+            current_path,
+            user_name: user.operator.name.clone(),
             form_token: user.form_token.clone(),
             logged_in: user.logged_in,
-            acts: user.operator.has_role(OperatorRole::Operator),
+            can_modify: user.operator.has_role(OperatorRole::Operator),
         }
     }
 
     /// Returns each navigation entry's path, label and whether it is active.
-    pub fn places(&self) -> impl Iterator<Item = (&'static str, &'static str, bool)> {
-        NAV_ITEMS.iter().map(|(path, name)| (*path, *name, *path == self.here))
+    pub fn nav_items(&self) -> impl Iterator<Item = (&'static str, &'static str, bool)> {
+        NAV_ITEMS.iter().map(|(path, name)| (*path, *name, *path == self.current_path))
     }
 }
 
 /// Renders a template.
 pub fn page(page: &impl Template) -> PageResult {
-    page.render().map(Html).map_err(|error| ApiError::failed(format!("cannot render the page: {error}")))
+    page.render()
+        .map(Html)
+        .map_err(|error| ApiError::failed(format!("cannot render the page: {error}")))
 }
 
 /// Converts page parameters to an API query, dropping null and empty values.
 ///
 /// # Errors
 /// Fails if the parameters are invalid.
-pub fn asked<T: serde::de::DeserializeOwned>(mut query: serde_json::Value) -> Result<Query<T>, ApiError> {
+pub fn parse_query<T: serde::de::DeserializeOwned>(
+    mut query: serde_json::Value,
+) -> Result<T, ApiError> {
     if let Some(fields) = query.as_object_mut() {
         fields.retain(|_, value| !value.is_null() && value != "");
     }
-    serde_json::from_value(query).map(Query).map_err(|error| ApiError::bad_request(error.to_string()))
+    serde_json::from_value(query).map_err(|error| ApiError::bad_request(error.to_string()))
 }
 
 /// Builds a URL from a path and the non-empty query parameters.
-pub fn next(path: &str, params: &[(&str, &str)]) -> String {
+pub fn url_with_query(path: &str, params: &[(&str, &str)]) -> String {
     let non_empty = params.iter().filter(|(_, value)| !value.is_empty());
-    let pairs: Vec<String> = non_empty.map(|(name, value)| format!("{name}={}", url_encode(value))).collect();
+    let pairs: Vec<String> =
+        non_empty.map(|(name, value)| format!("{name}={}", url_encode(value))).collect();
     format!("{path}?{}", pairs.join("&"))
 }
 

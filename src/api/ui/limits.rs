@@ -1,22 +1,21 @@
 //! Page that lists limits with their sources, and the form that overrides one.
 
 use super::super::auth::UiUser;
-use super::super::limits;
-use super::super::types::{LimitDetails, SetLimit};
-use super::super::state::ApiState;
 use super::filters;
 use super::layout::{PageLayout, PageResult, page};
 use super::outcome::done;
-use trued_model::humanize::{format_number, format_size};
 use askama::Template;
-use axum::extract::{Path, State};
-use axum::{Form, Json};
+use axum::Form;
+use axum::extract::State;
 use serde::Deserialize;
+use trued_admin::{Admin, limits};
+use trued_api_types::{LimitDetails, SetLimitRequest};
+use trued_model::humanize::{format_number, format_size};
 
 #[derive(Template)]
 #[template(path = "limits.html")]
 struct LimitsPage {
-    frame: PageLayout,
+    layout: PageLayout,
     /// Each limit with its formatted value.
     rows: Vec<(String, LimitDetails)>,
 }
@@ -25,10 +24,10 @@ struct LimitsPage {
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn list(State(api): State<ApiState>, user: UiUser) -> PageResult {
-    let rows = limits::list(State(api)).await?.0.limits;
+pub async fn list(State(admin): State<Admin>, user: UiUser) -> PageResult {
+    let rows = limits::list(&admin).await?.limits;
     let rows = rows.into_iter().map(|limit| (format_value(&limit), limit)).collect();
-    page(&LimitsPage { frame: PageLayout::new("/limits", &user), rows })
+    page(&LimitsPage { layout: PageLayout::new("/limits", &user), rows })
 }
 
 /// Formats a limit's value. Bandwidth is shown as a size per second, where zero means unlimited.
@@ -51,10 +50,14 @@ pub struct LimitForm {
 /// `POST /limits`
 ///
 /// # Errors
-/// Returns the errors of the API handler.
-pub async fn set(State(api): State<ApiState>, user: UiUser, Form(form): Form<LimitForm>) -> PageResult {
+/// Returns the errors of the admin operation.
+pub async fn set(
+    State(admin): State<Admin>,
+    user: UiUser,
+    Form(form): Form<LimitForm>,
+) -> PageResult {
     let value = Some(form.value.trim().to_owned()).filter(|value| !value.is_empty());
-    let request = SetLimit { value, reason: form.reason, dry_run: false };
-    let changed = limits::set(State(api), user.operator.clone(), Path(form.name), Json(request)).await?.0;
-    done(&user, changed, ("/limits".to_owned(), "the limits"))
+    let request = SetLimitRequest { value, reason: form.reason, dry_run: false };
+    let changed = limits::set(&admin, user.operator.clone(), form.name, request).await?;
+    done(&user, changed, ("/limits".to_owned(), "limits"))
 }

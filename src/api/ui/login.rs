@@ -17,7 +17,7 @@ pub struct LoginParams {
 #[derive(Template)]
 #[template(path = "login.html")]
 struct LoginPage {
-    frame: PageLayout,
+    layout: PageLayout,
     query: LoginParams,
 }
 
@@ -26,5 +26,5 @@ struct LoginPage {
 /// # Errors
 /// Does not fail in practice.
 pub async fn show(Query(params): Query<LoginParams>) -> PageResult {
-    page(&LoginPage { frame: PageLayout::default(), query: params })
+    page(&LoginPage { layout: PageLayout::default(), query: params })
 }

@@ -2,16 +2,16 @@
 //! step.
 
 use super::super::auth::UiUser;
-use super::super::types::ChangeResponse;
 use super::filters;
 use super::layout::{PageLayout, PageResult, page};
 use askama::Template;
+use trued_api_types::ChangeResponse;
 
 /// The page returned for a form submission.
 #[derive(Template)]
 #[template(path = "outcome.html")]
 pub struct OutcomePage {
-    frame: PageLayout,
+    layout: PageLayout,
     title: &'static str,
     tone: &'static str,
     message: String,
@@ -38,9 +38,10 @@ pub type BackLink<'a> = (String, &'a str);
 
 /// Renders the result of a change.
 pub fn done(user: &UiUser, changed: ChangeResponse, (back, name): BackLink<'_>) -> PageResult {
-    let (title, tone) = if changed.changed { ("Done", "good") } else { ("Nothing was changed", "plain") };
+    let (title, tone) =
+        if changed.changed { ("Done", "good") } else { ("Nothing was changed", "plain") };
     page(&OutcomePage {
-        frame: PageLayout::new("", user),
+        layout: PageLayout::new("", user),
         title,
         tone,
         message: changed.message,
@@ -51,9 +52,14 @@ pub fn done(user: &UiUser, changed: ChangeResponse, (back, name): BackLink<'_>) 
 }
 
 /// Renders a preview with its confirmation form.
-pub fn render_confirmation(user: &UiUser, message: String, next: ConfirmationForm, (back, name): BackLink<'_>) -> PageResult {
+pub fn render_confirmation(
+    user: &UiUser,
+    message: String,
+    next: ConfirmationForm,
+    (back, name): BackLink<'_>,
+) -> PageResult {
     page(&OutcomePage {
-        frame: PageLayout::new("", user),
+        layout: PageLayout::new("", user),
         title: "Confirm this change",
         tone: "warn",
         message,

@@ -2,20 +2,20 @@
 //! a glance.
 
 use super::super::auth::UiUser;
-use super::super::backlog;
-use super::super::types::{BacklogForecast, BacklogSummary, FileserverSummary, GoalForecast, GoalSummary, FleetStatus, needs_attention};
-use super::super::state::ApiState;
-use super::super::status;
 use super::filters;
-use super::layout::{PageLayout, PageResult, asked, page};
-use trued_db::report::BacklogRow;
-use trued_model::humanize::{format_duration, format_count, format_number};
-use trued_model::finding::FindingState;
-use trued_model::fleet::Health;
-use trued_model::goal::GoalState;
+use super::layout::{PageLayout, PageResult, page, parse_query};
 use askama::Template;
 use axum::extract::State;
 use std::fmt::Write as _;
+use trued_admin::{Admin, backlog, status};
+use trued_api_types::{
+    BacklogForecast, BacklogRow, BacklogSummary, FileserverSummary, FleetStatus, GoalForecast,
+    GoalSummary, needs_attention,
+};
+use trued_model::finding::FindingState;
+use trued_model::fleet::Health;
+use trued_model::goal::GoalState;
+use trued_model::humanize::{format_count, format_duration, format_number};
 
 /// Maximum number of findings shown. The backlog page lists all of them.
 const MAX_FINDINGS_SHOWN: i64 = 5;
@@ -23,7 +23,7 @@ const MAX_FINDINGS_SHOWN: i64 = 5;
 #[derive(Template)]
 #[template(path = "overview.html")]
 struct OverviewPage {
-    frame: PageLayout,
+    layout: PageLayout,
     headline: Headline,
     forecast: Option<BacklogForecast>,
     states: Vec<(FindingState, i64)>,
@@ -43,7 +43,7 @@ struct Headline {
     tone: &'static str,
     sign: &'static str,
     title: &'static str,
-    under: String,
+    subtitle: String,
 }
 
 /// One state's segment of the backlog bar, in thousandths of its width.
@@ -58,22 +58,25 @@ struct BarSegment {
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn show(State(api): State<ApiState>, user: UiUser) -> PageResult {
-    let status = status::read(&api).await?;
+pub async fn show(State(admin): State<Admin>, user: UiUser) -> PageResult {
+    let status = status::read(&admin).await?;
     let urgent = if status.backlog.total > 0 {
-        backlog::list(State(api), asked(serde_json::json!({ "limit": MAX_FINDINGS_SHOWN }))?).await?.0.findings
+        backlog::list(&admin, parse_query(serde_json::json!({ "limit": MAX_FINDINGS_SHOWN }))?)
+            .await?
+            .findings
     } else {
         Vec::new()
     };
-    let by_state = states(&status.backlog);
+    let by_state = state_counts(&status.backlog);
     let count_in_state = |state| status.goals.iter().filter(|goal| goal.state == state).count();
-    let is_notable =
-        |goal: &&GoalSummary| goal.state != GoalState::Met || goal.error.is_some() || needs_attention(goal);
+    let is_notable = |goal: &&GoalSummary| {
+        goal.state != GoalState::Met || goal.error.is_some() || needs_attention(goal)
+    };
     page(&OverviewPage {
-        frame: PageLayout::new("/", &user),
+        layout: PageLayout::new("/", &user),
         headline: headline(&status),
         forecast: BacklogForecast::of(&status.forecasts),
-        shares: shares(&by_state),
+        shares: bar_segments(&by_state),
         shares_label: by_state
             .iter()
             .map(|(state, count)| format!("{count} {state}"))
@@ -85,10 +88,15 @@ pub async fn show(State(api): State<ApiState>, user: UiUser) -> PageResult {
             .goals
             .iter()
             .filter(is_notable)
-            .map(|goal| (goal.clone(), over(goal, &status.forecasts)))
+            .map(|goal| (goal.clone(), format_eta(goal, &status.forecasts)))
             .collect(),
         online: status.fileservers.iter().filter(|item| item.health == Health::Online).count(),
-        unavailable: status.fileservers.iter().filter(|item| item.health != Health::Online).cloned().collect(),
+        unavailable: status
+            .fileservers
+            .iter()
+            .filter(|item| item.health != Health::Online)
+            .cloned()
+            .collect(),
         states: by_state,
         status,
     })
@@ -97,27 +105,35 @@ pub async fn show(State(api): State<ApiState>, user: UiUser) -> PageResult {
 fn headline(status: &FleetStatus) -> Headline {
     let unmet = status.goals.iter().filter(|goal| goal.state != GoalState::Met).count();
     let backlog = &status.backlog;
-    let mut under = match (unmet, status.goals.len()) {
+    let mut subtitle = match (unmet, status.goals.len()) {
         (0, 0) => "No goal has been evaluated yet.".to_owned(),
         (0, all) => format!("All {} are met.", format_count(all, "goal")),
         (unmet, all) => {
-            format!("{unmet} of {} {} not met.", format_count(all, "goal"), if unmet == 1 { "is" } else { "are" })
+            format!(
+                "{unmet} of {} {} not met.",
+                format_count(all, "goal"),
+                if unmet == 1 { "is" } else { "are" }
+            )
         }
     };
     if backlog.total > 0 {
         let open = format_number(backlog.total);
         let running = format_number(backlog.running);
-        let _ = match BacklogForecast::of(&status.forecasts).and_then(|ahead| ahead.likely) {
+        let _ = match BacklogForecast::of(&status.forecasts).and_then(|forecast| forecast.likely) {
             Some(seconds) => {
                 let eta = format_duration(seconds * 1_000);
-                write!(under, " {open} to repair, {running} running; about {eta} remaining.")
+                write!(subtitle, " {open} to repair, {running} running; about {eta} remaining.")
             }
-            None => write!(under, " {open} to repair, {running} running; no estimate yet."),
+            None => write!(subtitle, " {open} to repair, {running} running; no estimate yet."),
         };
     }
     if backlog.stuck > 0 {
         let need = if backlog.stuck == 1 { "needs" } else { "need" };
-        let _ = write!(under, " {} {need} manual intervention.", format_count(backlog.stuck, "finding"));
+        let _ = write!(
+            subtitle,
+            " {} {need} manual intervention.",
+            format_count(backlog.stuck, "finding")
+        );
     }
     let (tone, sign, title) = match status.health.level.as_str() {
         "HEALTH_OK" => ("good", "✓", "Healthy"),
@@ -125,21 +141,26 @@ fn headline(status: &FleetStatus) -> Headline {
         _ if !status.health.codes.is_empty() => ("warn", "!", "Attention needed"),
         _ => ("warn", "▸", "Repairs in progress"),
     };
-    Headline { tone, sign, title, under }
+    Headline { tone, sign, title, subtitle }
 }
 
 /// Formats the estimated time until a goal's findings are closed.
-fn over(goal: &GoalSummary, forecasts: &[GoalForecast]) -> String {
-    let Some(forecast) = forecasts.iter().find(|item| item.goal == goal.name) else { return String::new() };
-    let binds = forecast.bottleneck.as_ref().map_or_else(String::new, |limit| format!("; bottleneck: {limit}"));
+fn format_eta(goal: &GoalSummary, forecasts: &[GoalForecast]) -> String {
+    let Some(forecast) = forecasts.iter().find(|item| item.goal == goal.name) else {
+        return String::new();
+    };
+    let bottleneck = forecast
+        .bottleneck
+        .as_ref()
+        .map_or_else(String::new, |limit| format!("; bottleneck: {limit}"));
     match forecast.seconds {
-        Some(seconds) => format!("~{}{binds}", format_duration(seconds * 1_000)),
-        None => format!("no estimate{binds}"),
+        Some(seconds) => format!("~{}{bottleneck}", format_duration(seconds * 1_000)),
+        None => format!("no estimate{bottleneck}"),
     }
 }
 
 /// Returns the non-zero count of each state, running first.
-fn states(backlog: &BacklogSummary) -> Vec<(FindingState, i64)> {
+fn state_counts(backlog: &BacklogSummary) -> Vec<(FindingState, i64)> {
     let all = [
         (FindingState::Running, backlog.running),
         (FindingState::Ready, backlog.ready),
@@ -151,7 +172,7 @@ fn states(backlog: &BacklogSummary) -> Vec<(FindingState, i64)> {
 }
 
 /// Computes proportional bar segments, with a minimum width so that each is visible.
-fn shares(states: &[(FindingState, i64)]) -> Vec<BarSegment> {
+fn bar_segments(states: &[(FindingState, i64)]) -> Vec<BarSegment> {
     let total: i64 = states.iter().map(|(_, count)| count).sum();
     let mut from = 0;
     let share = |(state, count): &(FindingState, i64)| {
@@ -169,9 +190,9 @@ mod tests {
 
     #[test]
     fn single_stuck_finding_is_visible_in_bar() {
-        let shares = shares(&[(FindingState::Running, 350_000), (FindingState::Stuck, 1)]);
+        let shares = bar_segments(&[(FindingState::Running, 350_000), (FindingState::Stuck, 1)]);
         assert_eq!((shares[0].width, shares[1].from, shares[1].width), (999, 999, 6));
-        assert!(super::shares(&[]).is_empty());
+        assert!(super::bar_segments(&[]).is_empty());
     }
 
     #[test]
@@ -194,7 +215,7 @@ mod tests {
             bottleneck: Some("per_fileserver on fs-07".into()),
             ..GoalForecast::default()
         };
-        assert_eq!(over(&goal, &[forecast]), "~1h23m; bottleneck: per_fileserver on fs-07");
-        assert_eq!(over(&goal, &[]), "");
+        assert_eq!(format_eta(&goal, &[forecast]), "~1h23m; bottleneck: per_fileserver on fs-07");
+        assert_eq!(format_eta(&goal, &[]), "");
     }
 }

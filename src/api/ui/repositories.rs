@@ -1,18 +1,17 @@
 //! The repository list, and the repository page with replicas, open findings and recent pushes.
 
 use super::super::auth::UiUser;
-use super::super::types::{PushList, RepositorySummary, RepositoryDetails, SubjectReport};
-use super::super::state::ApiState;
-use super::super::{history, error::ApiError, repositories, why};
-use super::subject_names::SubjectNames;
-use super::fileserver::says;
+use super::super::error::ApiError;
+use super::attempts::SubjectNames;
+use super::fileserver::summarize_goals;
 use super::filters;
-use super::layout::{PageLayout, PageResult, asked, url_encode, next, page};
-use trued_db::report::BacklogRow;
+use super::layout::{PageLayout, PageResult, page, parse_query, url_encode, url_with_query};
 use askama::Template;
 use axum::extract::{Path, Query, State};
 use axum::response::{IntoResponse, Redirect, Response};
 use serde::Deserialize;
+use trued_admin::{Admin, history, repositories, why};
+use trued_api_types::{BacklogRow, PushList, RepositoryDetails, RepositorySummary, SubjectReport};
 
 /// Rows per page.
 const PAGE_SIZE: i64 = 50;
@@ -31,7 +30,7 @@ pub struct RepositoryListParams {
 #[derive(Template)]
 #[template(path = "repositories.html")]
 struct RepositoriesPage {
-    frame: PageLayout,
+    layout: PageLayout,
     query: RepositoryListParams,
     rows: Vec<RepositorySummary>,
     next: Option<String>,
@@ -42,27 +41,31 @@ struct RepositoriesPage {
 /// # Errors
 /// Fails on a database error.
 pub async fn list(
-    State(api): State<ApiState>,
+    State(admin): State<Admin>,
     user: UiUser,
     Query(params): Query<RepositoryListParams>,
 ) -> Result<Response, ApiError> {
     let removed = params.which == "removed";
     let name = if removed { "" } else { params.name.trim() };
-    if !name.is_empty() && repositories::look_up(&api, name).await?.is_some() {
+    if !name.is_empty() && repositories::look_up(&admin, name).await?.is_some() {
         return Ok(Redirect::to(&format!("/repositories/{}", url_encode(name))).into_response());
     }
     // Names are sorted, so those with this prefix directly follow it.
     let after = if params.after.is_empty() { name } else { &params.after };
-    let behind = params.which == "behind";
-    let query = serde_json::json!({ "after": after, "limit": PAGE_SIZE, "behind": behind, "removed": removed });
-    let mut list = repositories::list(State(api), asked(query)?).await?.0;
+    let under_replicated = params.which == "under-replicated";
+    let query = serde_json::json!({ "after": after, "limit": PAGE_SIZE, "under_replicated": under_replicated, "removed": removed });
+    let mut list = repositories::list(&admin, parse_query(query)?).await?;
     let all = list.repositories.len();
     list.repositories.retain(|row| row.name.starts_with(name));
     let after = list.next.filter(|_| list.repositories.len() == all);
-    let next_url =
-        |after: String| next("/repositories", &[("name", name), ("which", &params.which), ("after", &after)]);
+    let next_url = |after: String| {
+        url_with_query(
+            "/repositories",
+            &[("name", name), ("which", &params.which), ("after", &after)],
+        )
+    };
     let page = page(&RepositoriesPage {
-        frame: PageLayout::new("/repositories", &user),
+        layout: PageLayout::new("/repositories", &user),
         next: after.map(next_url),
         rows: list.repositories,
         query: params,
@@ -73,7 +76,7 @@ pub async fn list(
 #[derive(Template)]
 #[template(path = "repository.html")]
 struct RepositoryPage {
-    frame: PageLayout,
+    layout: PageLayout,
     healthy: usize,
     fully_replicated: bool,
     open: Vec<BacklogRow>,
@@ -81,31 +84,39 @@ struct RepositoryPage {
     names: SubjectNames,
     pushes: PushList,
     repository: RepositoryDetails,
-    why: SubjectReport,
+    report: SubjectReport,
 }
 
 /// `GET /repositories/{name}`
 ///
 /// # Errors
 /// Fails if the repository does not exist, or on a database error.
-pub async fn show(State(api): State<ApiState>, user: UiUser, Path(name): Path<String>) -> PageResult {
-    let id = repositories::find(&api, &name).await?.id;
-    let about = asked(serde_json::json!({ "subject": format!("repository:{id}") }))?;
-    let mut why = why::show(State(api.clone()), about).await?.0;
-    let one = why.repository.take().ok_or_else(|| ApiError::not_found("the repository was removed during the request"))?;
-    let query = asked(serde_json::json!({ "limit": MAX_PUSHES_SHOWN }))?;
-    let pushes = history::pushes(State(api.clone()), Path(id.to_string()), query).await?.0;
-    let (open, unknown) = says(&why);
-    let good = one.replicas.iter().filter(|replica| replica.is_healthy()).count();
+pub async fn show(
+    State(admin): State<Admin>,
+    user: UiUser,
+    Path(name): Path<String>,
+) -> PageResult {
+    let id = repositories::find(&admin, &name).await?.id;
+    let query = parse_query(serde_json::json!({ "subject": format!("repository:{id}") }))?;
+    let mut report = why::show(&admin, query).await?;
+    let repository = report
+        .repository
+        .take()
+        .ok_or_else(|| ApiError::not_found("the repository was removed during the request"))?;
+    let query = parse_query(serde_json::json!({ "limit": MAX_PUSHES_SHOWN }))?;
+    let pushes = history::pushes(&admin, id.to_string(), query).await?;
+    let (open, unknown) = summarize_goals(&report);
+    let healthy = repository.replicas.iter().filter(|replica| replica.is_healthy()).count();
     page(&RepositoryPage {
-        frame: PageLayout::new("/repositories", &user),
-        healthy: good,
-        fully_replicated: u32::try_from(good).is_ok_and(|good| good >= one.replication_factor),
+        layout: PageLayout::new("/repositories", &user),
+        healthy,
+        fully_replicated: u32::try_from(healthy)
+            .is_ok_and(|healthy| healthy >= repository.replication_factor),
         open,
         unknown,
-        names: SubjectNames::load(&api, &why.attempts).await?,
+        names: SubjectNames::load(&admin, &report.attempts).await?,
         pushes,
-        repository: one,
-        why,
+        repository,
+        report,
     })
 }

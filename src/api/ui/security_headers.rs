@@ -10,6 +10,7 @@ use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use axum::middleware::Next;
 use axum::response::{Html, IntoResponse, Response};
+use trued_api_types::ErrorBody;
 
 /// URL path of the stylesheet.
 pub const STYLE: &str = "/assets/pages.css";
@@ -30,9 +31,9 @@ const MAX_ERROR_BYTES: usize = 64 * 1024;
 #[derive(Template)]
 #[template(path = "problem.html")]
 struct ErrorPage {
-    frame: PageLayout,
+    layout: PageLayout,
     title: &'static str,
-    problem: ApiError,
+    problem: ErrorBody,
 }
 
 /// Adds the security headers, and renders an error as HTML if the client accepts it.
@@ -70,15 +71,16 @@ async fn error_page(response: Response) -> Response {
     let status = response.status();
     let body = error::normalize_rejection(response).await.into_body();
     let bytes = to_bytes(body, MAX_ERROR_BYTES).await.unwrap_or_default();
-    let problem = serde_json::from_slice(&bytes).unwrap_or_else(|_| ApiError::failed("unknown error"));
-    let error_page = ErrorPage { frame: PageLayout::default(), title: title(&problem), problem };
+    let problem =
+        serde_json::from_slice(&bytes).unwrap_or_else(|_| ApiError::failed("unknown error").body);
+    let error_page = ErrorPage { layout: PageLayout::default(), title: title(&problem), problem };
     match error_page.render() {
         Ok(text) => (status, Html(text)).into_response(),
         Err(error) => (status, error.to_string()).into_response(),
     }
 }
 
-fn title(problem: &ApiError) -> &'static str {
+fn title(problem: &ErrorBody) -> &'static str {
     match problem.code.as_str() {
         "not-found" => "Not found",
         "bad-request" => "Invalid request",

@@ -38,7 +38,7 @@ mod tests {
             "trued backlog retry --reason t --yes --goal g --fileserver",
             "trued backlog bump --reason t --yes --fileserver",
             "trued backlog --goal",
-            "trued audit --who",
+            "trued audit --actor",
             "trued inventory import --fileserver",
             "trued fileserver evacuate fs-1",
             "trued repo scrub",

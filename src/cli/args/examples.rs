@@ -1,23 +1,26 @@
 //! An example for every command, shown in its help and manual page. A test parses each example.
 
 use super::Arguments;
-use clap::{Command, CommandFactory as _, FromArgMatches as _};
+use clap::{Command, CommandFactory as _};
 use std::ffi::OsString;
 
 /// Pairs of command path and example command line.
 const EXAMPLES: &[(&str, &str)] = &[
     ("up", "trued up --data ./trued-data --fileservers 4"),
-    ("serve", "trued serve --enrolment /etc/trued/ctl-1.json --listen 127.0.0.1:7080"),
-    ("worker", "trued worker --enrolment /etc/trued/worker-1.json"),
-    ("router", "trued router --enrolment /etc/trued/router-1.json --listen 10.0.0.5:7070"),
-    ("agent", "trued agent --enrolment /etc/trued/fs-01.json --root /srv/git --listen 10.0.0.7:7100"),
+    ("serve", "trued serve --credentials /etc/trued/ctl-1.json --listen 127.0.0.1:7080"),
+    ("worker", "trued worker --credentials /etc/trued/worker-1.json"),
+    ("router", "trued router --credentials /etc/trued/router-1.json --listen 10.0.0.5:7070"),
+    (
+        "agent",
+        "trued agent --credentials /etc/trued/fs-01.json --root /srv/git --listen 10.0.0.7:7100",
+    ),
     ("migrate", "trued migrate --database-url postgres://trued@db.example/trued"),
     ("inventory verify", "trued inventory verify --fileserver fs-01"),
     ("inventory import", "trued inventory import --key-from /etc/trued/fs-01.json --dry-run"),
-    ("part add", "trued part add worker worker-2 > worker-2.json"),
-    ("part list", "trued part list"),
-    ("part withdraw", "trued part withdraw worker-2 --reason 'host stolen'"),
-    ("audit", "trued audit --who ann --limit 100"),
+    ("component add", "trued component add worker worker-2 > worker-2.json"),
+    ("component list", "trued component list"),
+    ("component revoke", "trued component revoke worker-2 --reason 'host stolen'"),
+    ("audit", "trued audit --actor ann --limit 100"),
     (
         "token create",
         "trued token create grafana --role viewer --for 90d --reason 'dashboards' > grafana.token",
@@ -26,7 +29,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("token revoke", "trued token revoke grafana --reason 'leaked in a log'"),
     ("repo import", "trued repo import /srv/old/*.git --prefix team/"),
     ("repo create", "trued repo create team/site --replicas 3"),
-    ("repo list", "trued repo list --behind"),
+    ("repo list", "trued repo list --under-replicated"),
     ("repo show", "trued repo show team/site"),
     ("repo set-head", "trued repo set-head team/site main --reason 'master was deleted'"),
     ("repo remove", "trued repo remove team/site --reason 'moved to another fleet'"),
@@ -37,8 +40,14 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("repo set-replicas", "trued repo set-replicas team/site 5 --reason 'high read traffic'"),
     ("fileserver list", "trued fileserver list"),
     ("fileserver show", "trued fileserver show fs-07"),
-    ("fileserver add", "trued fileserver add fs-09 --rack r3 --url http://10.0.0.9:7100 > fs-09.json"),
-    ("fileserver set", "trued fileserver set fs-09 --url http://10.0.1.9:7100 --reason 'new address'"),
+    (
+        "fileserver add",
+        "trued fileserver add fs-09 --rack r3 --url http://10.0.0.9:7100 > fs-09.json",
+    ),
+    (
+        "fileserver set",
+        "trued fileserver set fs-09 --url http://10.0.1.9:7100 --reason 'new address'",
+    ),
     ("fileserver serve", "trued fileserver serve fs-07 --reason 'disk replaced'"),
     ("fileserver quiesce", "trued fileserver quiesce fs-07 --wait --reason 'kernel upgrade'"),
     ("fileserver evacuate", "trued fileserver evacuate fs-07 --watch --reason 'end of life'"),
@@ -49,7 +58,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("goal list", "trued goal list"),
     ("goal show", "trued goal show replicas-match"),
     ("goal check", "trued goal check goals/racks-differ.sql"),
-    ("goal new", "trued goal new repositories-are-small --where 'bytes > :size' --param size=1GiB"),
+    ("goal new", "trued goal new repositories-are-small"),
     ("goal run", "trued goal run replicas-match --limit 10"),
     ("goal approve", "trued goal approve replicas-suffice --reason 'rack lost in a fire'"),
     ("goal evaluate", "trued goal evaluate replicas-match"),
@@ -59,7 +68,10 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("goal test", "trued goal test racks-differ"),
     ("goal pause", "trued goal pause replicas-match --for 2h --reason 'network maintenance'"),
     ("goal resume", "trued goal resume replicas-match --reason 'maintenance finished'"),
-    ("goal set", "trued goal set repositories-are-small --param size=2GiB --reason 'normal growth'"),
+    (
+        "goal set",
+        "trued goal set repositories-are-small --param size=2GiB --reason 'normal growth'",
+    ),
     ("goal set", "trued goal set racks-differ --mode observe --reason 'rack move'"),
     ("repair list", "trued repair list"),
     ("repair show", "trued repair show re-replicate"),
@@ -77,27 +89,14 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("limits unset", "trued limits unset re-replicate.per_fileserver --reason 'peak hours'"),
     ("why", "trued why team/site"),
     ("status", "trued status --watch"),
-    ("health mute", "trued health mute FILESERVER_SILENT --for 2h --reason 'disk swap on fs-07'"),
-    ("health mute", "trued health mute GOAL_UNMET:repositories-are-small --for 7d --reason 'to be split'"),
-    ("health unmute", "trued health unmute FILESERVER_SILENT --reason 'fs-07 is back'"),
+    ("health mute", "trued health mute FILESERVER_DOWN --for 2h --reason 'disk swap on fs-07'"),
+    (
+        "health mute",
+        "trued health mute GOAL_UNMET:repositories-are-small --for 7d --reason 'to be split'",
+    ),
+    ("health unmute", "trued health unmute FILESERVER_DOWN --reason 'fs-07 is back'"),
     ("config check", "trued config check --config trued.toml --connect"),
     ("config show", "trued config show --origin"),
-    ("bench fleet", "trued bench fleet --repositories 1000000 --database-url sqlite:///tmp/sample.db"),
-    ("bench goals", "trued bench goals --database-url sqlite:///tmp/sample.db"),
-    (
-        "bench growth",
-        "trued bench growth --repositories 1000000,10000000 --database-url postgres://postgres@localhost/postgres",
-    ),
-    ("bench merge", "trued bench merge --rows 383000 --database-url sqlite:///tmp/sample.db"),
-    ("bench dispatch", "trued bench dispatch --open 1000,1000000 --database-url sqlite:///tmp/sample.db"),
-    (
-        "bench attempts",
-        "trued bench attempts --for 30s --database-url postgres://postgres@localhost/postgres",
-    ),
-    ("bench claims", "trued bench claims --open 1000000 --database-url sqlite:///tmp/sample.db"),
-    ("bench answers", "trued bench answers --open 350000 --database-url sqlite:///tmp/sample.db"),
-    ("bench push-cost", "trued bench push-cost --database-url sqlite:///tmp/sample.db"),
-    ("bench agents", "trued bench agents --lose 1 --lifted --database-url sqlite:///tmp/sample.db"),
     ("completions", "trued completions bash > /etc/bash_completion.d/trued"),
     ("man", "trued man goal check | man -l -"),
 ];
@@ -109,8 +108,11 @@ pub fn command() -> Command {
 }
 
 fn with_examples(command: Command, path: &str) -> Command {
-    let lines: Vec<_> =
-        EXAMPLES.iter().filter(|(example_path, _)| *example_path == path).map(|(_, line)| format!("  {line}")).collect();
+    let lines: Vec<_> = EXAMPLES
+        .iter()
+        .filter(|(example_path, _)| *example_path == path)
+        .map(|(_, line)| format!("  {line}"))
+        .collect();
     let command = if lines.is_empty() {
         command
     } else {
@@ -127,10 +129,7 @@ fn with_examples(command: Command, path: &str) -> Command {
 /// # Errors
 /// Fails if the command line is invalid or requests help.
 pub fn parse(line: impl Iterator<Item = OsString>) -> Result<Arguments, clap::Error> {
-    let mut command = command();
-    let matches = command.try_get_matches_from_mut(line)?;
-    super::blank::reject(&mut command, &matches)?;
-    Arguments::from_arg_matches(&matches).map_err(|error| error.format(&mut command))
+    super::parse(command(), line)
 }
 
 /// Returns the paths of all commands that can run without a subcommand.
@@ -141,7 +140,11 @@ pub fn runnable_commands() -> Vec<String> {
             paths.push(path.to_owned());
         }
         for subcommand in command.get_subcommands() {
-            collect_paths(subcommand, format!("{path} {}", subcommand.get_name()).trim_start(), paths);
+            collect_paths(
+                subcommand,
+                format!("{path} {}", subcommand.get_name()).trim_start(),
+                paths,
+            );
         }
     }
     let mut paths = Vec::new();
@@ -180,8 +183,12 @@ mod tests {
         let commands = runnable_commands();
         assert!(commands.len() > 50, "{commands:?}");
         for path in &commands {
-            let examples: Vec<_> = EXAMPLES.iter().filter(|(example_path, _)| example_path == path).collect();
-            assert!(!examples.is_empty(), "`trued {path}` has no example in src/cli/args/examples.rs");
+            let examples: Vec<_> =
+                EXAMPLES.iter().filter(|(example_path, _)| example_path == path).collect();
+            assert!(
+                !examples.is_empty(),
+                "`trued {path}` has no example in src/cli/args/examples.rs"
+            );
             for (_, line) in examples {
                 assert!(format!("{line} ").starts_with(&format!("trued {path} ")), "{line}");
                 let parsed = parse(shell_words(line).into_iter().map(OsString::from));
@@ -200,7 +207,10 @@ mod tests {
             output.split_whitespace().collect::<Vec<_>>().join(" ")
         };
         let mute = help("trued health mute --help");
-        assert!(mute.contains("docs/runbook/README.md lists all codes. `GOAL_UNMET:NAME` is the"), "{mute}");
+        assert!(
+            mute.contains("docs/runbook/README.md lists all codes. `GOAL_UNMET:NAME` is the"),
+            "{mute}"
+        );
         let goal = help("trued goal --help");
         assert!(goal.contains("removed by deleting its file NAME.sql and its fixture"), "{goal}");
     }
@@ -211,7 +221,7 @@ mod tests {
             ("trued up --help", "IP:PORT. Defaults to http.listen (127.0.0.1:7080"),
             ("trued up --help", "Port 0 selects a free port"),
             ("trued up --help", "default replication factor is 3"),
-            ("trued goal new --help", "Repository columns include name, bytes, wanted, `replica_count`"),
+            ("trued goal new --help", "Subject of each row: repository, replica or fileserver"),
         ] {
             let output = parse(line.split(' ').map(OsString::from)).unwrap_err().to_string();
             let output = output.split_whitespace().collect::<Vec<_>>().join(" ");

@@ -1,10 +1,9 @@
 //! Subcommands and flags of `trued goal`.
 
 use super::{ChangeArgs, validate_duration, validate_schedule};
-use trued_runtime::clock;
-use trued_model::goal::SubjectKind;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
+use trued_model::goal::SubjectKind;
 
 /// Arguments of `trued goal`.
 #[derive(Debug, Args)]
@@ -37,12 +36,11 @@ pub enum GoalSubcommand {
         #[arg(long, value_name = "URL")]
         database_url: Option<String>,
     },
-    /// Generate a goal file and fixture from a violation condition, checked on the real database
-    /// engine.
+    /// Create a goal file and fixture from a template.
     New {
         /// Goal name: a statement that is true in a healthy fleet, such as disks-have-room.
         name: String,
-        /// Definition of the goal.
+        /// Template options.
         #[command(flatten)]
         spec: NewGoalArgs,
     },
@@ -56,10 +54,10 @@ pub enum GoalSubcommand {
         limit: usize,
     },
     /// Approve a tripped circuit breaker, so that repairs run until its cause is resolved. For a
-    /// goal without data (`GOAL_DEAD`), accept that state from now on.
+    /// goal without data (`GOAL_NO_DATA`), accept that state from now on.
     Approve {
         /// Goal whose circuit breakers have tripped.
-        #[arg(required_unless_present = "brake")]
+        #[arg(required_unless_present = "breaker")]
         name: Option<String>,
         /// Approve a circuit breaker by name, such as `offline` or `rack:r1`. `trued status` lists
         /// the tripped ones.
@@ -154,24 +152,9 @@ pub enum GoalSubcommand {
 /// Definition of a new goal.
 #[derive(Debug, Args)]
 pub struct NewGoalArgs {
-    /// SQL condition that makes a row a violation, such as 'bytes > :size'. Repository columns
-    /// include name, bytes, wanted, `replica_count` and `created_at`; see
-    /// docs/reference/columns.md.
-    #[arg(long = "where", value_name = "CONDITION")]
-    pub condition: String,
     /// Subject of each row: repository, replica or fileserver.
     #[arg(long, default_value = "repository", value_name = "SUBJECT")]
     pub subject: SubjectKind,
-    /// A parameter of the condition, such as size=1GiB; may be repeated.
-    #[arg(long = "param", value_name = "NAME=VALUE", value_parser = validate_param)]
-    pub params: Vec<String>,
-    /// One-sentence summary, in which `:size` is replaced by that parameter's value. Defaults to
-    /// the goal name.
-    #[arg(long, value_name = "TEXT")]
-    pub summary: Option<String>,
-    /// Rationale for readers of the goal's findings.
-    #[arg(long, value_name = "TEXT")]
-    pub why: Option<String>,
     /// Print the files without writing them.
     #[arg(long)]
     pub dry_run: bool,
@@ -189,19 +172,20 @@ pub struct GoalOverrideArgs {
     pub schedule: Option<String>,
     /// Circuit breaker threshold: a count or percentage of findings above which new repairs are
     /// blocked, or none.
-    #[arg(long, value_name = "BRAKE")]
+    #[arg(long, value_name = "THRESHOLD")]
     pub breaker: Option<String>,
     /// Override a parameter of the goal; may be repeated.
     #[arg(long = "param", value_name = "NAME=VALUE", value_parser = validate_param)]
     pub params: Vec<String>,
-    /// Remove an override: mode, schedule, brake or param.NAME; may be repeated.
+    /// Remove an override: mode, schedule, breaker or param.NAME; may be repeated.
     #[arg(long, value_name = "KEY")]
     pub unset: Vec<String>,
 }
 
 pub(super) fn validate_timestamp(text: &str) -> Result<String, String> {
-    let now = chrono::DateTime::from_timestamp_millis(clock::now()).unwrap_or_default();
-    super::times::moment(text, now)
+    chrono::DateTime::parse_from_rfc3339(text)
+        .map(|_| text.to_owned())
+        .map_err(|_| "expected an RFC 3339 timestamp such as 2026-03-01T08:00:00Z".to_owned())
 }
 
 fn validate_param(text: &str) -> Result<String, String> {

@@ -1,16 +1,15 @@
 //! Subcommands and flags for components, repositories and fileservers.
 
-mod drains;
-
-pub use drains::{AcceptEmptyArgs, EvacuateArgs, LostArgs, OkToStopArgs, QuiesceArgs};
-
-use trued_config::value;
-use trued_api::repositories::MAX_REPLICATION_FACTOR;
-use trued_model::fleet::ObjectFormat;
-use clap::{Args, Subcommand, ValueEnum};
 use std::path::PathBuf;
 
-/// Arguments of `trued part`.
+use clap::{Args, Subcommand, ValueEnum};
+use trued_api_types::MAX_REPLICATION_FACTOR;
+use trued_config::value;
+use trued_model::fleet::ObjectFormat;
+
+use super::validate_duration;
+
+/// Arguments of `trued component`.
 #[derive(Debug, Args)]
 pub struct ComponentCommand {
     /// The subcommand to run.
@@ -18,7 +17,7 @@ pub struct ComponentCommand {
     pub verb: ComponentSubcommand,
 }
 
-/// Subcommands of `trued part`.
+/// Subcommands of `trued component`.
 #[derive(Debug, Subcommand)]
 pub enum ComponentSubcommand {
     /// Add a component and print its credentials file. Keep the file secret.
@@ -49,7 +48,7 @@ pub enum ComponentSubcommand {
     },
 }
 
-/// Roles that `trued part add` accepts.
+/// Roles that `trued component add` accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum ComponentRoleArg {
     /// Runs repairs.
@@ -89,7 +88,7 @@ pub enum RepoSubcommand {
         /// Repository name.
         name: String,
         /// Replication factor.
-        #[arg(long, alias = "wanted", default_value_t = 3, value_parser = parse_replication_factor, value_name = "N")]
+        #[arg(long, default_value_t = 3, value_parser = parse_replication_factor, value_name = "N")]
         replicas: u32,
         /// Object hash algorithm: sha1 or sha256.
         #[arg(long, default_value = "sha1", value_name = "FORMAT")]
@@ -106,7 +105,7 @@ pub enum RepoSubcommand {
         #[arg(long)]
         under_replicated: bool,
         /// List removed repositories that can still be restored.
-        #[arg(long, conflicts_with = "behind")]
+        #[arg(long, conflicts_with = "under_replicated")]
         removed: bool,
         /// Maximum number of repositories.
         #[arg(long, default_value_t = 1_000, value_name = "N")]
@@ -313,4 +312,87 @@ pub enum FileserverSubcommand {
     /// Check whether fileservers can stop together without any repository losing quorum. Exit code
     /// 4 if not.
     OkToStop(OkToStopArgs),
+}
+
+/// Arguments of `trued fileserver evacuate`.
+#[derive(Debug, Args)]
+pub struct EvacuateArgs {
+    /// Fileserver names or IDs. Either all are evacuated or none.
+    #[arg(required = true, value_name = "NAME")]
+    pub names: Vec<String>,
+    /// Show progress and blockers until no replicas or running processes remain.
+    #[arg(long)]
+    pub watch: bool,
+    /// Stop watching after this time, with exit code 6.
+    #[arg(long, requires = "watch", value_parser = validate_duration, value_name = "DURATION")]
+    pub timeout: Option<String>,
+    /// Reason and dry-run flags.
+    #[command(flatten)]
+    pub change: ChangeArgs,
+}
+
+/// Arguments of `trued fileserver quiesce`.
+#[derive(Debug, Args)]
+pub struct QuiesceArgs {
+    /// Fileserver name or ID.
+    pub name: String,
+    /// Wait until no long-running reads remain and it is safe to reboot.
+    #[arg(long)]
+    pub wait: bool,
+    /// Stop waiting after this time, with exit code 6.
+    #[arg(long, requires = "wait", value_parser = validate_duration, value_name = "DURATION")]
+    pub timeout: Option<String>,
+    /// Reason and dry-run flags.
+    #[command(flatten)]
+    pub change: ChangeArgs,
+}
+
+/// Arguments of `trued fileserver lost`.
+#[derive(Debug, Args)]
+pub struct LostArgs {
+    /// Fileserver name or ID.
+    pub name: String,
+    /// Skip the confirmation prompt.
+    #[arg(long)]
+    pub yes: bool,
+    /// Show progress until the last replica record is dropped.
+    #[arg(long)]
+    pub watch: bool,
+    /// Stop watching after this time, with exit code 6.
+    #[arg(long, requires = "watch", value_parser = validate_duration, value_name = "DURATION")]
+    pub timeout: Option<String>,
+    /// Reason and dry-run flags.
+    #[command(flatten)]
+    pub change: ChangeArgs,
+}
+
+/// Arguments of `trued fileserver accept-empty`.
+#[derive(Debug, Args)]
+pub struct AcceptEmptyArgs {
+    /// Fileserver name or ID.
+    pub name: String,
+    /// Skip the confirmation prompt.
+    #[arg(long)]
+    pub yes: bool,
+    /// Reason and dry-run flags.
+    #[command(flatten)]
+    pub change: ChangeArgs,
+}
+
+/// Arguments of `trued fileserver ok-to-stop`.
+#[derive(Debug, Args)]
+pub struct OkToStopArgs {
+    /// Fileserver names or IDs.
+    #[arg(required = true, value_name = "NAME")]
+    pub names: Vec<String>,
+    /// Duration of the maintenance lease. Other checks treat these fileservers as stopped until it
+    /// expires.
+    #[arg(long = "for", default_value = "30m", value_parser = validate_duration, value_name = "DURATION")]
+    pub duration: String,
+    /// Release the maintenance lease.
+    #[arg(long)]
+    pub release: bool,
+    /// Reason and dry-run flags.
+    #[command(flatten)]
+    pub change: ChangeArgs,
 }

@@ -1,10 +1,10 @@
 //! Subcommands and flags for findings, attempts, repairs and limits.
 
-use super::validate_duration;
 use super::resources::ChangeArgs;
-use trued_model::finding::FindingState;
+use super::validate_duration;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
+use trued_model::finding::FindingState;
 
 /// Arguments of `trued backlog`.
 #[derive(Debug, Args)]

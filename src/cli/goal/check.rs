@@ -3,26 +3,29 @@
 
 use super::super::args::{GlobalArgs, OutputFormat};
 use super::super::client::ApiClient;
-use super::super::failure::{Exit, CliError};
-use super::super::{output, daemon};
+use super::super::failure::{CliError, Exit};
+use super::super::{output, settings};
 use super::files;
-use trued_goals::lint::{RULES, LintWarning};
-use trued_goals::builtin::FILES;
-use trued_goals::{diagnostic, dry_run};
-use trued_api::types::{CheckGoalRequest, CheckGoalResponse};
 use anyhow::Context as _;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
+use trued_api_types::{CheckGoalRequest, CheckGoalResponse, LintWarning};
+use trued_goals::builtin::FILES;
+use trued_goals::dry_run::check_response;
+use trued_goals::lint::RULES;
+use trued_goals::{diagnostic, dry_run};
+use trued_server::{database, wiring};
 
 /// Maximum size of a goal file, in bytes.
 const MAX_FILE_BYTES: u64 = 1 << 18;
 
+/// Result of checking one goal file.
 #[derive(Serialize)]
 struct GoalCheckOutcome {
     file: String,
     valid: bool,
     /// Whether this is a built-in goal.
-    shipped: bool,
+    builtin: bool,
     #[serde(flatten)]
     checked: CheckGoalResponse,
 }
@@ -32,14 +35,23 @@ struct GoalCheckOutcome {
 ///
 /// # Errors
 /// Fails if a file cannot be read or the API is unreachable.
-pub async fn run(global: &GlobalArgs, files: &[PathBuf], database_url: Option<String>) -> anyhow::Result<Exit> {
-    let database_url =
-        database_url.map(|url| super::super::settings::database_url(global, Some(&url))).transpose()?;
-    let directory_files = if files.is_empty() { files::all(&files::directory(global)?)? } else { Vec::new() };
-    let named = files.iter().map(|file| files::resolve_argument(global, file)).collect::<anyhow::Result<Vec<_>>>()?;
+pub async fn run(
+    global: &GlobalArgs,
+    files: &[PathBuf],
+    database_url: Option<String>,
+) -> anyhow::Result<Exit> {
+    let database_url = database_url
+        .map(|url| super::super::settings::database_url(global, Some(&url)))
+        .transpose()?;
+    let directory_files =
+        if files.is_empty() { files::list(&files::directory(global)?)? } else { Vec::new() };
+    let named = files
+        .iter()
+        .map(|file| files::resolve_argument(global, file))
+        .collect::<anyhow::Result<Vec<_>>>()?;
     let mut outcomes = Vec::new();
     for file in named.iter().chain(&directory_files) {
-        let text = read(global, file)?;
+        let text = read(file)?;
         let checked = if let Some(url) = &database_url {
             check_on_database(global, url, file, &text).await?
         } else {
@@ -51,11 +63,16 @@ pub async fn run(global: &GlobalArgs, files: &[PathBuf], database_url: Option<St
             continue;
         }
         print_diagnostics(&checked);
-        let (shipped, good) = (is_builtin(file), is_valid(&checked));
-        if shipped && (!good || !checked.warnings.is_empty()) {
+        let (builtin, valid) = (is_builtin(file), is_valid(&checked));
+        if builtin && (!valid || !checked.warnings.is_empty()) {
             eprintln!("note: {} is a built-in goal", file.display());
         }
-        outcomes.push(GoalCheckOutcome { file: file.display().to_string(), valid: good, shipped, checked });
+        outcomes.push(GoalCheckOutcome {
+            file: file.display().to_string(),
+            valid,
+            builtin,
+            checked,
+        });
     }
     if outcomes.is_empty() {
         eprintln!("no goals were checked");
@@ -63,9 +80,10 @@ pub async fn run(global: &GlobalArgs, files: &[PathBuf], database_url: Option<St
     let failed = outcomes.is_empty() || outcomes.iter().any(|outcome| !outcome.valid);
     if global.output == OutputFormat::Table {
         for outcome in outcomes.iter().filter(|outcome| outcome.valid) {
-            let cost = outcome.checked.cost.map_or(String::new(), |cost| format!(", cost {cost:.0}"));
-            let shipped = if outcome.shipped { " (built-in)" } else { "" };
-            output::line(&format!("{}: ok{cost}{shipped}", outcome.file));
+            let cost =
+                outcome.checked.cost.map_or(String::new(), |cost| format!(", cost {cost:.0}"));
+            let builtin = if outcome.builtin { " (built-in)" } else { "" };
+            output::line(&format!("{}: ok{cost}{builtin}", outcome.file));
         }
     } else {
         output::print_value(global.output, &serde_json::json!({ "files": outcomes }), String::new)?;
@@ -75,7 +93,7 @@ pub async fn run(global: &GlobalArgs, files: &[PathBuf], database_url: Option<St
 
 /// Whether the file has the name of a built-in goal. Built-in and custom goals share a directory.
 fn is_builtin(file: &Path) -> bool {
-    file.file_name().is_some_and(|name| FILES.iter().any(|(shipped, _)| name == *shipped))
+    file.file_name().is_some_and(|name| FILES.iter().any(|(builtin, _)| name == *builtin))
 }
 
 /// Whether the goal has no error and violates no blocking lint rule.
@@ -93,21 +111,29 @@ pub fn print_diagnostics(checked: &CheckGoalResponse) {
 
 /// Formats a lint warning with its rationale and fix.
 pub fn format_warning(warning: &LintWarning) -> String {
-    let kind = if warning.fatal { "refused" } else { "warning" };
-    format!("{} ({kind}: {})\n  why: {}\n  fix: {}", warning.message, warning.id, warning.rationale, warning.fix)
+    let kind = if warning.fatal { "error" } else { "warning" };
+    format!(
+        "{} ({kind}: {})\n  why: {}\n  fix: {}",
+        warning.message, warning.id, warning.rationale, warning.fix
+    )
 }
 
 /// Lists the lint rules.
 ///
 /// # Errors
 /// Fails if the output cannot be serialized.
-pub fn rules(global: &GlobalArgs) -> anyhow::Result<Exit> {
+pub fn list_rules(global: &GlobalArgs) -> anyhow::Result<Exit> {
     output::print_value(global.output, &serde_json::json!({ "rules": RULES }), || {
         let rows = RULES.iter().map(|rule| {
             let ignored = if rule.safety { "no" } else { "yes" };
-            vec![rule.id.to_owned(), ignored.to_owned(), rule.rationale.to_owned(), rule.fix.to_owned()]
+            vec![
+                rule.id.to_owned(),
+                ignored.to_owned(),
+                rule.rationale.to_owned(),
+                rule.fix.to_owned(),
+            ]
         });
-        output::table(&["RULE", "MAY BE IGNORED", "WHY", "FIX"], rows)
+        output::table(&["RULE", "IGNORABLE", "RATIONALE", "FIX"], rows)
     })?;
     Ok(Exit::Done)
 }
@@ -116,32 +142,40 @@ pub fn rules(global: &GlobalArgs) -> anyhow::Result<Exit> {
 ///
 /// # Errors
 /// Fails if the file cannot be read or is too large.
-pub fn read(global: &GlobalArgs, file: &Path) -> anyhow::Result<String> {
-    // The directory is only used for a hint, so ignore configuration errors.
-    let directory = files::directory(global).ok();
-    if let Some(failure) = files::invalid_path_error(directory.as_deref(), file) {
-        return Err(failure.into());
-    }
-    let size = std::fs::metadata(file).with_context(|| format!("reading {}", file.display()))?.len();
+pub fn read(file: &Path) -> anyhow::Result<String> {
+    files::validate_path(file)?;
+    let size =
+        std::fs::metadata(file).with_context(|| format!("reading {}", file.display()))?.len();
     if size > MAX_FILE_BYTES {
-        let message = format!("{} is {size} bytes; the limit for a goal file is {MAX_FILE_BYTES}", file.display());
+        let message = format!(
+            "{} is {size} bytes; the limit for a goal file is {MAX_FILE_BYTES}",
+            file.display()
+        );
         return Err(CliError::new(Exit::Failed, message).into());
     }
     let bytes = std::fs::read(file).with_context(|| format!("reading {}", file.display()))?;
-    diagnostic::utf8(file, bytes).map_err(|error| CliError::new(Exit::Failed, error.to_string()).into())
+    diagnostic::utf8(file, bytes)
+        .map_err(|error| CliError::new(Exit::Failed, error.to_string()).into())
 }
 
-async fn check_on_database(global: &GlobalArgs, url: &str, file: &Path, text: &str) -> anyhow::Result<CheckGoalResponse> {
-    let (_, config) = super::super::settings::with_flags(global, &[])?;
-    let db = super::super::migrate::open_existing(url).await?;
-    let source = daemon::goal_source::source(&config, &db).await?;
-    let repairs = daemon::files::repairs(global)?;
+async fn check_on_database(
+    global: &GlobalArgs,
+    url: &str,
+    file: &Path,
+    text: &str,
+) -> anyhow::Result<CheckGoalResponse> {
+    let (_, config) = settings::with_flags(global, &[])?;
+    let db = database::open_existing(url).await?;
+    let source = wiring::goal_evaluator(&config, &db).await?;
+    let repairs = settings::repairs(global)?;
     let repair_subjects = repairs.subjects();
     let result = match dry_run::check(file, text, &source, &repair_subjects).await {
-        Err(problem) if !problem.is_definition_error => return Err(CliError::new(Exit::Unreachable, problem.message).into()),
+        Err(problem) if !problem.is_definition_error => {
+            return Err(CliError::new(Exit::Unreachable, problem.message).into());
+        }
         result => result.map_err(|problem| problem.message),
     };
-    Ok(CheckGoalResponse::new(source.engine(), result))
+    Ok(check_response(source.engine(), result))
 }
 
 #[cfg(test)]

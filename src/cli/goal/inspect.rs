@@ -4,21 +4,24 @@
 use super::super::args::GlobalArgs;
 use super::super::client::ApiClient;
 use super::super::failure::Exit;
-use super::super::output::{self, counted, format_timestamp, format_number, size};
+use super::super::output::{self, counted, format_number, format_timestamp, size};
 use super::check;
-use trued_goals::dry_run::GoalDiffRow;
-use trued_api::types::{DiffGoalRequest, GoalDiff, GoalHistory, GoalPlan};
 use std::fmt::Write as _;
 use std::path::Path;
+use trued_api_types::{DiffGoalRequest, GoalDiff, GoalDiffRow, GoalHistory, GoalPlan};
 
 /// Compares an edited file with the active version.
 ///
 /// # Errors
 /// Fails if the file cannot be read, the API is unreachable or a query fails.
 pub async fn diff(global: &GlobalArgs, file: &Path, limit: usize) -> anyhow::Result<Exit> {
-    let request =
-        DiffGoalRequest { path: file.display().to_string(), text: check::read(global, file)?, limit: Some(limit) };
-    let diff: GoalDiff = ApiClient::new(global)?.with_goal_timeout().post(&["goals", "diff"], &request).await?;
+    let request = DiffGoalRequest {
+        path: file.display().to_string(),
+        text: check::read(file)?,
+        limit: Some(limit),
+    };
+    let diff: GoalDiff =
+        ApiClient::new(global)?.with_goal_timeout().post(&["goals", "diff"], &request).await?;
     check::print_diagnostics(&diff.checked);
     if diff.checked.problem.is_some() {
         return Ok(Exit::Failed);
@@ -26,33 +29,46 @@ pub async fn diff(global: &GlobalArgs, file: &Path, limit: usize) -> anyhow::Res
     output::print_value(global.output, &diff, || render(&diff))?;
     if diff.same_text {
         eprintln!(
-            "this file is identical to the active version of {}; to preview an edit, edit a copy in another directory",
+            "this file is identical to the active version of {}; to preview an edit, edit a copy \
+             in another directory",
             diff.goal
         );
     }
     Ok(if check::is_valid(&diff.checked) { Exit::Done } else { Exit::Failed })
 }
 
-fn count(rows: u64) -> String {
+fn format_row_count(rows: u64) -> String {
     format_number(i64::try_from(rows).unwrap_or(i64::MAX))
 }
 
 fn render(diff: &GoalDiff) -> String {
     let mut text = String::new();
     for row in &diff.rows {
-        let _ = writeln!(text, "{}", line(row, diff));
+        let _ = writeln!(text, "{}", format_diff_row(row, diff));
     }
     let approx_prefix = if diff.more { "about " } else { "" };
     let before = match (diff.before, &diff.unfinished) {
-        (Some(rows), _) => count(rows),
+        (Some(rows), _) => format_row_count(rows),
         (None, Some(_)) => "unknown".to_owned(),
         (None, None) => "none (no active version)".to_owned(),
     };
-    let _ = writeln!(text, "{}: {approx_prefix}{}, before {before}", diff.goal, counted(diff.after, "row"));
-    let (added, removed, changed) = (count(diff.added), count(diff.removed), count(diff.changed));
+    let _ = writeln!(
+        text,
+        "{}: {approx_prefix}{}, before {before}",
+        diff.goal,
+        counted(diff.after, "row")
+    );
+    let (added, removed, changed) = (
+        format_row_count(diff.added),
+        format_row_count(diff.removed),
+        format_row_count(diff.changed),
+    );
     let _ = writeln!(text, "{approx_prefix}{added} added, {removed} removed, {changed} changed");
-    if let Some(why) = &diff.unfinished {
-        let _ = writeln!(text, "all rows count as added because the active version did not finish: {why}");
+    if let Some(reason) = &diff.unfinished {
+        let _ = writeln!(
+            text,
+            "all rows count as added because the active version did not finish: {reason}"
+        );
     }
     match &diff.repair {
         None => text.push_str("no repair: findings would only be reported\n"),
@@ -71,7 +87,7 @@ fn render(diff: &GoalDiff) -> String {
     text
 }
 
-fn line(row: &GoalDiffRow, diff: &GoalDiff) -> String {
+fn format_diff_row(row: &GoalDiffRow, diff: &GoalDiff) -> String {
     let subject = row.subject.to_string();
     let subject = diff.names.get(&subject).unwrap_or(&subject);
     let mut line = format!("{} {subject}  priority ", row.sign);
@@ -106,11 +122,14 @@ pub async fn explain(global: &GlobalArgs, name: &str) -> anyhow::Result<Exit> {
 /// Fails if the goal does not exist or the API is unreachable.
 pub async fn history(global: &GlobalArgs, name: &str, limit: usize) -> anyhow::Result<Exit> {
     let query = [("limit", limit.to_string())];
-    let history: GoalHistory = ApiClient::new(global)?.get(&["goals", name, "history"], &query).await?;
+    let history: GoalHistory =
+        ApiClient::new(global)?.get(&["goals", name, "history"], &query).await?;
     output::print_value(global.output, &history, || {
-        let columns = ["BEGAN", "TOOK", "FINDINGS", "OPENED", "CLOSED", "CHANGED", "ERROR"];
+        let columns = ["STARTED", "DURATION", "FINDINGS", "OPENED", "CLOSED", "CHANGED", "ERROR"];
         let rows = history.evaluations.iter().map(|entry| {
-            let format_count = |rows: i64| if entry.error.is_some() { "-".to_owned() } else { format_number(rows) };
+            let format_count = |rows: i64| {
+                if entry.error.is_some() { "-".to_owned() } else { format_number(rows) }
+            };
             vec![
                 format_timestamp(entry.started_at, history.now),
                 format!("{} ms", entry.duration_ms),
@@ -129,7 +148,7 @@ pub async fn history(global: &GlobalArgs, name: &str, limit: usize) -> anyhow::R
 #[cfg(test)]
 mod tests {
     use super::*;
-    use trued_api::types::CheckGoalResponse;
+    use trued_api_types::CheckGoalResponse;
     use trued_model::finding::Subject;
     use trued_model::id::RepositoryId;
 
@@ -140,7 +159,7 @@ mod tests {
             subject: Subject::Repository(RepositoryId(id)),
             priority: 300,
             was_priority: previous,
-            reason: Some("1 of 3 copies".into()),
+            reason: Some("1 of 3 replicas".into()),
         };
         let diff = GoalDiff {
             goal: "x".into(),
@@ -159,19 +178,23 @@ mod tests {
             repair: Some("re-replicate".into()),
             attempts: 1,
             bytes: 3 << 30,
-            held: vec!["held by the brake goal:x, until a person approves".into()],
+            held: vec!["held by circuit breaker goal:x, until an operator approves".into()],
         };
         insta::assert_snapshot!(render(&diff), @r"
-        + a/four  priority 300  1 of 3 copies
-        ~ repository:7  priority 200 → 300  1 of 3 copies
+        + a/four  priority 300  1 of 3 replicas
+        ~ repository:7  priority 200 → 300  1 of 3 replicas
         x: 1,201 rows, before 1,200
         1 added, 0 removed, 1 changed
         1 attempt of re-replicate would start, moving 3.0 GiB
-        not at once: held by the brake goal:x, until a person approves
+        deferred: held by circuit breaker goal:x, until an operator approves
         ");
         let timeout_error = "goals/x.sql:6:1: timed out after 30s";
-        let text = render(&GoalDiff { before: None, unfinished: Some(timeout_error.into()), ..diff });
+        let text =
+            render(&GoalDiff { before: None, unfinished: Some(timeout_error.into()), ..diff });
         assert!(text.contains("x: 1,201 rows, before unknown\n"), "{text}");
-        assert!(text.contains(&format!("the active version did not finish: {timeout_error}\n")), "{text}");
+        assert!(
+            text.contains(&format!("the active version did not finish: {timeout_error}\n")),
+            "{text}"
+        );
     }
 }

@@ -76,7 +76,7 @@ impl<'de> Visitor<'de> for OrderedJsonVisitor {
 }
 
 /// Quotes a string so that it is valid in both JSON and YAML.
-fn quoted(text: &str) -> String {
+fn quote_string(text: &str) -> String {
     serde_json::to_string(text).unwrap_or_default()
 }
 
@@ -102,7 +102,7 @@ impl OrderedJson {
         let indent = "  ".repeat(depth);
         match self {
             Self::Scalar(value) => out.push_str(value),
-            Self::Text(value) => out.push_str(&quoted(value)),
+            Self::Text(value) => out.push_str(&quote_string(value)),
             Self::List(entries) if entries.is_empty() => out.push_str("[]"),
             Self::Map(entries) if entries.is_empty() => out.push_str("{}"),
             Self::List(entries) => {
@@ -115,8 +115,10 @@ impl OrderedJson {
             }
             Self::Map(entries) => {
                 for (name, value) in entries {
-                    let plain = name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '-'));
-                    let name = if plain && !name.is_empty() { name.clone() } else { quoted(name) };
+                    let plain =
+                        name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '-'));
+                    let name =
+                        if plain && !name.is_empty() { name.clone() } else { quote_string(name) };
                     let separator = if value.is_block() { "" } else { " " };
                     let _ = write!(out, "\n{indent}{name}:{separator}");
                     value.write_yaml(out, depth + 1);
@@ -129,10 +131,14 @@ impl OrderedJson {
     fn json(&self) -> String {
         match self {
             Self::Scalar(value) => value.clone(),
-            Self::Text(value) => quoted(value),
-            Self::List(entries) => format!("[{}]", entries.iter().map(Self::json).collect::<Vec<_>>().join(",")),
+            Self::Text(value) => quote_string(value),
+            Self::List(entries) => {
+                format!("[{}]", entries.iter().map(Self::json).collect::<Vec<_>>().join(","))
+            }
             Self::Map(entries) => {
-                let fields = entries.iter().map(|(name, value)| format!("{}:{}", quoted(name), value.json()));
+                let fields = entries
+                    .iter()
+                    .map(|(name, value)| format!("{}:{}", quote_string(name), value.json()));
                 format!("{{{}}}", fields.collect::<Vec<_>>().join(","))
             }
         }
@@ -147,12 +153,16 @@ impl OrderedJson {
             Self::List(entries) => entries,
             Self::Map(fields) => {
                 let is_object_list = |value: &'_ Self| match value {
-                    Self::List(entries) => entries.iter().all(|entry| matches!(entry, Self::Map(_))),
+                    Self::List(entries) => {
+                        entries.iter().all(|entry| matches!(entry, Self::Map(_)))
+                    }
                     _ => false,
                 };
-                let first = fields.iter().map(|(_, value)| value).find(|value| is_object_list(value));
-                let scalars =
-                    fields.iter().filter(|(_, value)| matches!(value, Self::Scalar(_) | Self::Text(_)));
+                let first =
+                    fields.iter().map(|(_, value)| value).find(|value| is_object_list(value));
+                let scalars = fields
+                    .iter()
+                    .filter(|(_, value)| matches!(value, Self::Scalar(_) | Self::Text(_)));
                 match first {
                     Some(Self::List(entries)) if scalars.count() <= MAX_SCALAR_SIBLINGS => entries,
                     _ => std::slice::from_ref(self),
@@ -180,9 +190,14 @@ impl OrderedJson {
             items.push(fields);
         }
         let value = |fields: &[(String, String)], name: &String| {
-            fields.iter().find(|(entry, _)| entry == name).map(|(_, value)| value.clone()).unwrap_or_default()
+            fields
+                .iter()
+                .find(|(entry, _)| entry == name)
+                .map(|(_, value)| value.clone())
+                .unwrap_or_default()
         };
-        let rows = items.iter().map(|fields| names.iter().map(|name| value(fields, name)).collect());
+        let rows =
+            items.iter().map(|fields| names.iter().map(|name| value(fields, name)).collect());
         let rows = rows.collect();
         (names, rows)
     }
@@ -191,7 +206,8 @@ impl OrderedJson {
         let value = match self {
             Self::Map(fields) if !fields.is_empty() => {
                 for (inner, value) in fields {
-                    let full = if name.is_empty() { inner.clone() } else { format!("{name}.{inner}") };
+                    let full =
+                        if name.is_empty() { inner.clone() } else { format!("{name}.{inner}") };
                     value.flatten_into(&full, out);
                 }
                 return;
@@ -229,8 +245,9 @@ mod tests {
 
     #[test]
     fn yaml_preserves_order_and_quotes_strings() {
-        let response =
-            node(r#"{"z":1,"a":{"n":null,"t":"no: yes\n"},"l":[{"x":1.5,"y":[]},"b"],"e":{},"a b":true}"#);
+        let response = node(
+            r#"{"z":1,"a":{"n":null,"t":"no: yes\n"},"l":[{"x":1.5,"y":[]},"b"],"e":{},"a b":true}"#,
+        );
         insta::assert_snapshot!(response.yaml(), @r#"
         z: 1
         a:
@@ -247,10 +264,12 @@ mod tests {
 
     #[test]
     fn csv_has_one_row_per_item() {
-        let list = node(r#"{"more":false,"all":[{"b":"x,\"y\"","a":{"n":1}},{"b":null,"c":[1,{"d":2}]}]}"#);
+        let list = node(
+            r#"{"more":false,"all":[{"b":"x,\"y\"","a":{"n":1}},{"b":null,"c":[1,{"d":2}]}]}"#,
+        );
         assert_eq!(list.csv(), "b,a.n,c\n\"x,\"\"y\"\"\",1,\n,,\"[1,{\"\"d\"\":2}]\"");
-        let entry = node(r#"{"a":1,"b":2,"c":3,"d":4,"copies":[{"on":"fs-1"}]}"#);
-        assert_eq!(entry.csv(), "a,b,c,d,copies\n1,2,3,4,\"[{\"\"on\"\":\"\"fs-1\"\"}]\"");
+        let entry = node(r#"{"a":1,"b":2,"c":3,"d":4,"replicas":[{"on":"fs-1"}]}"#);
+        assert_eq!(entry.csv(), "a,b,c,d,replicas\n1,2,3,4,\"[{\"\"on\"\":\"\"fs-1\"\"}]\"");
         assert_eq!(node("[]").csv(), "");
         assert_eq!(node(r#"{"a":"=1+1","b":-1,"c":"@x"}"#).csv(), "a,b,c\n'=1+1,-1,'@x");
     }

@@ -2,17 +2,20 @@
 
 use crate::args::{ChangeArgs, GlobalArgs};
 use crate::client::ApiClient;
-use crate::failure::{Exit, CliError};
+use crate::failure::{CliError, Exit};
 use crate::{drain, output};
-use trued_api::types::{ChangeResponse, ReplicaDetails, RepositoryDetails, ScrubRequest, SubjectReport};
-use trued_model::Millis;
-use trued_model::humanize::format_count;
-use trued_model::fleet::ReplicaState;
 use std::time::Duration;
 use tokio::time::Instant;
+use trued_api_types::{
+    ChangeResponse, ExclusionReason, ReplicaDetails, RepositoryDetails, ScrubRequest, SubjectReport,
+};
+use trued_model::Timestamp;
+use trued_model::fleet::ReplicaState;
+use trued_model::humanize::format_count;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// Requests a scrub of every replica. With `wait`, polls until the results are known.
 pub(super) async fn run(
     global: &GlobalArgs,
     name: &str,
@@ -25,16 +28,18 @@ pub(super) async fn run(
     let subject = [("subject", format!("repository:{}", repository.id))];
     let requested_at = client.get::<SubjectReport>(&["why"], &subject).await?.now;
     let request = ScrubRequest { reason: change.reason, dry_run: change.dry_run };
-    let mut response: ChangeResponse = client.post(&["repositories", name, "scrub"], &request).await?;
+    let mut response: ChangeResponse =
+        client.post(&["repositories", name, "scrub"], &request).await?;
     let mut exit = Exit::Done;
     if wait && response.changed {
         (exit, response.message) = loop {
             let history: SubjectReport = client.get(&["why"], &subject).await?;
-            if let Some(report) = report(&history, requested_at) {
+            if let Some(report) = scrub_results(&history, requested_at) {
                 break report;
             }
             if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
-                let message = format!("timed out waiting for the scrub of {name}; the scrub continues");
+                let message =
+                    format!("timed out waiting for the scrub of {name}; the scrub continues");
                 let hint = format!("`trued why {name}` shows its progress");
                 return Err(CliError::new(Exit::TimedOut, message).hint(hint).into());
             }
@@ -47,16 +52,22 @@ pub(super) async fn run(
 
 /// Returns the exit code and the results, or `None` while a reachable replica awaits its scrub or
 /// repair.
-fn report(history: &SubjectReport, requested_at: Millis) -> Option<(Exit, String)> {
+fn scrub_results(history: &SubjectReport, requested_at: Timestamp) -> Option<(Exit, String)> {
     let replicas = history.repository.iter().flat_map(|repository| &repository.replicas);
     let (healthy, unfinished): (Vec<_>, Vec<_>) = replicas
         .filter(|replica| matches!(replica.state, ReplicaState::Live | ReplicaState::Leaving))
         .partition(|replica| replica.in_sync && !replica.scrub_pending);
-    let is_reachable =
-        |replica: &&ReplicaDetails| !matches!(replica.excluded_reason.as_deref(), Some("offline" | "other root"));
+    let is_reachable = |replica: &&ReplicaDetails| {
+        !matches!(
+            replica.excluded_reason,
+            Some(ExclusionReason::Offline | ExclusionReason::RootChanged)
+        )
+    };
     // An attempt updates its replica shortly before it records its own result.
-    let is_running =
-        history.attempts.iter().any(|attempt| attempt.step == "scrub" && attempt.finished_at.is_none());
+    let is_running = history
+        .attempts
+        .iter()
+        .any(|attempt| attempt.step == "scrub" && attempt.finished_at.is_none());
     // Without an in-sync replica, a resync is a salvage, and waiting for its retries rarely helps.
     let salvage_failed = healthy.is_empty()
         && unfinished.iter().all(|replica| !replica.in_sync)
@@ -69,7 +80,8 @@ fn report(history: &SubjectReport, requested_at: Millis) -> Option<(Exit, String
     if !salvage_failed && (is_running || unfinished.iter().any(is_reachable)) {
         return None;
     }
-    let attempts = history.attempts.iter().rev().filter(|attempt| attempt.finished_at >= Some(requested_at));
+    let attempts =
+        history.attempts.iter().rev().filter(|attempt| attempt.finished_at >= Some(requested_at));
     let rows = attempts.map(|attempt| {
         vec![
             attempt.destination.clone().unwrap_or_default(),
@@ -80,20 +92,29 @@ fn report(history: &SubjectReport, requested_at: Millis) -> Option<(Exit, String
     });
     let mut lines = vec![
         output::table(&["FILESERVER", "REPAIR", "OUTCOME", "RESULT"], rows),
-        format!("{}: {} checked and healthy", history.subject, format_count(healthy.len(), "replica")),
+        format!(
+            "{}: {} checked and healthy",
+            history.subject,
+            format_count(healthy.len(), "replica")
+        ),
     ];
     if salvage_failed {
-        lines.push("every replica is corrupt and salvage failed; see the NO_COPY runbook".to_owned());
+        lines.push(
+            "every replica is corrupt and salvage failed; see the NO_REPLICA runbook".to_owned(),
+        );
     }
     for replica in unfinished.iter().filter(|replica| !is_reachable(replica)) {
-        lines.push(format!("{} is unavailable; its replica is checked when it returns", replica.fileserver));
+        lines.push(format!(
+            "{} is unavailable; its replica is checked when it returns",
+            replica.fileserver
+        ));
     }
     let exit = if unfinished.is_empty() && !healthy.is_empty() { Exit::Done } else { Exit::Open };
     Some((exit, lines.join("\n")))
 }
 
 /// Formats the `SCRUBBED` column of `repo show`.
-pub(super) fn status(replica: &ReplicaDetails, now: Millis) -> String {
+pub(super) fn format_status(replica: &ReplicaDetails, now: Timestamp) -> String {
     if replica.corruption.is_some() {
         "corrupt".to_owned()
     } else if replica.scrub_pending {

@@ -1,11 +1,14 @@
 //! Tests for the output, layout and exit code of `trued status`.
 
-use super::*;
-use trued_api::types::{BacklogSummary, FileserverSummary, HealthReport, ComponentStatus, GoalPause};
+use trued_api_types::{
+    BacklogSummary, ComponentStatus, FileserverSummary, GoalPause, HealthReport,
+};
 use trued_model::fleet::{Health, Intent};
 use trued_model::grant::Role;
 
-fn render(status: &FleetStatus, now: Millis) -> String {
+use super::*;
+
+fn render(status: &FleetStatus, now: Timestamp) -> String {
     super::render(status, now, false, &|arguments| format!("trued {arguments}"))
 }
 
@@ -38,16 +41,25 @@ fn status() -> FleetStatus {
             goal("replicas-match", GoalState::Unmet, 3, None),
             goal("replicas-suffice", GoalState::Unknown, 0, Some("timeout 30s")),
         ],
-        backlog: BacklogSummary { total: 3, waiting: 1, running: 2, oldest_seconds: Some(70), ..BacklogSummary::default() },
+        backlog: BacklogSummary {
+            total: 3,
+            waiting: 1,
+            running: 2,
+            oldest_seconds: Some(70),
+            ..BacklogSummary::default()
+        },
         forecasts: vec![],
-        fileservers: vec![server("fs-1", Health::Online, true), server("fs-2", Health::Offline, false)],
+        fileservers: vec![
+            server("fs-1", Health::Online, true),
+            server("fs-2", Health::Offline, false),
+        ],
         components: vec![],
         drains: vec![],
         breakers: vec![],
         backpressure: None,
         health: HealthReport {
             level: "HEALTH_WARN".into(),
-            codes: vec!["FILESERVER_SILENT".into()],
+            codes: vec!["FILESERVER_DOWN".into()],
             details: vec![],
             muted: vec![],
         },
@@ -57,7 +69,9 @@ fn status() -> FleetStatus {
 
 #[test]
 fn suggested_commands_include_data_directory() {
-    let text = super::render(&status(), 39_000, false, &|arguments| format!("trued --data /srv/x {arguments}"));
+    let text = super::render(&status(), 39_000, false, &|arguments| {
+        format!("trued --data /srv/x {arguments}")
+    });
     for arguments in ["goal run replicas-match #", "backlog #", "goal show replicas-suffice #"] {
         assert!(text.contains(&format!(" trued --data /srv/x {arguments}")), "{text}");
     }
@@ -68,18 +82,18 @@ fn output_fits_eighty_columns() {
     let text = render(&status(), 39_000);
     assert!(text.lines().all(|line| line.chars().count() <= WIDTH));
     insta::assert_snapshot!(text, @r"
-    HEALTH      HEALTH_WARN   evaluated 38s ago   FILESERVER_SILENT
+    HEALTH      HEALTH_WARN   evaluated 38s ago   FILESERVER_DOWN
     GOALS       1 met   1 unmet   1 UNKNOWN
     BACKLOG     3   oldest 1m10s   2 running   1 waiting
     FILESERVERS 1 online   1 offline
       replicas-suffice is unknown: timeout 30s
       replicas-match is unmet, at least 3 findings
-      → trued goal run replicas-match # its findings
-      → trued backlog # those to repair
+      → trued goal run replicas-match # show findings
+      → trued backlog # show pending repairs
       → trued health mute GOAL_UNMET:replicas-match --for 2h --reason TEXT
-        no warning of it
-      → trued goal show replicas-suffice # its error, whole
-      fs-2 is offline, 1,200 copies, does not count
+        mute the warning
+      → trued goal show replicas-suffice # show the full error
+      fs-2 is offline, 1,200 replicas, does not count
     ");
 }
 
@@ -89,7 +103,8 @@ fn output_fits_one_screen_and_keeps_each_kind_of_detail() {
     let (goal, down) = (bad.goals[1].clone(), bad.fileservers[1].clone());
     bad.goals.extend((0..20).map(|n| GoalSummary { name: format!("goal-{n}"), ..goal.clone() }));
     bad.goals.push(GoalSummary { file_error: Some("z.sql:7:12: no".into()), ..goal });
-    bad.fileservers.extend((3..=40).map(|n| FileserverSummary { name: format!("fs-{n}"), ..down.clone() }));
+    bad.fileservers
+        .extend((3..=40).map(|n| FileserverSummary { name: format!("fs-{n}"), ..down.clone() }));
     bad.notes.push("a long note ".repeat(12));
     bad.backlog.stuck = 2;
     let text = render(&bad, 0);
@@ -97,17 +112,25 @@ fn output_fits_one_screen_and_keeps_each_kind_of_detail() {
         text.lines().count() <= HEIGHT && text.lines().all(|line| line.chars().count() <= WIDTH),
         "{text}"
     );
-    for expected in ["HEALTH", "z.sql:7:12", "fs-2 is offline", "NOTE", "STUCK", "→ trued status --all # "] {
+    for expected in
+        ["HEALTH", "z.sql:7:12", "fs-2 is offline", "NOTE", "STUCK", "→ trued status --all # "]
+    {
         assert!(text.contains(expected), "{expected}: {text}");
     }
     let all = super::render(&bad, 0, true, &str::to_owned);
-    assert!(all.contains("fs-40 is") && all.contains("goal-19 is") && !all.contains("--all"), "{all}");
+    assert!(
+        all.contains("fs-40 is") && all.contains("goal-19 is") && !all.contains("--all"),
+        "{all}"
+    );
 }
 
 #[test]
 fn suggests_backlog_command_only_if_not_empty() {
     let text = render(&FleetStatus { backlog: BacklogSummary::default(), ..status() }, 39_000);
-    assert!(text.contains("→ trued goal run replicas-match") && !text.contains("trued backlog"), "{text}");
+    assert!(
+        text.contains("→ trued goal run replicas-match") && !text.contains("trued backlog"),
+        "{text}"
+    );
 }
 
 #[test]
@@ -122,15 +145,18 @@ fn shows_backlog_rate_eta_and_bottleneck() {
     };
     let mut report = FleetStatus { forecasts: vec![forecast.clone()], ..status() };
     let text = render(&report, 39_000);
-    assert!(text.lines().all(|line| line.chars().count() <= WIDTH) && text.lines().count() <= 24, "{text}");
+    assert!(
+        text.lines().all(|line| line.chars().count() <= WIDTH) && text.lines().count() <= 24,
+        "{text}"
+    );
     let lines: Vec<_> = text.lines().skip(2).take(6).collect();
     insta::assert_snapshot!(lines.join("\n"), @r"
     BACKLOG     3   oldest 1m10s   2 running   1 waiting
                 done 41/min   empty in ~1h23m (1h06m to 1h50m)
     FILESERVERS 1 online   1 offline
       replicas-suffice is unknown: timeout 30s
-      replicas-match is unmet, at least 3 findings, met in ~1h23m; per_fileserver on
-        fs-07 binds
+      replicas-match is unmet, at least 3 findings, met in ~1h23m; limited by
+        per_fileserver on fs-07
     ");
     let pause =
         GoalPause { by: "ann".into(), reason: "x".into(), until: None, since: 0, no_effect: false };
@@ -141,13 +167,18 @@ fn shows_backlog_rate_eta_and_bottleneck() {
         "a paused goal has no forecast: {text}"
     );
     report.goals[1].paused = None;
-    report.forecasts.push(GoalForecast { goal: "b".into(), per_hour: 0, seconds: None, ..forecast });
+    report.forecasts.push(GoalForecast {
+        goal: "b".into(),
+        per_hour: 0,
+        seconds: None,
+        ..forecast
+    });
     assert!(render(&report, 0).contains("            done 41/min\n"), "one goal has no estimate");
 }
 
 #[test]
 fn shows_components_when_a_role_has_several() {
-    let component = |name: &str, role, seen_at: Option<Millis>| ComponentStatus {
+    let component = |name: &str, role, seen_at: Option<Timestamp>| ComponentStatus {
         name: name.into(),
         role,
         seen_at,
@@ -158,14 +189,21 @@ fn shows_components_when_a_role_has_several() {
         [("c-2", Role::Controller), ("w-1", Role::Worker), ("r-1", Role::Router)]
             .map(|(name, role)| component(name, role, Some(0)));
     let mut report = FleetStatus { components: vec![controller, worker, router], ..status() };
-    assert!(!render(&report, 0).contains("PARTS"), "a single-machine fleet has one component per role");
+    assert!(
+        !render(&report, 0).contains("COMPONENTS"),
+        "a single-machine fleet has one component per role"
+    );
     report.components.push(component("c-1", Role::Controller, Some(0)));
     let expected = "\nCOMPONENTS  served by c-2   2 controllers   1 worker   1 router\n";
     let text = render(&report, 0);
-    assert!(text.contains(expected) && !text.contains("silent"), "{text}");
-    report.components.extend([component("w-2", Role::Worker, Some(1_000)), component("r-2", Role::Router, None)]);
+    assert!(text.contains(expected) && !text.contains("unreachable"), "{text}");
+    report.components.extend([
+        component("w-2", Role::Worker, Some(1_000)),
+        component("r-2", Role::Router, None),
+    ]);
     let text = render(&report, 721_000);
-    let expected = "2 workers   2 routers\n  unreachable: worker w-2 for 12m00s, router r-2 since it was added\n";
+    let expected = "2 workers   2 routers\n  unreachable: worker w-2 for 12m00s, router r-2 since it was \
+         added\n";
     assert!(text.contains(expected), "{text}");
 }
 
@@ -179,30 +217,48 @@ fn shows_circuit_breaker_with_count_and_reason() {
         approved_at: None,
         held: 120,
     };
-    let long = CircuitBreakerStatus { reason: format!("{}its end", "much ".repeat(20)), ..breaker.clone() };
+    let long = CircuitBreakerStatus {
+        reason: format!("{}its end", "much ".repeat(20)),
+        ..breaker.clone()
+    };
     let text = render(&FleetStatus { breakers: vec![breaker.clone(), long], ..status() }, 0);
-    assert!(text.contains("\nBRAKE       goal:a blocks 120: 120 unexplained findings\n"), "{text}");
+    assert!(text.contains("\nBREAKER     goal:a blocks 120: 120 unexplained findings\n"), "{text}");
     assert!(text.contains("its end"), "{text}");
     let approved = CircuitBreakerStatus { tripped: false, approved_at: Some(1), ..breaker };
-    assert!(blocked(&approved).contains("approved by an operator"));
+    assert!(format_breaker(&approved).contains("approved by an operator"));
 }
 
 #[test]
 fn shows_backpressure_and_database_outage() {
-    let backpressure = BackpressureStatus { name: "sql".into(), rate_percent: 12, round_trip_ms: Some(212), lag_ms: 0 };
-    assert_eq!(format_backpressure(&backpressure), "sql throttles dispatch and evaluation to 12 %: database latency is 212 ms");
-    let code =
-        |code: &str| HealthCode { code: code.into(), message: "some message".into(), hint: "some hint".into() };
+    let backpressure = BackpressureStatus {
+        name: "sql".into(),
+        rate_percent: 12,
+        round_trip_ms: Some(212),
+        lag_ms: 0,
+    };
+    assert_eq!(
+        format_backpressure(&backpressure),
+        "sql throttles dispatch and evaluation to 12 %: database latency is 212 ms"
+    );
+    let code = |code: &str| HealthCode {
+        code: code.into(),
+        message: "some message".into(),
+        hint: "some hint".into(),
+    };
     let health = HealthReport {
         level: "HEALTH_ERR".into(),
-        codes: vec!["SQL_AWAY".into()],
-        details: vec![code("SQL_AWAY"), code("GOAL_BRAKED")],
+        codes: vec!["DATABASE_DOWN".into()],
+        details: vec![code("DATABASE_DOWN"), code("BREAKER_OPEN")],
         muted: vec![],
     };
-    let down = FleetStatus { goals: vec![], backlog: BacklogSummary::default(), health, ..status() };
+    let down =
+        FleetStatus { goals: vec![], backlog: BacklogSummary::default(), health, ..status() };
     let text = render(&down, 0);
-    assert!(text.contains("  SQL_AWAY: some message\n  → some hint\n  → some hint\n"), "{text}");
-    assert!(text.contains("GOALS       NOT KNOWN now   0 of 0 met at the last evaluation\n"), "{text}");
+    assert!(
+        text.contains("  DATABASE_DOWN: some message\n  → some hint\n  → some hint\n"),
+        "{text}"
+    );
+    assert!(text.contains("GOALS       UNKNOWN   0 of 0 met at the last evaluation\n"), "{text}");
     assert_eq!(exit_code(&down), Exit::Unknown);
 }
 
@@ -210,7 +266,7 @@ fn shows_backpressure_and_database_outage() {
 fn shows_remaining_mute_time() {
     let mut report = status();
     report.health.muted.push(MutedCode {
-        code: "REDIS_AWAY".into(),
+        code: "REDIS_DOWN".into(),
         message: None,
         by: "ann".into(),
         reason: "it is moved".into(),
@@ -218,7 +274,7 @@ fn shows_remaining_mute_time() {
         since: 1,
     });
     let text = render(&report, 1_000);
-    assert!(text.contains("\nMUTED       REDIS_AWAY for 1h01m by ann: it is moved\n"), "{text}");
+    assert!(text.contains("\nMUTED       REDIS_DOWN for 1h01m by ann: it is moved\n"), "{text}");
 }
 
 #[test]
@@ -237,7 +293,7 @@ fn shows_pause_and_invalid_file_of_met_goal() {
     let text = render(&report, 39_000);
     let lines: Vec<_> =
         text.lines().filter(|line| line.contains("GOALS") || line.starts_with("  ")).collect();
-    insta::assert_snapshot!(lines.join("\n"), @"\n    GOALS       1 met   0 unmet   1 paused   1 with an invalid file\n      racks-differ is met\n        invalid file; using the previous version: goals/racks-differ.sql:7:12: no\n          such column: rack\n        PAUSED for 1m00s by local: a rack moves\n      → trued goal show racks-differ # show the full error\n      fs-2 is offline, 1,200 copies, does not count\n    ");
+    insta::assert_snapshot!(lines.join("\n"), @"\n    GOALS       1 met   0 unmet   1 paused   1 with an invalid file\n      racks-differ is met\n        invalid file; using the previous version: goals/racks-differ.sql:7:12: no\n          such column: rack\n        PAUSED for 1m00s by local: a rack moves\n      → trued goal show racks-differ # show the full error\n      fs-2 is offline, 1,200 replicas, does not count\n    ");
 }
 
 #[test]
@@ -253,9 +309,13 @@ fn pause_without_repair_is_not_highlighted() {
     report.goals.truncate(2);
     report.goals.iter_mut().for_each(|goal| goal.paused = Some(pause.clone()));
     let text = render(&report, 39_000);
-    let expected = "  replicas-match is unmet, at least 3 findings\n    no repair to block; paused for 1m00s by ann: known\n";
+    let expected = "  replicas-match is unmet, at least 3 findings\n    no repair to block; paused for 1m00s \
+         by ann: known\n";
     assert!(text.contains(expected) && !text.contains("PAUSED"), "{text}");
-    assert!(text.contains("GOALS       1 met   1 unmet\n") && !text.contains("racks-differ"), "{text}");
+    assert!(
+        text.contains("GOALS       1 met   1 unmet\n") && !text.contains("racks-differ"),
+        "{text}"
+    );
 }
 
 #[test]
@@ -265,7 +325,10 @@ fn invalid_file_without_active_version_is_unknown() {
     report.goals[0].file_error = Some("goals/racks-differ.sql:7:12: no".into());
     report.goals[0].no_version = true;
     let text = render(&report, 39_000);
-    assert!(text.contains("    invalid file; no version is active: goals/racks-differ.sql:7:12: no\n"), "{text}");
+    assert!(
+        text.contains("    invalid file; no version is active: goals/racks-differ.sql:7:12: no\n"),
+        "{text}"
+    );
     assert!(!text.contains("using the previous version"), "{text}");
     assert_eq!(exit_code(&report), Exit::Unknown, "its state is out of date");
 }
@@ -280,12 +343,37 @@ fn unknown_exit_code_takes_precedence_over_open() {
     assert_eq!(exit_code(&report), Exit::Open);
     report.backlog = BacklogSummary::default();
     assert_eq!(exit_code(&report), Exit::Done);
-    report.health.codes = vec!["SQL_AWAY".into()];
+    report.health.codes = vec!["DATABASE_DOWN".into()];
     assert_eq!(exit_code(&report), Exit::Unknown, "no evaluation can be recorded");
 }
 
 #[test]
 fn json_format_is_stable() {
     let json = serde_json::to_string(&status()).unwrap();
-    insta::assert_snapshot!(json, @r#"{"goals":[{"name":"racks-differ","state":"met","findings":0,"at_least":false,"evaluated_at":1000,"took_ms":2,"error":null},{"name":"replicas-match","state":"unmet","findings":3,"at_least":true,"evaluated_at":1000,"took_ms":2,"error":null},{"name":"replicas-suffice","state":"unknown","findings":0,"at_least":false,"evaluated_at":1000,"took_ms":2,"error":"timeout 30s"}],"backlog":{"total":3,"waiting":1,"ready":0,"running":2,"held":0,"stuck":0,"oldest_seconds":70},"forecasts":[],"fileservers":[{"name":"fs-1","rack":"rack-1","intent":"serve","health":"online","counts":true,"replicas":1200,"disk_used":1,"disk_free":2},{"name":"fs-2","rack":"rack-1","intent":"serve","health":"offline","counts":false,"replicas":1200,"disk_used":1,"disk_free":2}],"parts":[],"drains":[],"brakes":[],"pressure":null,"health":{"level":"HEALTH_WARN","codes":["FILESERVER_SILENT"],"details":[]},"notes":[]}"#);
+    insta::assert_snapshot!(json, @r#"{"goals":[{"name":"racks-differ","state":"met","findings":0,"is_lower_bound":false,"evaluated_at":1000,"duration_ms":2,"error":null},{"name":"replicas-match","state":"unmet","findings":3,"is_lower_bound":true,"evaluated_at":1000,"duration_ms":2,"error":null},{"name":"replicas-suffice","state":"unknown","findings":0,"is_lower_bound":false,"evaluated_at":1000,"duration_ms":2,"error":"timeout 30s"}],"backlog":{"total":3,"waiting":1,"ready":0,"running":2,"held":0,"stuck":0,"oldest_seconds":70},"forecasts":[],"fileservers":[{"name":"fs-1","rack":"rack-1","intent":"serve","health":"online","counts_for_replication":true,"replicas":1200,"disk_used":1,"disk_free":2},{"name":"fs-2","rack":"rack-1","intent":"serve","health":"offline","counts_for_replication":false,"replicas":1200,"disk_used":1,"disk_free":2}],"components":[],"drains":[],"breakers":[],"backpressure":null,"health":{"level":"HEALTH_WARN","codes":["FILESERVER_DOWN"],"details":[]},"notes":[]}"#);
+}
+
+#[test]
+fn drain_shows_eta_with_range() {
+    let drain = DrainSummary {
+        name: "fs-07".into(),
+        percent: 61,
+        left: 120,
+        seconds_left: Some(2_400),
+        min_seconds_left: Some(1_500),
+        max_seconds_left: Some(6_000),
+        processes: 0,
+        lost: false,
+    };
+    assert_eq!(format_drain_progress(&drain), "61 %, ~40m00s)");
+    assert_eq!(
+        format_drain_eta(&drain).as_deref(),
+        Some("  fs-07 will be empty in ~40m00s (25m00s to 1h40m)")
+    );
+    assert_eq!(
+        format_drain_eta(&DrainSummary { seconds_left: None, ..drain.clone() }),
+        None,
+        "no replica has moved yet"
+    );
+    assert_eq!(format_drain_eta(&DrainSummary { left: 0, ..drain }), None);
 }

@@ -1,15 +1,12 @@
 //! Parses the `[webhooks.NAME]` sections.
 
-use super::{ConfigError, ConfigLayers, ConfigOrigin, line_of, value_error};
-use crate::value::ValueKind;
+use super::{ConfigError, ConfigLayers, ConfigOrigin, is_valid_name, value_error};
+use crate::value;
+use std::path::PathBuf;
 use trued_model::event::FleetEventKind;
-use std::path::{Path, PathBuf};
-use toml::de::DeValue;
 
 /// Maximum number of webhooks. Each has its own task and event queue.
 const MAX_WEBHOOKS: usize = 32;
-/// Maximum length of a webhook name.
-const MAX_NAME_LEN: usize = 40;
 
 /// Configuration of one webhook.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,14 +29,18 @@ impl ConfigLayers {
     pub fn webhooks(&self) -> Result<Vec<WebhookConfig>, ConfigError> {
         let mut all = Vec::new();
         for (name, keys) in &self.webhooks {
-            let text =
-                |key: &str| keys.get(key).map(|(value, _)| value.as_str()).filter(|value| !value.is_empty());
-            let required = |key: &str, description: &str| {
-                let origin = keys.values().next().map_or(ConfigOrigin::Default, |(_, origin)| origin.clone());
-                let why = format!("{key} is missing: {description}");
-                text(key).ok_or_else(|| value_error(&format!("webhooks.{name}"), &origin, why))
+            let text = |key: &str| {
+                keys.get(key).map(|(value, _)| value.as_str()).filter(|value| !value.is_empty())
             };
-            let events = events(text("events").unwrap_or_default()).unwrap_or_default();
+            let required = |key: &str, description: &str| {
+                let origin = keys
+                    .values()
+                    .next()
+                    .map_or(ConfigOrigin::Default, |(_, origin)| origin.clone());
+                let reason = format!("{key} is missing: {description}");
+                text(key).ok_or_else(|| value_error(&format!("webhooks.{name}"), &origin, &reason))
+            };
+            let events = parse_event_kinds(text("events").unwrap_or_default()).unwrap_or_default();
             all.push(WebhookConfig {
                 url: required("url", "the URL that events are posted to")?.to_owned(),
                 secret_file: required("secret_file", "the file with the signing key")?.into(),
@@ -52,7 +53,9 @@ impl ConfigLayers {
 
     /// Returns the webhook settings for display. Only the scheme and host of a URL are shown, since
     /// the rest is often secret.
-    pub fn webhook_display_values(&self) -> impl Iterator<Item = (String, String, ConfigOrigin)> {
+    pub(super) fn webhook_display_values(
+        &self,
+    ) -> impl Iterator<Item = (String, String, ConfigOrigin)> {
         let mask = |key: &str, value: &str| match value.split_once("://") {
             Some((scheme, rest)) if key == "url" => {
                 format!("{scheme}://{}/…", rest.split('/').next().unwrap_or_default())
@@ -74,63 +77,45 @@ impl ConfigLayers {
         origin: &ConfigOrigin,
     ) -> Result<(), ConfigError> {
         let full_key = format!("webhooks.{rest}");
-        let reject = |why: String| Err(value_error(&full_key, origin, why));
+        let reject = |reason: &str| Err(value_error(&full_key, origin, reason));
         let Some((name, key)) = rest.rsplit_once('.') else {
-            return reject("expected a [webhooks.NAME] section".to_owned());
+            return reject("expected a [webhooks.NAME] section");
         };
-        let is_valid_char = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '-' | '_');
-        if name.is_empty() || name.len() > MAX_NAME_LEN || !name.chars().all(is_valid_char) {
-            return reject("a webhook name must consist of lower-case letters, digits, - and _".to_owned());
+        if !is_valid_name(name) {
+            return reject("a webhook name must consist of lower-case letters, digits, - and _");
         }
         let checked = match key {
-            "url" => ValueKind::HttpUrl.check(&value),
+            "url" => value::http_url(&value),
             "secret_file" => Ok(()),
-            "events" => events(&value).map(drop),
+            "events" => parse_event_kinds(&value).map(drop),
             _ => Err("valid keys: url, secret_file, events".to_owned()),
         };
-        if let Err(why) = checked {
-            return reject(why);
+        if let Err(reason) = checked {
+            return reject(&reason);
         }
-        self.webhooks.entry(name.to_owned()).or_default().insert(key.to_owned(), (value, origin.clone()));
+        self.webhooks
+            .entry(name.to_owned())
+            .or_default()
+            .insert(key.to_owned(), (value, origin.clone()));
         if self.webhooks.len() > MAX_WEBHOOKS {
-            return reject(format!("more than {MAX_WEBHOOKS} webhooks"));
-        }
-        Ok(())
-    }
-
-    /// Reads one `[webhooks.NAME]` section from a file.
-    pub(super) fn read_webhook(
-        &mut self,
-        path: &Path,
-        text: &str,
-        name: &str,
-        value: &DeValue<'_>,
-    ) -> Result<(), ConfigError> {
-        let Some(inner) = value.as_table() else {
-            return self.put_webhook(name, String::new(), &ConfigOrigin::File(path.to_owned(), 1));
-        };
-        for (key, value) in inner {
-            let origin = ConfigOrigin::File(path.to_owned(), line_of(text, key.span().start));
-            let rest = format!("{name}.{}", key.get_ref());
-            let Some(value) = value.get_ref().as_str() else {
-                return Err(value_error(&format!("webhooks.{rest}"), &origin, "expected a string".to_owned()));
-            };
-            self.put_webhook(&rest, value.to_owned(), &origin)?;
+            return reject(&format!("more than {MAX_WEBHOOKS} webhooks"));
         }
         Ok(())
     }
 }
 
 /// Parses a space-separated list of event kinds.
-fn events(text: &str) -> Result<Vec<FleetEventKind>, String> {
-    let kinds =
-        text.split_whitespace().map(|word| word.parse::<FleetEventKind>().map_err(|error| error.to_string()));
+fn parse_event_kinds(text: &str) -> Result<Vec<FleetEventKind>, String> {
+    let kinds = text
+        .split_whitespace()
+        .map(|word| word.parse::<FleetEventKind>().map_err(|error| error.to_string()));
     kinds.collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::path::Path;
 
     fn load(text: &str) -> Result<ConfigLayers, ConfigError> {
         let directory = tempfile::tempdir().unwrap();
@@ -141,8 +126,8 @@ mod tests {
 
     #[test]
     fn parses_webhook_section() {
-        let text =
-            "[webhooks.chat]\nurl = \"http://chat.example/hooks/s3cret\"\nsecret_file = \"/etc/key\"\n";
+        let text = "[webhooks.chat]\nurl = \"http://chat.example/hooks/s3cret\"\n\
+             secret_file = \"/etc/key\"\n";
         let layers = load(text).unwrap();
         let all = layers.webhooks().unwrap();
         assert_eq!(
@@ -154,8 +139,11 @@ mod tests {
             layers.webhook_display_values().all(|(_, value, _)| !value.contains("s3cret")),
             "the URL path must be masked"
         );
-        let error =
-            load("[webhooks.chat]\nevents = \"stuck\"\n").unwrap().webhooks().unwrap_err().to_string();
+        let error = load("[webhooks.chat]\nevents = \"stuck\"\n")
+            .unwrap()
+            .webhooks()
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("webhooks.chat: url is missing"), "{error}");
     }
 
@@ -163,15 +151,18 @@ mod tests {
     fn invalid_webhook_error_lists_allowed_values() {
         for (line, expected) in [
             (
-                "events = \"stuck brakes\"",
-                "is not one of: finding-opened, finding-closed, brake, stuck, drain-done",
+                "events = \"stuck breakers\"",
+                "is not one of: finding-opened, finding-closed, breaker, stuck, drain-done",
             ),
             ("key = \"x\"", "valid keys: url, secret_file, events"),
             ("url = \"chat.example\"", "is not a URL such as http://"),
             ("url = 7", "expected a string"),
         ] {
             let error = load(&format!("[webhooks.chat]\n{line}\n")).unwrap_err().to_string();
-            assert!(error.contains("trued.toml:2: webhooks.chat.") && error.contains(expected), "{error}");
+            assert!(
+                error.contains("trued.toml:2: webhooks.chat.") && error.contains(expected),
+                "{error}"
+            );
         }
         assert!(load("[webhooks]\nurl = \"http://x\"\n").is_err());
     }

@@ -1,7 +1,7 @@
-use super::super::keys::KEYS;
 use super::*;
-use trued_model::attempt::Step;
+use crate::keys::{DEFAULTS, REFERENCE, SECRET_KEYS};
 use std::path::Path;
+use trued_model::attempt::Step;
 
 const MISSING_FILE: &str = "/nonexistent/trued.toml";
 
@@ -18,46 +18,67 @@ fn load_error(text: &str) -> String {
     load_error[at..].to_owned()
 }
 
+/// Returns the comment above a key in the reference configuration.
+fn description(name: &str) -> String {
+    let (section, key) = name.split_once('.').unwrap();
+    let (_, section) = REFERENCE.split_once(&format!("\n[{section}]")).unwrap();
+    let (above, _) = section.split_once(&format!("\n{key} = ")).unwrap();
+    above.rsplit("\n\n").next().unwrap().replace("\n# ", " ").replace("# ", "").trim().to_owned()
+}
+
 #[test]
 fn reference_file_lists_every_key_with_its_default() {
-    let path = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../..")).join("config/trued.toml");
-    let layers = ConfigLayers::load(Path::new(MISSING_FILE), Some(&path), std::iter::empty()).unwrap();
-    for key in KEYS {
-        assert!(!layers.is_default(key.name), "config/trued.toml lacks {}", key.name);
-        assert_eq!(layers.text(key.name), key.default, "{}", key.name);
+    let layers = load(REFERENCE).unwrap();
+    // Fails for a field without a key, and for a key without a field.
+    Config::from_layers(&layers).unwrap();
+    for (name, default) in DEFAULTS.iter() {
+        assert!(!layers.is_default(name), "config/trued.toml lacks {name}");
+        assert_eq!(&layers.text(name), default, "{name}");
     }
 }
 
 #[test]
 fn defaults_are_valid() {
     Config::from_layers(&ConfigLayers::default()).unwrap();
-    for key in KEYS {
-        key.kind.check(key.default).unwrap();
-        assert!(key.description.ends_with('.'), "the description of {} must end with a full stop", key.name);
+    for (name, _) in DEFAULTS.iter() {
+        assert!(description(name).ends_with('.'), "{name} needs a description with a full stop");
+    }
+}
+
+#[test]
+fn secret_keys_are_masked() {
+    for key in SECRET_KEYS {
+        let scheme = if key == "redis.url" { "redis" } else { "postgres" };
+        let mut layers = ConfigLayers::default();
+        layers.set_flag("--url", key, &format!("{scheme}://me:s3cret@host")).unwrap();
+        assert!(layers.display_values().iter().all(|(_, value, _)| !value.contains("s3cret")));
     }
 }
 
 #[test]
 fn concurrency_description_names_deferrable_steps() {
-    let reason = KEYS.iter().find(|key| key.name == "worker.concurrency").unwrap().description;
+    let reason = description("worker.concurrency");
     for step in Step::ALL {
-        let (is_mentioned, error) = (reason.contains(&format!("{step}s")), format!("{step}: {reason}"));
+        let (is_mentioned, error) =
+            (reason.contains(&format!("{step}s")), format!("{step}: {reason}"));
         assert_eq!(is_mentioned, step.is_background(), "{error}");
     }
 }
 
 #[test]
-fn unknown_key_error_has_location_and_suggestion() {
+fn unknown_key_error_has_location_and_valid_names() {
     let error = load_error("[fleet]\ngrace = \"20s\"\n\n[goals]\nschedul = \"x\"\n");
-    insta::assert_snapshot!(error, @"trued.toml:5: unknown key goals.schedul; did you mean goals.schedule?");
+    insta::assert_snapshot!(error, @"trued.toml:5: unknown key goals.schedul; valid keys: goals.directory, goals.schedule, goals.poll_interval, goals.concurrency");
     let error = load_error("[nonsense]\nx = 1\n");
-    insta::assert_snapshot!(error, @"trued.toml:2: unknown key nonsense.x; sections are: database, http, goals, repairs, fleet, observe, dispatch, worker, queue, pressure, audit, retention, push, router, agent, telemetry");
+    insta::assert_snapshot!(error, @"trued.toml:2: unknown key nonsense.x; valid sections: database, http, goals, repairs, fleet, heartbeat, dispatch, worker, queue, redis, backpressure, background_scan, retention, push, router, route_cache, agent, telemetry");
 }
 
 #[test]
 fn invalid_value_error_describes_expected_format() {
     let error = load_error("[fleet]\ngrace = 20\n");
     insta::assert_snapshot!(error, @r#"trued.toml:2: fleet.grace: "20" is not a duration such as 500ms, 20s, 30m, 2h, 7d"#);
+    let error = load_error("[worker]\nexec = 1.5\n");
+    insta::assert_snapshot!(error, @"trued.toml:2: worker.exec: expected true or false");
     let error = load_error("[fleet\n");
     assert!(error.starts_with("trued.toml:1: "), "{error}");
 }
@@ -66,9 +87,11 @@ fn invalid_value_error_describes_expected_format() {
 fn flags_override_environment_which_overrides_files() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("trued.toml");
-    std::fs::write(&path, "[fleet]\ngrace = \"1m\"\n[observe]\nperiod = \"7s\"\n").unwrap();
-    let environment = [("TRUED_FLEET__GRACE".to_owned(), "2m".to_owned()), ("HOME".into(), "/".into())];
-    let mut layers = ConfigLayers::load(Path::new(MISSING_FILE), Some(&path), environment.into_iter()).unwrap();
+    std::fs::write(&path, "[fleet]\ngrace = \"1m\"\n[heartbeat]\ninterval = \"7s\"\n").unwrap();
+    let environment =
+        [("TRUED_FLEET__GRACE".to_owned(), "2m".to_owned()), ("HOME".into(), "/".into())];
+    let mut layers =
+        ConfigLayers::load(Path::new(MISSING_FILE), Some(&path), environment.into_iter()).unwrap();
     assert_eq!(layers.text("fleet.grace"), "2m");
     layers.set_flag("--grace", "fleet.grace", "20s").unwrap();
     let config = Config::from_layers(&layers).unwrap();
@@ -81,7 +104,8 @@ fn reads_databases_from_sections_and_environment() {
     let config = Config::from_layers(&layers).unwrap();
     assert_eq!(config.databases["forge"], "sqlite:/srv/forge.db");
     let environment = [("TRUED_DATABASES__FORGE__URL".to_owned(), "postgres://h/forge".to_owned())];
-    let layers = ConfigLayers::load(Path::new(MISSING_FILE), None, environment.into_iter()).unwrap();
+    let layers =
+        ConfigLayers::load(Path::new(MISSING_FILE), None, environment.into_iter()).unwrap();
     assert_eq!(
         layers.databases().next().map(|(name, url, _)| (name, url)),
         Some(("forge", "postgres://h/forge"))
@@ -101,40 +125,42 @@ fn password_file_is_applied_and_masked() {
     std::fs::write(&path, "se/cret\n").unwrap();
     let path = path.display();
     let layers =
-        load(&format!("[database]\nurl = \"postgres://me@h/db\"\npassword_file = \"{path}\"\n")).unwrap();
+        load(&format!("[database]\nurl = \"postgres://me@h/db\"\npassword_file = \"{path}\"\n"))
+            .unwrap();
     assert_eq!(Config::from_layers(&layers).unwrap().database_url, "postgres://me:se%2Fcret@h/db");
     assert!(layers.display_values().iter().all(|(_, value, _)| !value.contains("cret")));
     std::fs::write(directory.path().join("password"), "\n").unwrap();
-    let layers =
-        load(&format!("[database]\nurl = \"postgres://me:own@h/db\"\npassword_file = \"{path}\"\n")).unwrap();
+    let layers = load(&format!(
+        "[database]\nurl = \"postgres://me:own@h/db\"\npassword_file = \"{path}\"\n"
+    ))
+    .unwrap();
     assert_eq!(Config::from_layers(&layers).unwrap().database_url, "postgres://me:own@h/db");
     let layers = load("[database]\npassword_file = \"/nowhere/at/all\"\n").unwrap();
     assert!(matches!(Config::from_layers(&layers), Err(ConfigError::Unreadable { .. })));
 }
 
 #[test]
-fn numeric_weekdays_are_converted_with_warning() {
-    let text = "[goals]\nschedule = \"0 0 3 * * 2-6\"\n[goal.x]\nschedule = \"0 0 3 * * 1\"\n";
-    let mut layers = load(text).unwrap();
-    let goals = Config::from_layers(&layers).unwrap().goals;
-    assert_eq!(goals.schedule.source(), "0 0 3 * * MON-FRI");
-    assert_eq!(goals.overrides[0].value, "0 0 3 * * SUN");
-    let warnings = layers.weekday_warnings().join("\n");
-    assert!(
-        warnings.contains("trued.toml:2: goals.schedule: ") && warnings.contains(":4: goal.x.schedule: "),
-        "{warnings}"
-    );
-    assert!(layers.set_flag("--schedule", "goals.schedule", "0 0 3 * * 1").is_err(), "a flag value must be rejected");
+fn rejects_numeric_weekdays() {
+    for section in ["goals", "goal.x"] {
+        let error = load_error(&format!("[{section}]\nschedule = \"0 0 3 * * 2-6\"\n"));
+        assert!(
+            error.contains("trued.toml:2") && error.contains("weekdays must be names"),
+            "{error}"
+        );
+    }
 }
 
 #[test]
 fn reads_goal_overrides() {
-    let text = "[goal.replicas-match]\nmode = \"observe\"\nbrake = 50\nparam.age = \"3d\"\n[goal.x]\nschedule = \"0 0 3 * * *\"\n";
+    let text = "[goal.replicas-match]\nmode = \"observe\"\nbreaker = 50\nparam.age = \"3d\"\n[goal.x]\n\
+         schedule = \"0 0 3 * * *\"\n";
     let settings = Config::from_layers(&load(text).unwrap()).unwrap().goals.overrides;
-    let actual: Vec<_> =
-        settings.iter().map(|setting| format!("{} {}={}", setting.goal, setting.name, setting.value)).collect();
+    let actual: Vec<_> = settings
+        .iter()
+        .map(|setting| format!("{} {}={}", setting.goal, setting.name, setting.value))
+        .collect();
     let expected = [
-        "replicas-match brake=50",
+        "replicas-match breaker=50",
         "replicas-match mode=observe",
         "replicas-match param.age=3d",
         "x schedule=0 0 3 * * *",
@@ -142,7 +168,7 @@ fn reads_goal_overrides() {
     assert_eq!(actual, expected);
     assert!(settings[2].origin.ends_with("trued.toml:4"), "{}", settings[2].origin);
     let error = load_error("[goal.x]\nmod = \"observe\"\n");
-    insta::assert_snapshot!(error, @"trued.toml:2: unknown key goal.x.mod; valid keys: mode, schedule, brake, param.NAME");
+    insta::assert_snapshot!(error, @"trued.toml:2: unknown key goal.x.mod; valid keys: mode, schedule, breaker, param.NAME");
     assert!(load_error("[goal.x]\nschedule = \"* * * * *\"\n").contains("seconds come first"));
     assert!(load_error("[goal.x]\nmode = \"sleep\"\n").starts_with("trued.toml:2: goal.x.mode: "));
     assert!(load_error("[goal]\nx = 1\n").contains("a table such as"));
@@ -151,6 +177,27 @@ fn reads_goal_overrides() {
 #[test]
 fn rejects_unknown_environment_key() {
     let environment = [("TRUED_FLEET__GRAZE".to_owned(), "2m".to_owned())];
-    let error = ConfigLayers::load(Path::new(MISSING_FILE), None, environment.into_iter()).unwrap_err();
-    insta::assert_snapshot!(error, @"environment TRUED_FLEET__GRAZE: unknown key fleet.graze; did you mean fleet.grace?");
+    let error =
+        ConfigLayers::load(Path::new(MISSING_FILE), None, environment.into_iter()).unwrap_err();
+    insta::assert_snapshot!(error, @"environment TRUED_FLEET__GRAZE: unknown key fleet.graze; valid keys: fleet.grace, fleet.rack_grace, fleet.max_utilization");
+}
+
+#[test]
+fn unknown_variables_are_reported_unless_reserved() {
+    let environment = [
+        ("TRUED_URL", "http://127.0.0.1:7080"),
+        ("TRUED_TOKEN", "x"),
+        ("TRUED_TEST_SEED", "7"),
+        ("TRUED_SERVICE_HOST", "10.0.0.7"),
+        ("TRUED_PORT", "tcp://10.0.0.7:7080"),
+        ("TRUED_PORT_7080_TCP_ADDR", "10.0.0.7"),
+        ("HOME", "/root"),
+        ("TRUED_GRACE", "20s"),
+        ("TRUED_PORT", "7080"),
+    ];
+    let environment =
+        environment.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned()));
+    let layers = ConfigLayers::load(Path::new(MISSING_FILE), None, environment).unwrap();
+    let reported: Vec<_> = layers.unknown_variables().map(|(name, _)| name).collect();
+    assert_eq!(reported, ["TRUED_GRACE", "TRUED_PORT"]);
 }

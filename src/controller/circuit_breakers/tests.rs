@@ -18,7 +18,7 @@ fn all_responded(n: i64) -> Reachability {
     Reachability { expected: ids(1..=n), responded: ids(1..=n), ..Reachability::default() }
 }
 
-fn with_unreachable(mut reachability: Reachability, since: &[(i64, Millis)]) -> Reachability {
+fn with_unreachable(mut reachability: Reachability, since: &[(i64, Timestamp)]) -> Reachability {
     reachability.unreachable = since.iter().map(|(id, at)| (FileserverId(*id), *at)).collect();
     reachability
 }
@@ -49,15 +49,32 @@ fn startup_waits_for_only_fileserver() {
     let mut fresh = all_responded(1);
     fresh.responded.clear();
     assert_eq!(global_breaker(&fresh, 0), Some(START));
-    assert_eq!(global_breaker(&with_unreachable(fresh, &[(1, 3_000)]), 4_000), None, "the fileserver is now known to be unreachable");
-    assert_eq!(global_breaker(&Reachability::default(), 0), None, "an empty fleet trips no breaker");
+    assert_eq!(
+        global_breaker(&with_unreachable(fresh, &[(1, 3_000)]), 4_000),
+        None,
+        "the fileserver is now known to be unreachable"
+    );
+    assert_eq!(
+        global_breaker(&Reachability::default(), 0),
+        None,
+        "an empty fleet trips no breaker"
+    );
 }
 
 #[test]
 fn simultaneous_majority_failure_is_partition() {
-    assert!(!is_partitioned(&with_unreachable(all_responded(4), &[(1, 0), (2, 0)])), "exactly half is not a majority");
-    assert!(is_partitioned(&with_unreachable(all_responded(4), &[(1, 0), (2, 10_000), (3, 30_000)])));
-    assert!(!is_partitioned(&with_unreachable(all_responded(1), &[(1, 0)])), "a single failure is never a partition");
+    assert!(
+        !is_partitioned(&with_unreachable(all_responded(4), &[(1, 0), (2, 0)])),
+        "exactly half is not a majority"
+    );
+    assert!(is_partitioned(&with_unreachable(
+        all_responded(4),
+        &[(1, 0), (2, 10_000), (3, 30_000)]
+    )));
+    assert!(
+        !is_partitioned(&with_unreachable(all_responded(1), &[(1, 0)])),
+        "a single failure is never a partition"
+    );
     assert!(is_partitioned(&with_unreachable(all_responded(2), &[(1, 0), (2, 5)])));
 }
 
@@ -67,13 +84,28 @@ fn staggered_failures_are_not_partition() {
     assert!(!is_partitioned(&one_by_one));
 }
 
-fn input<'a>(reachability: &'a Reachability, fileservers: &'a [Fileserver], now: Millis) -> BreakerInput<'a> {
-    static NONE: BTreeMap<String, Millis> = BTreeMap::new();
-    BreakerInput { reachability: Some(reachability), observed_at: now, fileservers, rack_grace_period: 3_600_000, last_evaluated: &NONE, now }
+fn input<'a>(
+    reachability: &'a Reachability,
+    fileservers: &'a [Fileserver],
+    now: Timestamp,
+) -> BreakerInput<'a> {
+    static NONE: BTreeMap<String, Timestamp> = BTreeMap::new();
+    BreakerInput {
+        reachability: Some(reachability),
+        observed_at: now,
+        fileservers,
+        rack_grace_period: 3_600_000,
+        last_evaluated: &NONE,
+        now,
+    }
 }
 
 fn names(checks: &[(String, BreakerObservation)]) -> Vec<&str> {
-    checks.iter().filter(|(_, check)| check.cause.is_some()).map(|(name, _)| name.as_str()).collect()
+    checks
+        .iter()
+        .filter(|(_, check)| check.cause.is_some())
+        .map(|(name, _)| name.as_str())
+        .collect()
 }
 
 /// Builds a fleet with two fileservers per rack. The first few have been offline since time 0 and
@@ -82,7 +114,8 @@ fn fleet(count: i64, down: i64) -> Vec<Fileserver> {
     (1..=count)
         .map(|id| {
             let mut server = fileserver(id);
-            (server.rack_id, server.rack) = (RackId((id + 1) / 2), format!("rack-{}", (id + 1) / 2));
+            (server.rack_id, server.rack) =
+                (RackId((id + 1) / 2), format!("rack-{}", (id + 1) / 2));
             if id <= down {
                 (server.health, server.counts_for_replication) = (Health::Offline, false);
             }
@@ -99,14 +132,19 @@ fn down_rack_trips_breaker_until_grace_period_ends() {
     assert!(names(&checks(&input(&reachability, &fleet(40, 2), 3_600_000), &[])).is_empty());
     let mut alone = fleet(3, 3);
     alone.retain(|server| server.id.0 == 3);
-    assert!(names(&checks(&input(&all_responded(1), &alone, 1), &[])).is_empty(), "single-fileserver rack");
+    assert!(
+        names(&checks(&input(&all_responded(1), &alone, 1), &[])).is_empty(),
+        "single-fileserver rack"
+    );
 }
 
 #[test]
 fn mass_outage_trips_offline_breaker() {
     let reachability = all_responded(300);
-    let offline =
-        |count, down| names(&checks(&input(&reachability, &fleet(count, down), 3_600_000), &[])).contains(&OFFLINE);
+    let offline = |count, down| {
+        names(&checks(&input(&reachability, &fleet(count, down), 3_600_000), &[]))
+            .contains(&OFFLINE)
+    };
     assert!(!offline(4, 2) && offline(4, 3), "two failures are normal in a small fleet");
     assert!(!offline(300, 9) && offline(300, 10), "the threshold is 3 % in a large fleet");
 }
@@ -124,7 +162,10 @@ fn empty_or_uncompared_disks_trip_offline_breaker() {
     };
     assert!(tripped(|server| server.empty_since = Some(1)));
     assert!(tripped(|server| server.start_id = Some("start-2".into())));
-    assert!(!tripped(|server| server.compared_start_id = None), "a new fileserver never had replicas");
+    assert!(
+        !tripped(|server| server.compared_start_id = None),
+        "a new fileserver never had replicas"
+    );
 }
 
 #[test]
@@ -141,8 +182,14 @@ fn partitioned_leader_trips_breaker() {
     assert!(partitioned(&healthy, 4, 3) && partitioned(&healthy, 2, 2));
     assert!(!partitioned(&healthy, 4, 2), "exactly half is not a majority");
     assert!(!partitioned(&healthy, 1, 1), "a single failure is never a partition");
-    assert!(!partitioned(&healthy_since(3..=4, 0), 4, 3), "this controller also sees them as unreachable or unhealthy");
-    assert!(!partitioned(&healthy_since(1..=4, now - 1_000), 4, 3), "their recovery is not recorded yet");
+    assert!(
+        !partitioned(&healthy_since(3..=4, 0), 4, 3),
+        "this controller also sees them as unreachable or unhealthy"
+    );
+    assert!(
+        !partitioned(&healthy_since(1..=4, now - 1_000), 4, 3),
+        "their recovery is not recorded yet"
+    );
 }
 
 fn view(fileservers: Vec<Fileserver>, on: &[i64]) -> FleetView {
@@ -150,13 +197,14 @@ fn view(fileservers: Vec<Fileserver>, on: &[i64]) -> FleetView {
     FleetView {
         fileservers: fileservers.into_iter().map(|server| (server.id, server)).collect(),
         repositories: BTreeMap::from([(repository.repository.id, repository)]),
-        fill_limit: 90,
+        max_utilization: 90,
         ..FleetView::default()
     }
 }
 
 fn tripped(name: &str) -> CircuitBreaker {
-    let check = BreakerObservation { cause: Some("x".into()), at: 0, reset_count: 1, reset_delay: 0 };
+    let check =
+        BreakerObservation { cause: Some("x".into()), at: 0, reset_count: 1, reset_delay: 0 };
     circuit_breaker::next_state(name, None, &check).unwrap()
 }
 
@@ -171,13 +219,27 @@ fn rack_breaker_blocks_only_related_replication() {
     assert_eq!(blocker(&[3, 5], &rack), None, "no replica is unreachable");
     assert_eq!(blocker(&[1, 3], &rack), None, "it would still be under-replicated");
     let view = view(fleet(8, 2), &[1, 3, 5]);
-    assert_eq!(blocking_breaker(&finding, Some(Step::Resync), &view, &rack), None, "a resync is not blocked");
+    assert_eq!(
+        blocking_breaker(&finding, Some(Step::Resync), &view, &rack),
+        None,
+        "a resync is not blocked"
+    );
     let last = Finding { priority_class: PriorityClass::LastReplica, ..finding.clone() };
-    assert_eq!(blocking_breaker(&last, Some(Step::Replicate), &view, &rack), None, "a last replica is not blocked");
+    assert_eq!(
+        blocking_breaker(&last, Some(Step::Replicate), &view, &rack),
+        None,
+        "a last replica is not blocked"
+    );
     let partitioned = [tripped(PARTITIONED)];
-    assert_eq!(blocking_breaker(&last, Some(Step::Replicate), &view, &partitioned).as_deref(), Some(PARTITIONED));
+    assert_eq!(
+        blocking_breaker(&last, Some(Step::Replicate), &view, &partitioned).as_deref(),
+        Some(PARTITIONED)
+    );
     let offline = [tripped(OFFLINE)];
-    assert_eq!(blocking_breaker(&finding, Some(Step::Replicate), &view, &offline).as_deref(), Some(OFFLINE));
+    assert_eq!(
+        blocking_breaker(&finding, Some(Step::Replicate), &view, &offline).as_deref(),
+        Some(OFFLINE)
+    );
     let approved = [CircuitBreaker { tripped: false, approved_at: Some(1), ..tripped(OFFLINE) }];
     assert_eq!(blocking_breaker(&finding, Some(Step::Replicate), &view, &approved), None);
 }
@@ -189,7 +251,12 @@ fn breaker_blocks_returned_rack_until_reset() {
         server.health_since = if server.id.0 <= 2 { 50 } else { -1 };
     }
     let blocker = |on: &[i64], breaker: CircuitBreaker| {
-        blocking_breaker(&under_replicated(1, 1), Some(Step::Replicate), &view(back.clone(), on), &[breaker])
+        blocking_breaker(
+            &under_replicated(1, 1),
+            Some(Step::Replicate),
+            &view(back.clone(), on),
+            &[breaker],
+        )
     };
     let lingering = |name| CircuitBreaker { clear_since: Some(50), ..tripped(name) };
     for name in ["rack:rack-1", OFFLINE] {
@@ -198,19 +265,33 @@ fn breaker_blocks_returned_rack_until_reset() {
         assert_eq!(blocker(&[1, 3], lingering(name)), None, "it is still under-replicated");
     }
     assert_eq!(blocker(&[1, 3, 5], lingering("rack:rack-2")), None);
-    assert_eq!(blocker(&[1, 3, 5], tripped(OFFLINE)), None, "a brief outage is unrelated to the tripped breaker");
+    assert_eq!(
+        blocker(&[1, 3, 5], tripped(OFFLINE)),
+        None,
+        "a brief outage is unrelated to the tripped breaker"
+    );
 }
 
 #[test]
 fn replication_breaker_resets_after_evaluation_or_timeout() {
     let (reachability, fleet) = (all_responded(8), fleet(8, 0));
     let lingering = [CircuitBreaker { clear_count: 1, clear_since: Some(0), ..tripped(OFFLINE) }];
-    let resets = |evaluated: Option<Millis>, now| {
+    let resets = |evaluated: Option<Timestamp>, now| {
         let evaluated = evaluated.map(|at| (OFFLINE.to_owned(), at)).into_iter().collect();
-        !checks(&BreakerInput { last_evaluated: &evaluated, ..input(&reachability, &fleet, now) }, &lingering).is_empty()
+        !checks(
+            &BreakerInput { last_evaluated: &evaluated, ..input(&reachability, &fleet, now) },
+            &lingering,
+        )
+        .is_empty()
     };
-    assert!(!resets(None, RESET_DELAY - 1) && resets(None, RESET_DELAY), "the breaker holds no findings");
-    assert!(!resets(Some(RESET_DELAY - 1), MAX_RESET_DELAY - 1) && resets(Some(RESET_DELAY - 1), MAX_RESET_DELAY));
+    assert!(
+        !resets(None, RESET_DELAY - 1) && resets(None, RESET_DELAY),
+        "the breaker holds no findings"
+    );
+    assert!(
+        !resets(Some(RESET_DELAY - 1), MAX_RESET_DELAY - 1)
+            && resets(Some(RESET_DELAY - 1), MAX_RESET_DELAY)
+    );
     assert!(resets(Some(RESET_DELAY), RESET_DELAY + 1));
 }
 

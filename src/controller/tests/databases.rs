@@ -1,13 +1,13 @@
 //! Tests of goals that query an external database, here a forge's, which goes down and recovers.
 
 use super::{ALWAYS_MET_GOAL, ControllerFixture, fast_settings, setup};
+use sqlx::postgres::PgConnectOptions;
+use sqlx::{Connection as _, PgConnection};
+use std::path::Path;
 use trued_config::{Config, ConfigLayers};
 use trued_db::scratch::ScratchDatabase;
 use trued_db::{goals, with_pool};
 use trued_model::goal::{GoalState, GoalStatus};
-use sqlx::postgres::PgConnectOptions;
-use sqlx::{Connection as _, PgConnection};
-use std::path::Path;
 
 const FORGE_GOAL: &str = "\
 -- goal: forge-is-empty
@@ -31,7 +31,9 @@ async fn forge(fleet: &ScratchDatabase) -> ScratchDatabase {
 /// Returns the external databases as a component would parse them from its configuration.
 fn configured(url: &str) -> Vec<(String, String)> {
     let variable = ("TRUED_DATABASES__FORGE__URL".to_owned(), url.to_owned());
-    let layers = ConfigLayers::load(Path::new("/nonexistent/trued.toml"), None, std::iter::once(variable)).unwrap();
+    let layers =
+        ConfigLayers::load(Path::new("/nonexistent/trued.toml"), None, std::iter::once(variable))
+            .unwrap();
     Config::from_layers(&layers).unwrap().databases.into_iter().collect()
 }
 
@@ -46,7 +48,8 @@ async fn set_reachable(fixture: &ControllerFixture, forge: &ScratchDatabase, all
         return;
     }
     let options: PgConnectOptions = forge.url().parse().unwrap();
-    let text = format!("ALTER DATABASE {} ALLOW_CONNECTIONS {all}", options.get_database().unwrap());
+    let text =
+        format!("ALTER DATABASE {} ALLOW_CONNECTIONS {all}", options.get_database().unwrap());
     // A session cannot disallow connections to its own database.
     let mut fleet = PgConnection::connect(fixture.db().url()).await.unwrap();
     sqlx::query(sqlx::AssertSqlSafe(text)).execute(&mut fleet).await.unwrap();
@@ -76,22 +79,22 @@ async fn has_finding(fixture: &ControllerFixture) -> bool {
 }
 
 on_each_engine! {
-async fn unreachable_database_affects_only_its_goal(scratch) {
-    let forge = forge(&scratch).await;
-    let mut fixture = setup(scratch, 1).await;
-    fixture.databases = configured(forge.url());
-    fixture.write_goal("nothing-is-wrong", ALWAYS_MET_GOAL);
-    fixture.write_goal("forge-is-empty", FORGE_GOAL);
-    // The database is down at startup, recovers, and goes down again.
-    set_reachable(&fixture, &forge, false).await;
-    let stop = fixture.run(fast_settings()).await;
-    wait_until_only_forge_unknown(&fixture).await;
-    assert!(!has_finding(&fixture).await);
-    set_reachable(&fixture, &forge, true).await;
-    fixture.wait_until("the forge finding", has_finding).await;
-    set_reachable(&fixture, &forge, false).await;
-    wait_until_only_forge_unknown(&fixture).await;
-    assert!(has_finding(&fixture).await, "findings are unchanged while the database is down");
-    stop.cancel();
-}
+    async fn unreachable_database_affects_only_its_goal(scratch) {
+        let forge = forge(&scratch).await;
+        let mut fixture = setup(scratch, 1).await;
+        fixture.databases = configured(forge.url());
+        fixture.write_goal("nothing-is-wrong", ALWAYS_MET_GOAL);
+        fixture.write_goal("forge-is-empty", FORGE_GOAL);
+        // The database is down at startup, recovers, and goes down again.
+        set_reachable(&fixture, &forge, false).await;
+        let stop = fixture.run(fast_settings()).await;
+        wait_until_only_forge_unknown(&fixture).await;
+        assert!(!has_finding(&fixture).await);
+        set_reachable(&fixture, &forge, true).await;
+        fixture.wait_until("the forge finding", has_finding).await;
+        set_reachable(&fixture, &forge, false).await;
+        wait_until_only_forge_unknown(&fixture).await;
+        assert!(has_finding(&fixture).await, "findings are unchanged while the database is down");
+        stop.cancel();
+    }
 }

@@ -1,15 +1,16 @@
 //! Detects new events since the last poll, using only small tables and index lookups.
 
+use std::collections::{BTreeMap, BTreeSet};
 use trued_db::events::{self, EvaluationChange};
 use trued_db::report::tally;
 use trued_db::{Database, Result, circuit_breakers, drains};
-use trued_model::humanize::format_count;
 use trued_model::circuit_breaker::START;
 use trued_model::event::{EventFinding, FleetEvent, FleetEventKind};
-use std::collections::{BTreeMap, BTreeSet};
+use trued_model::humanize::format_count;
 
-/// Maximum evaluations per poll. The constant below limits the findings listed in one event.
+/// Maximum evaluations per poll.
 const MAX_EVALUATIONS: i64 = 200;
+/// Maximum findings listed in one event.
 const MAX_LISTED_FINDINGS: i64 = 20;
 /// Number of earlier evaluations to reread, because they can finish out of ID order.
 const REREAD_WINDOW: i64 = 200;
@@ -19,8 +20,9 @@ const MAX_STUCK: i64 = 1_000;
 /// State as of the last poll.
 #[derive(Debug, Default, Clone)]
 pub struct EventCursor {
-    /// Highest evaluation ID seen. The next field has the recent IDs already reported.
+    /// Highest evaluation ID seen.
     evaluation: i64,
+    /// Recent evaluation IDs that were already reported.
     reported: BTreeSet<i64>,
     stuck: BTreeSet<i64>,
     breakers: BTreeMap<String, bool>,
@@ -31,7 +33,7 @@ pub struct EventCursor {
 impl EventCursor {
     /// Creates a cursor at the current state. Earlier events are not reported.
     pub async fn at_current(db: &Database) -> Result<Self> {
-        let evaluation = tally::last_evaluation(db).await?;
+        let evaluation = tally::last_evaluation_id(db).await?;
         let mut cursor = Self { evaluation, ..Self::default() };
         let before = events::changes(db, evaluation - REREAD_WINDOW, REREAD_WINDOW).await?;
         cursor.reported = before.into_iter().map(|item| item.id).collect();
@@ -43,53 +45,74 @@ impl EventCursor {
     /// the next poll reports them all.
     pub async fn new_events(&mut self, db: &Database) -> Result<Vec<FleetEvent>> {
         let mut cursor = self.clone();
-        let mut new_events = cursor.evaluation_events(db).await?;
-        new_events.extend(cursor.state_changes(db).await?);
-        new_events.sort_by_key(|item| item.at);
+        let mut events = cursor.evaluation_events(db).await?;
+        events.extend(cursor.state_changes(db).await?);
+        events.sort_by_key(|item| item.at);
         *self = cursor;
-        Ok(new_events)
+        Ok(events)
     }
 
     async fn evaluation_events(&mut self, db: &Database) -> Result<Vec<FleetEvent>> {
-        let last = tally::last_evaluation(db).await?;
+        let last = tally::last_evaluation_id(db).await?;
         let mut events = Vec::new();
-        for change in events::changes(db, self.evaluation - REREAD_WINDOW, MAX_EVALUATIONS + REREAD_WINDOW).await? {
+        for change in
+            events::changes(db, self.evaluation - REREAD_WINDOW, MAX_EVALUATIONS + REREAD_WINDOW)
+                .await?
+        {
             if !self.reported.insert(change.id) {
                 continue;
             }
             if change.opened > 0 {
                 let findings = events::opened(db, &change, MAX_LISTED_FINDINGS).await?;
-                events.push(finding_event(&change, FleetEventKind::FindingOpened, change.opened, findings));
+                events.push(finding_event(
+                    &change,
+                    FleetEventKind::FindingOpened,
+                    change.opened,
+                    findings,
+                ));
             }
             if change.closed > 0 {
                 let findings = events::closed(db, &change, MAX_LISTED_FINDINGS).await?;
-                events.push(finding_event(&change, FleetEventKind::FindingClosed, change.closed, findings));
+                events.push(finding_event(
+                    &change,
+                    FleetEventKind::FindingClosed,
+                    change.closed,
+                    findings,
+                ));
             }
             self.evaluation = self.evaluation.max(change.id);
         }
         // Also skip evaluations that changed nothing, unless this poll hit its limit.
-        if i64::try_from(events.len()).is_ok_and(|many| many < MAX_EVALUATIONS) {
+        if i64::try_from(events.len()).is_ok_and(|count| count < MAX_EVALUATIONS) {
             self.evaluation = self.evaluation.max(last);
         }
         self.reported = self.reported.split_off(&(self.evaluation - REREAD_WINDOW));
         Ok(events)
     }
 
+    /// Returns events for newly stuck findings, circuit breaker transitions and finished drains.
     async fn state_changes(&mut self, db: &Database) -> Result<Vec<FleetEvent>> {
         let now = db.now().await?;
         let mut events = Vec::new();
         let stuck = events::stuck(db, MAX_STUCK).await?;
         for (goal, finding) in stuck.iter().filter(|(_, item)| !self.stuck.contains(&item.id)) {
-            let text = format!("{} is stuck and needs an operator: the repair for {goal} is ineffective", display_name(finding));
+            let text = format!(
+                "{} is stuck and needs an operator: the repair for {goal} is ineffective",
+                display_name(finding)
+            );
             let mut item = FleetEvent::new(FleetEventKind::Stuck, now, &text);
-            (item.goal, item.count, item.findings) = (Some(goal.clone()), Some(1), vec![finding.clone()]);
+            (item.goal, item.count, item.findings) =
+                (Some(goal.clone()), Some(1), vec![finding.clone()]);
             events.push(item);
         }
         self.stuck = stuck.iter().map(|(_, item)| item.id).collect();
         let all = circuit_breakers::all(db).await?;
         // The startup breaker trips at every controller start and is not an event.
-        let tripped: BTreeMap<_, _> =
-            all.iter().filter(|item| item.name != START).map(|item| (item.name.clone(), item.tripped)).collect();
+        let tripped: BTreeMap<_, _> = all
+            .iter()
+            .filter(|item| item.name != START)
+            .map(|item| (item.name.clone(), item.tripped))
+            .collect();
         for breaker in all.iter().filter(|item| tripped.get(&item.name) == Some(&true)) {
             if self.breakers.get(&breaker.name) != Some(&true) {
                 events.push(breaker_event(
@@ -103,7 +126,7 @@ impl EventCursor {
         for name in self
             .breakers
             .iter()
-            .filter(|(name, held)| **held && tripped.get(*name) != Some(&true))
+            .filter(|(name, was_tripped)| **was_tripped && tripped.get(*name) != Some(&true))
             .map(|(name, _)| name)
         {
             events.push(breaker_event(name, false, now, &format!("circuit breaker {name} reset")));
@@ -125,18 +148,25 @@ impl EventCursor {
     }
 }
 
-fn finding_event(change: &EvaluationChange, event: FleetEventKind, count: i64, findings: Vec<EventFinding>) -> FleetEvent {
-    let (goal, many) = (&change.goal, format_count(count.unsigned_abs(), "finding"));
-    let first = findings.first().map_or_else(String::new, |item| format!(", including {}", display_name(item)));
+fn finding_event(
+    change: &EvaluationChange,
+    event: FleetEventKind,
+    count: i64,
+    findings: Vec<EventFinding>,
+) -> FleetEvent {
+    let (goal, count_text) = (&change.goal, format_count(count.unsigned_abs(), "finding"));
+    let first = findings
+        .first()
+        .map_or_else(String::new, |item| format!(", including {}", display_name(item)));
     let text = match event {
-        FleetEventKind::FindingOpened => format!("goal {goal}: {many} opened{first}"),
-        _ => format!("goal {goal}: {many} closed{first}"),
+        FleetEventKind::FindingOpened => format!("goal {goal}: {count_text} opened{first}"),
+        _ => format!("goal {goal}: {count_text} closed{first}"),
     };
     let (goal, count) = (Some(goal.clone()), Some(count));
     FleetEvent { goal, count, findings, ..FleetEvent::new(event, change.started_at, &text) }
 }
 
-fn breaker_event(name: &str, tripped: bool, at: trued_model::Millis, text: &str) -> FleetEvent {
+fn breaker_event(name: &str, tripped: bool, at: trued_model::Timestamp, text: &str) -> FleetEvent {
     FleetEvent {
         name: Some(name.to_owned()),
         tripped: Some(tripped),

@@ -1,22 +1,21 @@
 //! Tests of event detection and of delivery to an unreliable receiver.
 
-use super::delivery::WebhookQueue;
 use super::cursor::EventCursor;
 use super::{SIGNATURE_HEADER, signature};
-use trued_config::WebhookConfig;
-use trued_db::findings::{FindingMerge, MergeParams};
-use trued_db::scratch::{SyntheticBacklog, ScratchDatabase};
-use trued_db::{Database, with_pool};
-use trued_model::rng::Rng;
-use trued_model::finding::{Violation, PlanHints, Subject};
-use trued_model::goal::SubjectKind;
-use trued_model::event::{FleetEvent, FleetEventKind};
-use trued_model::id::RepositoryId;
+use super::{WebhookQueue, WebhookSettings};
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
+use trued_db::findings::{FindingMerge, MergeParams};
+use trued_db::scratch::{ScratchDatabase, SyntheticBacklog};
+use trued_db::{Database, with_pool};
+use trued_model::event::{FleetEvent, FleetEventKind};
+use trued_model::finding::{PlanHints, Subject, Violation};
+use trued_model::goal::SubjectKind;
+use trued_model::id::RepositoryId;
+use trued_model::rng::Rng;
 
 /// Received signatures and bodies, and the number of requests still to reject.
 #[derive(Default)]
@@ -25,44 +24,64 @@ struct FakeReceiver {
     rejections: Mutex<u32>,
 }
 
-async fn receive(State(receiver): State<Arc<FakeReceiver>>, headers: HeaderMap, body: String) -> StatusCode {
-    let mut remaining = receiver.rejections.lock().unwrap();
+async fn receive(
+    State(server): State<Arc<FakeReceiver>>,
+    headers: HeaderMap,
+    body: String,
+) -> StatusCode {
+    let mut remaining = server.rejections.lock().unwrap();
     if *remaining > 0 {
         *remaining -= 1;
         return StatusCode::BAD_GATEWAY;
     }
     let signed = headers[SIGNATURE_HEADER].to_str().unwrap().to_owned();
-    receiver.received.lock().unwrap().push((signed, body));
+    server.received.lock().unwrap().push((signed, body));
     StatusCode::NO_CONTENT
 }
 
 /// Starts a receiver and creates a queue for it that subscribes only to circuit breaker events.
-async fn setup(directory: &std::path::Path, rejections: u32) -> (Arc<FakeReceiver>, Arc<WebhookQueue>, CancellationToken) {
-    let receiver = Arc::new(FakeReceiver { rejections: Mutex::new(rejections), ..FakeReceiver::default() });
+async fn setup(
+    directory: &std::path::Path,
+    rejections: u32,
+) -> (Arc<FakeReceiver>, Arc<WebhookQueue>, CancellationToken) {
+    let server =
+        Arc::new(FakeReceiver { rejections: Mutex::new(rejections), ..FakeReceiver::default() });
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/hook", listener.local_addr().unwrap());
     let stop = CancellationToken::new();
-    let app = axum::Router::new().route("/hook", axum::routing::post(receive)).with_state(Arc::clone(&receiver));
+    let app = axum::Router::new()
+        .route("/hook", axum::routing::post(receive))
+        .with_state(Arc::clone(&server));
     let tasks = trued_runtime::shutdown::Shutdown::new();
     let shutdown = stop.clone();
     tasks.spawn_once(async move {
-        axum::serve(listener, app).with_graceful_shutdown(shutdown.cancelled_owned()).await.unwrap();
+        axum::serve(listener, app)
+            .with_graceful_shutdown(shutdown.cancelled_owned())
+            .await
+            .unwrap();
     });
     let secret_file = directory.join("key");
     std::fs::write(&secret_file, "s3cret\n").unwrap();
-    let setting = WebhookConfig { name: "t".into(), url, secret_file, events: vec![FleetEventKind::CircuitBreaker] };
-    let queue = Arc::new(WebhookQueue::new(&setting, "fleet", Arc::new(Rng::new(1))).unwrap().with_fast_retries());
-    (receiver, queue, stop)
+    let setting = WebhookSettings {
+        name: "t".into(),
+        url,
+        secret_file,
+        events: vec![FleetEventKind::CircuitBreaker],
+    };
+    let queue = Arc::new(
+        WebhookQueue::new(&setting, "fleet", Arc::new(Rng::new(1))).unwrap().with_fast_retries(),
+    );
+    (server, queue, stop)
 }
 
 fn breaker_event(number: i64) -> FleetEvent {
-    FleetEvent::new(FleetEventKind::CircuitBreaker, number, &format!("brake {number}"))
+    FleetEvent::new(FleetEventKind::CircuitBreaker, number, &format!("breaker {number}"))
 }
 
-async fn wait_for(receiver: &FakeReceiver, count: usize) -> Vec<(String, String)> {
+async fn wait_for(server: &FakeReceiver, count: usize) -> Vec<(String, String)> {
     let wait = async {
         loop {
-            let received = receiver.received.lock().unwrap().clone();
+            let received = server.received.lock().unwrap().clone();
             if received.len() >= count {
                 return received;
             }
@@ -75,13 +94,13 @@ async fn wait_for(receiver: &FakeReceiver, count: usize) -> Vec<(String, String)
 #[tokio::test]
 async fn delivers_signed_events_in_order_despite_failures() {
     let directory = tempfile::tempdir().unwrap();
-    let (receiver, queue, stop) = setup(directory.path(), 3).await;
+    let (server, queue, stop) = setup(directory.path(), 3).await;
     (1..=5).for_each(|number| queue.enqueue(&breaker_event(number)));
     queue.enqueue(&FleetEvent::new(FleetEventKind::Stuck, 9, "not subscribed"));
     let deliver = async { queue.run(stop.clone()).await };
     let (received, ()) = tokio::join!(
         async {
-            let received = wait_for(&receiver, 5).await;
+            let received = wait_for(&server, 5).await;
             stop.cancel();
             received
         },
@@ -89,7 +108,7 @@ async fn delivers_signed_events_in_order_despite_failures() {
     );
     assert_eq!(received.len(), 5);
     for (number, (signed, body)) in (1..).zip(&received) {
-        assert!(body.contains(&format!("\"text\":\"brake {number}\"")), "{body}");
+        assert!(body.contains(&format!("\"text\":\"breaker {number}\"")), "{body}");
         let seconds = signed.trim_start_matches("t=").split(',').next().unwrap().parse().unwrap();
         assert_eq!(*signed, signature(b"s3cret", seconds, body.as_bytes()));
         assert_ne!(*signed, signature(b"s3cret", seconds, b"{}"));
@@ -99,19 +118,23 @@ async fn delivers_signed_events_in_order_despite_failures() {
 #[tokio::test]
 async fn full_queue_drops_and_counts_events() {
     let directory = tempfile::tempdir().unwrap();
-    let (receiver, queue, stop) = setup(directory.path(), 0).await;
+    let (server, queue, stop) = setup(directory.path(), 0).await;
     (0..1_207).for_each(|number| queue.enqueue(&breaker_event(number)));
     let deliver = async { queue.run(stop.clone()).await };
     let (received, ()) = tokio::join!(
         async {
-            let received = wait_for(&receiver, 1_000).await;
+            let received = wait_for(&server, 1_000).await;
             stop.cancel();
             received
         },
         deliver
     );
     assert_eq!(received.len(), 1_000);
-    assert!(received[0].1.contains("\"missed\":207") && received[1].1.contains("\"missed\":0"), "{}", received[0].1);
+    assert!(
+        received[0].1.contains("\"missed\":207") && received[1].1.contains("\"missed\":0"),
+        "{}",
+        received[0].1
+    );
 }
 
 /// Merges an evaluation that returns the given number of repositories.
@@ -122,7 +145,7 @@ async fn evaluate(db: &Database, count: i64) {
         subject: SubjectKind::Repository,
         repair: None,
         last_replicas: false,
-        began_at: db.now().await.unwrap(),
+        started_at: db.now().await.unwrap(),
         lag_ms: 0,
         backoff_ms: Vec::new(),
         stuck_after: 3,
@@ -175,13 +198,16 @@ async fn failed_poll_loses_no_events() {
     SyntheticBacklog { fileservers: 3, open: 30, due: 30 }.fill(db).await.unwrap();
     let mut cursor = EventCursor::at_current(db).await.unwrap();
     evaluate(db, 2).await;
-    for (text, fails) in
-        [("ALTER TABLE brakes RENAME TO away", true), ("ALTER TABLE away RENAME TO brakes", false)]
-    {
+    for (text, fails) in [
+        ("ALTER TABLE circuit_breakers RENAME TO away", true),
+        ("ALTER TABLE away RENAME TO circuit_breakers", false),
+    ] {
         with_pool!(db, p => sqlx::query(text).execute(p).await.map(drop)).unwrap();
         let events = cursor.new_events(db).await;
         assert_eq!(events.is_err(), fails, "{events:?}");
-        assert!(fails || events.unwrap().iter().any(|item| item.event == FleetEventKind::FindingOpened));
+        assert!(
+            fails || events.unwrap().iter().any(|item| item.event == FleetEventKind::FindingOpened)
+        );
     }
     scratch.close().await;
 }

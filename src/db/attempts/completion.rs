@@ -1,39 +1,46 @@
-//! Completion of attempts. One transaction moves the attempt to history and updates its finding.
+//! Completion of attempts. One transaction moves the attempt to history and updates its finding. An
+//! attempt can still complete after an evaluation has closed its finding.
 //!
-//! An attempt can still complete after an evaluation has closed its finding.
-use super::success::{self, SucceededAttempt};
+//! On PostgreSQL, successful attempts are batched: one statement completes all that finished during
+//! the previous commit. Other outcomes are rarer and take the general path, which needs six
+//! statements and eight round trips per attempt.
+
+use std::collections::BTreeSet;
+
+use sqlx::types::Json;
+use trued_model::attempt::{Attempt, AttemptOutcome, AttemptState};
+use trued_model::finding::{Deferral, FindingState};
+use trued_model::id::{AttemptId, RepositoryId};
+use trued_model::{DurationMs, MAX_LEASE_DURATION, Timestamp};
+
 use super::write_lock;
+use crate::postgres::PostgresBackend;
 use crate::rows::{self, AttemptRow};
 use crate::transaction::{Tx, retrying, within};
 use crate::values::{Ids, Strings};
-use crate::{Database, DatabaseError, SqlContext, Pools, Result, on, on_writer};
-use trued_model::attempt::{Attempt, AttemptState, AttemptOutcome};
-use trued_model::finding::{Deferral, FindingState};
-use trued_model::id::{AttemptId, RepositoryId};
-use trued_model::{MAX_LEASE_DURATION, Millis};
-use sqlx::types::Json;
+use crate::{Database, DatabaseError, Pools, Result, SqlContext, on, on_writer};
 
 /// Delay for a finding whose attempt was preempted or whose repository no longer exists. Long
 /// enough for the cause to pass or for an evaluation to close the finding.
-const PREEMPTION_DELAY_MS: Millis = 60_000;
+const PREEMPTION_DELAY_MS: DurationMs = 60_000;
 
 /// How long an attempt may keep running after its finding closed. An evaluation often sees a
 /// successful repair before the worker reports it, and such an attempt should not be recorded as
 /// cancelled.
-const CLOSED_GRACE_MS: Millis = 30_000;
+const CLOSED_GRACE_MS: DurationMs = 30_000;
 
 /// The update applied to a finding when its attempt ends.
 pub(super) struct FindingTransition {
     state: FindingState,
     deferral: Option<Deferral>,
-    wait: Millis,
+    wait: DurationMs,
     failed: bool,
     repaired: bool,
 }
 
 impl FindingTransition {
     /// Ready immediately or after `wait`. Does not count as a failed attempt.
-    const fn retry(wait: Millis, until: Millis) -> Self {
+    const fn retry(wait: DurationMs, until: Timestamp) -> Self {
         let (state, deferral) = if wait > 0 {
             (FindingState::Waiting, Some(Deferral::CoolingDown { until: Some(until) }))
         } else {
@@ -43,11 +50,18 @@ impl FindingTransition {
     }
 
     /// Deferred for `wait`. Does not count as a failed attempt.
-    pub(super) const fn waiting(deferral: Deferral, wait: Millis) -> Self {
-        Self { state: FindingState::Waiting, deferral: Some(deferral), wait, failed: false, repaired: false }
+    pub(super) const fn waiting(deferral: Deferral, wait: DurationMs) -> Self {
+        Self {
+            state: FindingState::Waiting,
+            deferral: Some(deferral),
+            wait,
+            failed: false,
+            repaired: false,
+        }
     }
 
-    const fn for_outcome(state: AttemptState, backoff: Millis, until: Millis) -> Self {
+    /// Returns the transition for an attempt that ended in `state`. `until` is when `backoff` ends.
+    const fn for_outcome(state: AttemptState, backoff: DurationMs, until: Timestamp) -> Self {
         match state {
             AttemptState::Succeeded => Self {
                 state: FindingState::Waiting,
@@ -82,19 +96,26 @@ pub async fn finish(
     db: &Database,
     id: AttemptId,
     epoch: i64,
-    ending: &AttemptOutcome,
-    backoff: Millis,
+    report: &AttemptOutcome,
+    backoff: DurationMs,
 ) -> Result<bool> {
-    let outcome =
-        AttemptState::Running.transition(ending.event).filter(|state| state.is_final()).ok_or_else(|| {
-            DatabaseError::Rejected(format!("event {} cannot finish a running attempt", ending.event))
-        })?;
+    let outcome = AttemptState::Running
+        .transition(report.event)
+        .filter(|state| state.is_final())
+        .ok_or_else(|| {
+        DatabaseError::Rejected(format!("event {} cannot finish a running attempt", report.event))
+    })?;
     match db.pools() {
         Pools::Postgres(server) if outcome == AttemptState::Succeeded => {
-            let succeeded = SucceededAttempt { id, epoch, message: ending.message.clone(), bytes: ending.bytes };
-            retrying!(success::succeed(server, &succeeded).await)
+            let succeeded = SucceededAttempt {
+                id,
+                epoch,
+                message: report.message.clone(),
+                bytes: report.bytes,
+            };
+            retrying!(record_success(server, &succeeded).await)
         }
-        _ => retrying!(try_finish(db, id, epoch, outcome, ending, backoff).await),
+        _ => retrying!(try_finish(db, id, epoch, outcome, report, backoff).await),
     }
 }
 
@@ -103,8 +124,8 @@ async fn try_finish(
     id: AttemptId,
     epoch: i64,
     outcome: AttemptState,
-    ending: &AttemptOutcome,
-    backoff: Millis,
+    report: &AttemptOutcome,
+    backoff: DurationMs,
 ) -> Result<bool> {
     let mut tx = Tx::begin(db).await?;
     let sql = tx.engine().sql(
@@ -121,12 +142,13 @@ async fn try_finish(
     }
     let now = now(&mut tx).await?;
     let transition = FindingTransition::for_outcome(outcome, backoff, now + backoff);
-    archive(&mut tx, &Ids(found), outcome, &ending.message, ending.bytes, &transition, now).await?;
+    archive(&mut tx, &Ids(found), outcome, &report.message, report.bytes, &transition, now).await?;
     tx.commit().await?;
     Ok(true)
 }
 
-pub(super) async fn now(tx: &mut Tx) -> Result<Millis> {
+/// Returns the current time by the database clock.
+pub(super) async fn now(tx: &mut Tx) -> Result<Timestamp> {
     within!(tx, c => sqlx::query_scalar("/* attempts::now */ SELECT now FROM clock").fetch_one(c).await)
         .sql_context("reading the database clock")
 }
@@ -140,7 +162,7 @@ pub(super) async fn archive(
     message: &str,
     bytes: i64,
     transition: &FindingTransition,
-    now: Millis,
+    now: Timestamp,
 ) -> Result<()> {
     let context = "finishing attempts";
     if ids.0.is_empty() {
@@ -149,43 +171,50 @@ pub(super) async fn archive(
     update_findings(tx, ids, transition, now).await?;
     write_lock::release(tx, ids).await?;
     let sql = tx.engine().sql(
-        "/* attempts::keep, sqlite */ INSERT INTO attempt_history (id, finding_id, goal, subject, repository_id, \
-                repair, step, number, outcome, plan, source_id, destination_id, bytes, epoch, worker, queued_at, \
-                started_at, finished_at, message) \
-         SELECT id, finding_id, goal, subject, repository_id, repair, step, number, $2, plan, source_id, \
-                destination_id, $3, epoch, worker, queued_at, started_at, $4, $5 \
-           FROM attempts WHERE id IN (SELECT value FROM json_each($1))",
-        "/* attempts::keep, postgres */ INSERT INTO attempt_history (id, finding_id, goal, subject, repository_id, \
-                repair, step, number, outcome, plan, source_id, destination_id, bytes, epoch, worker, queued_at, \
-                started_at, finished_at, message) \
-         SELECT id, finding_id, goal, subject, repository_id, repair, step, number, $2, plan, source_id, \
-                destination_id, $3, epoch, worker, queued_at, started_at, $4, $5 \
-           FROM attempts WHERE id = ANY($1)",
+        "/* attempts::keep, sqlite */ INSERT INTO attempt_history (id, finding_id, goal, subject, \
+         repository_id, repair, step, number, outcome, plan, source_id, destination_id, bytes, \
+         epoch, worker, queued_at, started_at, finished_at, message) \
+         SELECT id, finding_id, goal, subject, repository_id, repair, step, number, $2, plan, \
+         source_id, destination_id, $3, epoch, worker, queued_at, started_at, $4, $5 \
+         FROM attempts WHERE id IN (SELECT value FROM json_each($1))",
+        "/* attempts::keep, postgres */ INSERT INTO attempt_history (id, finding_id, goal, \
+         subject, repository_id, repair, step, number, outcome, plan, source_id, destination_id, \
+         bytes, epoch, worker, queued_at, started_at, finished_at, message) \
+         SELECT id, finding_id, goal, subject, repository_id, repair, step, number, $2, plan, \
+         source_id, destination_id, $3, epoch, worker, queued_at, started_at, $4, $5 \
+         FROM attempts WHERE id = ANY($1)",
     );
     within!(&mut *tx, c => sqlx::query(sql)
         .bind(ids).bind(outcome.as_str()).bind(bytes).bind(now).bind(message)
         .execute(c).await.map(drop))
     .sql_context(context)?;
     let sql = tx.engine().sql(
-        "/* attempts::archive, sqlite */ DELETE FROM attempts WHERE id IN (SELECT value FROM json_each($1))",
+        "/* attempts::archive, sqlite */ DELETE FROM attempts WHERE id IN (SELECT value \
+         FROM json_each($1))",
         "/* attempts::archive, postgres */ DELETE FROM attempts WHERE id = ANY($1)",
     );
     within!(tx, c => sqlx::query(sql).bind(ids).execute(c).await.map(drop)).sql_context(context)
 }
 
-async fn update_findings(tx: &mut Tx, attempts: &Ids, transition: &FindingTransition, now: Millis) -> Result<()> {
+async fn update_findings(
+    tx: &mut Tx,
+    attempts: &Ids,
+    transition: &FindingTransition,
+    now: Timestamp,
+) -> Result<()> {
     // If the goal has since become report-only, the finding has no repair and must not become
     // ready.
     let sql = tx.engine().sql(
-        "/* attempts::update_findings, sqlite */ UPDATE findings SET \
-           state = CASE WHEN repair IS NULL THEN 'waiting' ELSE $2 END, deferral = $3, next_at = $4, \
-           tries = tries + $5, repaired_at = CASE WHEN $6 THEN $7 ELSE repaired_at END \
-          WHERE state = 'running' AND id IN (SELECT finding_id FROM attempts \
-                  WHERE id IN (SELECT value FROM json_each($1)))",
-        "/* attempts::update_findings, postgres */ UPDATE findings SET \
-           state = CASE WHEN repair IS NULL THEN 'waiting' ELSE $2 END, deferral = $3, next_at = $4, \
-           tries = tries + $5, repaired_at = CASE WHEN $6 THEN $7 ELSE repaired_at END \
-          WHERE state = 'running' AND id = ANY (ARRAY(SELECT finding_id FROM attempts WHERE id = ANY($1)))",
+        "/* attempts::update_findings, sqlite */ UPDATE findings \
+         SET state = CASE WHEN repair IS NULL THEN 'waiting' ELSE $2 END, deferral = $3, next_at \
+         = $4, tries = tries + $5, repaired_at = CASE WHEN $6 THEN $7 ELSE repaired_at END \
+         WHERE state = 'running' AND id IN (SELECT finding_id FROM attempts \
+         WHERE id IN (SELECT value FROM json_each($1)))",
+        "/* attempts::update_findings, postgres */ UPDATE findings \
+         SET state = CASE WHEN repair IS NULL THEN 'waiting' ELSE $2 END, deferral = $3, next_at \
+         = $4, tries = tries + $5, repaired_at = CASE WHEN $6 THEN $7 ELSE repaired_at END \
+         WHERE state = 'running' AND id = ANY (ARRAY(SELECT finding_id FROM attempts \
+         WHERE id = ANY($1)))",
     );
     within!(tx, c => sqlx::query(sql)
         .bind(attempts).bind(transition.state.as_str()).bind(transition.deferral.as_ref().map(Json))
@@ -201,7 +230,8 @@ pub(super) async fn finish_vanished(tx: &mut Tx, ids: &Ids) -> Result<()> {
     }
     let now = now(tx).await?;
     let transition = FindingTransition::retry(PREEMPTION_DELAY_MS, now + PREEMPTION_DELAY_MS);
-    archive(tx, ids, AttemptState::Stale, "the repository no longer exists", 0, &transition, now).await
+    archive(tx, ids, AttemptState::Stale, "the repository no longer exists", 0, &transition, now)
+        .await
 }
 
 /// Returns whether [`reap_lost`] and [`cancel_obsolete`], respectively, have work: a lease has
@@ -212,14 +242,15 @@ pub(super) async fn finish_vanished(tx: &mut Tx, ids: &Ids) -> Result<()> {
 /// Fails on a database error.
 pub async fn has_lost_or_obsolete(db: &Database) -> Result<(bool, bool)> {
     on!(db, p => sqlx::query_as(
-        "/* attempts::has_lost_or_obsolete */ SELECT \
-           EXISTS (SELECT 1 FROM attempts WHERE state = 'running' AND lease_until < (SELECT now FROM clock)) \
-           OR EXISTS (SELECT 1 FROM attempts WHERE state = 'running' AND lease_until > (SELECT now FROM clock) + $2), \
-           EXISTS (SELECT 1 FROM attempts a WHERE (SELECT f.id FROM findings f WHERE f.id = a.finding_id) IS NULL \
-                      AND (a.state = 'queued' OR NOT EXISTS (SELECT 1 FROM finding_history h \
-                            WHERE h.id = a.finding_id AND h.closed_at > (SELECT now FROM clock) - $1))) \
-           OR EXISTS (SELECT 1 FROM attempts a JOIN fileservers d ON d.id IN (a.source_id, a.destination_id) \
-                       WHERE d.health = 'offline' AND a.step <> 'exec')",
+        "/* attempts::has_lost_or_obsolete */ SELECT EXISTS (SELECT 1 FROM attempts \
+         WHERE state = 'running' AND lease_until < (SELECT now FROM clock)) OR EXISTS (SELECT 1 \
+         FROM attempts WHERE state = 'running' AND lease_until > (SELECT now \
+         FROM clock) + $2), EXISTS (SELECT 1 FROM attempts a WHERE (SELECT f.id FROM findings f \
+         WHERE f.id = a.finding_id) IS NULL AND (a.state = 'queued' OR NOT EXISTS (SELECT 1 \
+         FROM finding_history h WHERE h.id = a.finding_id AND h.closed_at > (SELECT now \
+         FROM clock) - $1))) OR EXISTS (SELECT 1 FROM attempts a \
+         JOIN fileservers d ON d.id IN (a.source_id, a.destination_id) WHERE d.health = 'offline' \
+         AND a.step <> 'exec')",
     )
     .bind(CLOSED_GRACE_MS).bind(MAX_LEASE_DURATION).fetch_one(p).await)
     .sql_context("checking for lost or obsolete attempts")
@@ -244,14 +275,15 @@ pub async fn reap_lost(db: &Database, limit: i64) -> Result<Vec<Attempt>> {
 async fn try_reap_lost(db: &Database, limit: i64) -> Result<Vec<Attempt>> {
     let mut tx = Tx::begin(db).await?;
     let sql = tx.engine().sql(
-        "/* attempts::lost, sqlite */ SELECT id, finding_id, goal, subject, repair, number, state, lane, priority, \
-                plan, epoch, worker, lease_until, queued_at, started_at, progress FROM attempts \
-          WHERE state = 'running' AND lease_until < (SELECT now FROM clock) \
-            AND step IN (SELECT value FROM json_each($2)) ORDER BY lease_until LIMIT $1",
-        "/* attempts::lost, postgres */ SELECT id, finding_id, goal, subject, repair, number, state, lane, priority, \
-                plan, epoch, worker, lease_until, queued_at, started_at, progress FROM attempts \
-          WHERE state = 'running' AND lease_until < (SELECT now FROM clock) AND step = ANY($2) \
-          ORDER BY lease_until LIMIT $1 FOR UPDATE SKIP LOCKED",
+        "/* attempts::lost, sqlite */ SELECT id, finding_id, goal, subject, repair, number, \
+         state, priority_class, priority, plan, epoch, worker, lease_until, queued_at, \
+         started_at, progress FROM attempts WHERE state = 'running' AND lease_until < (SELECT now \
+         FROM clock) AND step IN (SELECT value FROM json_each($2)) ORDER BY lease_until LIMIT $1",
+        "/* attempts::lost, postgres */ \
+         SELECT id, finding_id, goal, subject, repair, number, state, priority_class, priority, \
+         plan, epoch, worker, lease_until, queued_at, started_at, progress FROM attempts \
+         WHERE state = 'running' AND lease_until < (SELECT now FROM clock) AND step = ANY($2) \
+         ORDER BY lease_until LIMIT $1 FOR UPDATE SKIP LOCKED",
     );
     let rows: Vec<AttemptRow> = within!(&mut tx, c => sqlx::query_as(sql)
         .bind(limit).bind(super::known_steps()).fetch_all(c).await)
@@ -262,8 +294,16 @@ async fn try_reap_lost(db: &Database, limit: i64) -> Result<Vec<Attempt>> {
     let lost: Vec<Attempt> = rows::convert_all(rows)?;
     let now = now(&mut tx).await?;
     let ids = Ids(lost.iter().map(|attempt| attempt.id.0).collect());
-    archive(&mut tx, &ids, AttemptState::Lost, "the worker's lease expired", 0, &FindingTransition::retry(0, now), now)
-        .await?;
+    archive(
+        &mut tx,
+        &ids,
+        AttemptState::Lost,
+        "the worker's lease expired",
+        0,
+        &FindingTransition::retry(0, now),
+        now,
+    )
+    .await?;
     tx.commit().await?;
     Ok(lost)
 }
@@ -279,12 +319,17 @@ async fn try_reap_lost(db: &Database, limit: i64) -> Result<Vec<Attempt>> {
 /// Fails on a database error.
 pub async fn cancel_obsolete(db: &Database, limit: i64) -> Result<u64> {
     let mut cancelled = 0;
-    for reason in [ObsoleteReason::FindingClosed, ObsoleteReason::DestinationOffline, ObsoleteReason::SourceOffline] {
-        cancelled += retrying!(cancel(db, limit, reason).await)?;
+    for reason in [
+        ObsoleteReason::FindingClosed,
+        ObsoleteReason::DestinationOffline,
+        ObsoleteReason::SourceOffline,
+    ] {
+        cancelled += retrying!(cancel_for_reason(db, limit, reason).await)?;
     }
     Ok(cancelled)
 }
 
+/// Why a live attempt is no longer useful.
 #[derive(Clone, Copy)]
 enum ObsoleteReason {
     FindingClosed,
@@ -299,30 +344,31 @@ impl ObsoleteReason {
         match self {
             Self::FindingClosed => engine.sql(
                 "/* attempts::of_closed, sqlite */ SELECT a.id FROM attempts a \
-                  WHERE NOT EXISTS (SELECT 1 FROM findings f WHERE f.id = a.finding_id) \
-                    AND (a.state = 'queued' OR NOT EXISTS (SELECT 1 FROM finding_history h \
-                          WHERE h.id = a.finding_id AND h.closed_at > (SELECT now FROM clock) - $2)) \
-                  ORDER BY a.id LIMIT $1",
+                 WHERE NOT EXISTS (SELECT 1 FROM findings f WHERE f.id = a.finding_id) \
+                 AND (a.state = 'queued' OR NOT EXISTS (SELECT 1 FROM finding_history h \
+                 WHERE h.id = a.finding_id AND h.closed_at > (SELECT now FROM clock) - $2)) \
+                 ORDER BY a.id LIMIT $1",
                 // A subquery per attempt is cheap because attempts are few. An anti-join would scan
                 // all findings.
                 "/* attempts::of_closed, postgres */ SELECT a.id FROM attempts a \
-                  WHERE (SELECT f.id FROM findings f WHERE f.id = a.finding_id) IS NULL \
-                    AND (a.state = 'queued' OR NOT EXISTS (SELECT 1 FROM finding_history h \
-                          WHERE h.id = a.finding_id AND h.closed_at > (SELECT now FROM clock) - $2)) \
-                  ORDER BY a.id LIMIT $1 FOR UPDATE OF a SKIP LOCKED",
+                 WHERE (SELECT f.id FROM findings f WHERE f.id = a.finding_id) IS NULL \
+                 AND (a.state = 'queued' OR NOT EXISTS (SELECT 1 FROM finding_history h \
+                 WHERE h.id = a.finding_id AND h.closed_at > (SELECT now FROM clock) - $2)) \
+                 ORDER BY a.id LIMIT $1 FOR UPDATE OF a SKIP LOCKED",
             ),
             Self::DestinationOffline => engine.sql(
-                "/* attempts::of_away, sqlite */ SELECT a.id FROM attempts a \
+                "/* attempts::destination_offline, sqlite */ SELECT a.id FROM attempts a \
                    JOIN fileservers d ON d.id = a.destination_id \
                   WHERE d.health = 'offline' AND a.step <> 'exec' ORDER BY a.id LIMIT $1",
-                "/* attempts::of_away, postgres */ SELECT a.id FROM attempts a \
-                   JOIN fileservers d ON d.id = a.destination_id \
-                  WHERE d.health = 'offline' AND a.step <> 'exec' ORDER BY a.id LIMIT $1 FOR UPDATE OF a SKIP LOCKED",
+                "/* attempts::destination_offline, postgres */ SELECT a.id FROM attempts a \
+                 JOIN fileservers d ON d.id = a.destination_id WHERE d.health = 'offline' \
+                 AND a.step <> 'exec' ORDER BY a.id LIMIT $1 FOR UPDATE OF a SKIP LOCKED",
             ),
             Self::SourceOffline => engine.sql(
-                "/* attempts::from_away, sqlite */ SELECT a.id FROM attempts a \
-                   JOIN fileservers s ON s.id = a.source_id WHERE s.health = 'offline' ORDER BY a.id LIMIT $1",
-                "/* attempts::from_away, postgres */ SELECT a.id FROM attempts a \
+                "/* attempts::source_offline, sqlite */ SELECT a.id FROM attempts a \
+                 JOIN fileservers s ON s.id = a.source_id WHERE s.health = 'offline' \
+                 ORDER BY a.id LIMIT $1",
+                "/* attempts::source_offline, postgres */ SELECT a.id FROM attempts a \
                    JOIN fileservers s ON s.id = a.source_id WHERE s.health = 'offline' \
                   ORDER BY a.id LIMIT $1 FOR UPDATE OF a SKIP LOCKED",
             ),
@@ -338,7 +384,7 @@ impl ObsoleteReason {
     }
 }
 
-async fn cancel(db: &Database, limit: i64, reason: ObsoleteReason) -> Result<u64> {
+async fn cancel_for_reason(db: &Database, limit: i64, reason: ObsoleteReason) -> Result<u64> {
     let context = "cancelling obsolete attempts";
     let mut tx = Tx::begin(db).await?;
     let sql = reason.sql(tx.engine());
@@ -355,7 +401,16 @@ async fn cancel(db: &Database, limit: i64, reason: ObsoleteReason) -> Result<u64
         return Ok(0);
     }
     let now = now(&mut tx).await?;
-    archive(&mut tx, &ids, AttemptState::Cancelled, reason.message(), 0, &FindingTransition::retry(0, now), now).await?;
+    archive(
+        &mut tx,
+        &ids,
+        AttemptState::Cancelled,
+        reason.message(),
+        0,
+        &FindingTransition::retry(0, now),
+        now,
+    )
+    .await?;
     tx.commit().await?;
     Ok(ids.0.len() as u64)
 }
@@ -373,9 +428,9 @@ pub async fn preempt(db: &Database, id: RepositoryId, preemptible: &[&str]) -> R
 async fn try_preempt(db: &Database, id: RepositoryId, preemptible: &Strings) -> Result<bool> {
     let mut tx = Tx::begin(db).await?;
     let sql = tx.engine().sql(
-        "/* attempts::yielding, sqlite */ SELECT id FROM attempts \
+        "/* attempts::preempted, sqlite */ SELECT id FROM attempts \
           WHERE repository_id = $1 AND repair IN (SELECT value FROM json_each($2))",
-        "/* attempts::yielding, postgres */ SELECT id FROM attempts \
+        "/* attempts::preempted, postgres */ SELECT id FROM attempts \
           WHERE repository_id = $1 AND repair = ANY($2) FOR UPDATE",
     );
     let found: Vec<i64> =
@@ -386,8 +441,96 @@ async fn try_preempt(db: &Database, id: RepositoryId, preemptible: &Strings) -> 
     }
     let now = now(&mut tx).await?;
     let transition = FindingTransition::retry(PREEMPTION_DELAY_MS, now + PREEMPTION_DELAY_MS);
-    archive(&mut tx, &Ids(found), AttemptState::Cancelled, "preempted by a more urgent repair", 0, &transition, now)
-        .await?;
+    archive(
+        &mut tx,
+        &Ids(found),
+        AttemptState::Cancelled,
+        "preempted by a more urgent repair",
+        0,
+        &transition,
+        now,
+    )
+    .await?;
     tx.commit().await?;
     Ok(true)
+}
+
+/// A successful attempt that has yet to be recorded.
+#[derive(Debug, Clone)]
+pub(crate) struct SucceededAttempt {
+    pub(super) id: AttemptId,
+    pub(super) epoch: i64,
+    pub(super) message: String,
+    pub(super) bytes: i64,
+}
+
+/// Records an attempt as succeeded; its finding then waits for the next evaluation. Returns `false`
+/// if the attempt is not running under this epoch.
+pub(super) async fn record_success(
+    server: &PostgresBackend,
+    attempt: &SucceededAttempt,
+) -> Result<bool> {
+    let write_batch = |batch: Vec<SucceededAttempt>| async move {
+        // An attempt that was requeued and claimed again may appear under both epochs. Fall back to
+        // individual writes.
+        if batch.iter().map(|attempt| attempt.id).collect::<BTreeSet<_>>().len() < batch.len() {
+            return None;
+        }
+        let recorded = record_batch(server, &batch).await.ok()?;
+        Some(batch.iter().map(|attempt| recorded.contains(&(attempt.id, attempt.epoch))).collect())
+    };
+    match server.success_batcher().write(attempt.clone(), write_batch).await {
+        Some(true) => Ok(true),
+        // The batch may have failed because of another entry, or may have committed without
+        // reporting a result.
+        None => Ok(record_batch(server, std::slice::from_ref(attempt))
+            .await?
+            .contains(&(attempt.id, attempt.epoch))),
+        Some(false) => Ok(false),
+    }
+}
+
+/// Completes the attempts that are still running under their epochs and returns them. Attempt IDs
+/// must be unique.
+async fn record_batch(
+    server: &PostgresBackend,
+    batch: &[SucceededAttempt],
+) -> Result<BTreeSet<(AttemptId, i64)>> {
+    let ids = Ids(batch.iter().map(|attempt| attempt.id.0).collect());
+    let epochs = Ids(batch.iter().map(|attempt| attempt.epoch).collect());
+    let bytes = Ids(batch.iter().map(|attempt| attempt.bytes).collect());
+    let messages = Strings(batch.iter().map(|attempt| attempt.message.clone()).collect());
+    let handle = server.pool_handle();
+    // Forces lookups by ID regardless of planner estimates. Reads only the repositories whose
+    // attempts requested a write lock.
+    let recorded = handle.run(async {
+        sqlx::query_as(
+            "/* attempts::succeed, postgres */ WITH at AS MATERIALIZED (SELECT now \
+             FROM clock), ended AS (DELETE FROM attempts a WHERE a.id = ANY($1) \
+             AND a.state || '' = 'running' AND a.epoch = ($2::BIGINT[])[array_position($1, a.id)] \
+             RETURNING *, array_position($1, a.id) AS place), moved AS (UPDATE findings f \
+             SET state = $5, deferral = $6, next_at = at.now, repaired_at = at.now FROM at \
+             WHERE f.id = ANY (ARRAY(SELECT finding_id FROM ended)) \
+             AND f.state = 'running'), unlocked AS (UPDATE repositories p \
+             SET write_lock_until = NULL, write_lock_reason = NULL, write_lock_attempt = NULL \
+             WHERE p.id = ANY (ARRAY(SELECT repository_id FROM ended \
+             WHERE plan->>'write_lock' = 'true')) AND p.write_lock_attempt = ANY (ARRAY(SELECT id \
+             FROM ended))) INSERT INTO attempt_history (id, finding_id, goal, subject, \
+             repository_id, repair, step, number, outcome, plan, source_id, destination_id, \
+             bytes, epoch, worker, queued_at, started_at, finished_at, message) \
+             SELECT e.id, e.finding_id, e.goal, e.subject, e.repository_id, e.repair, e.step, \
+             e.number, 'succeeded', e.plan, e.source_id, e.destination_id, \
+             ($3::BIGINT[])[e.place], e.epoch, e.worker, e.queued_at, e.started_at, at.now, \
+             ($4::TEXT[])[e.place] FROM at, ended e RETURNING id, epoch",
+        )
+        .bind(&ids)
+        .bind(&epochs)
+        .bind(&bytes)
+        .bind(&messages)
+        .bind(FindingState::Waiting.as_str())
+        .bind(Json(Deferral::CoolingDown { until: None }))
+        .fetch_all(handle.pool())
+        .await
+    });
+    Ok(recorded.await.sql_context("finishing attempts")?.into_iter().collect())
 }

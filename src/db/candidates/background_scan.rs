@@ -6,10 +6,10 @@
 //! finding.
 use crate::transaction::{Tx, retrying, within};
 use crate::values::Ids;
-use crate::{Database, SqlContext, Engine, Result, on, on_writer, rows};
-use trued_model::Millis;
+use crate::{Database, Engine, Result, SqlContext, on, on_writer, rows};
 use trued_model::finding::Subject;
 use trued_model::id::EvaluationId;
+use trued_model::{DurationMs, Timestamp};
 
 /// Upper bound of the last batch in a pass. It is open-ended so that it includes new IDs.
 const UNBOUNDED: i64 = i64::MAX;
@@ -34,7 +34,7 @@ pub struct ScanBatch {
 /// # Errors
 /// Fails on a database error.
 pub async fn current_batch(db: &Database) -> Result<ScanBatch> {
-    let (after, until, ..) = position(db).await?;
+    let (after, until, ..) = read_position(db).await?;
     Ok(ScanBatch { after, until, corrected: 0 })
 }
 
@@ -42,8 +42,8 @@ pub async fn current_batch(db: &Database) -> Result<ScanBatch> {
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn drift(db: &Database) -> Result<i64> {
-    on!(db, p => sqlx::query_scalar("/* candidates::drift */ SELECT value FROM counters WHERE name = 'audit_drift'")
+pub async fn total_drift(db: &Database) -> Result<i64> {
+    on!(db, p => sqlx::query_scalar("/* candidates::drift */ SELECT value FROM counters WHERE name = 'scan_drift'")
         .fetch_one(p).await)
     .sql_context("reading the background scan's drift count")
 }
@@ -54,17 +54,17 @@ pub async fn drift(db: &Database) -> Result<i64> {
 ///
 /// # Errors
 /// Fails on a database error. The current batch then stays in place.
-pub async fn advance(db: &Database, size: i64, period: Millis) -> Result<Option<ScanBatch>> {
-    let (_, until, at, now) = position(db).await?;
+pub async fn advance(db: &Database, size: i64, period: DurationMs) -> Result<Option<ScanBatch>> {
+    let (_, until, at, now) = read_position(db).await?;
     // A start time in the future predates a backward clock step.
     if (0..period).contains(&(now - at)) {
         return Ok(None);
     }
     let after = if until == UNBOUNDED { 0 } else { until };
-    let until = upper_bound(db, after, size.max(1)).await?;
+    let until = find_batch_end(db, after, size.max(1)).await?;
     let mut corrected = 0;
     for _ in 0..MAX_CORRECTION_BATCHES {
-        let incorrect = miscounted(db, after, until).await?;
+        let incorrect = find_miscounted(db, after, until).await?;
         if incorrect.0.is_empty() {
             break;
         }
@@ -76,21 +76,22 @@ pub async fn advance(db: &Database, size: i64, period: Millis) -> Result<Option<
 }
 
 /// Returns the batch's bounds, its start time and the database time.
-async fn position(db: &Database) -> Result<(i64, i64, Millis, Millis)> {
+async fn read_position(db: &Database) -> Result<(i64, i64, Timestamp, Timestamp)> {
     on!(db, p => sqlx::query_as(
         "/* candidates::position */ SELECT \
-           (SELECT value FROM counters WHERE name = 'audit_after'), \
-           (SELECT value FROM counters WHERE name = 'audit_until'), \
-           (SELECT value FROM counters WHERE name = 'audit_at'), \
+           (SELECT value FROM counters WHERE name = 'scan_after'), \
+           (SELECT value FROM counters WHERE name = 'scan_until'), \
+           (SELECT value FROM counters WHERE name = 'scan_at'), \
            (SELECT now FROM clock)",
     )
     .fetch_one(p).await)
     .sql_context("reading the background scan position")
 }
 
-async fn upper_bound(db: &Database, after: i64, size: i64) -> Result<i64> {
+async fn find_batch_end(db: &Database, after: i64, size: i64) -> Result<i64> {
     let last: Option<i64> = on!(db, p => sqlx::query_scalar(
-        "/* candidates::upper_bound */ SELECT id FROM repositories WHERE id > $1 ORDER BY id LIMIT 1 OFFSET $2",
+        "/* candidates::upper_bound */ SELECT id FROM repositories WHERE id > $1 \
+         ORDER BY id LIMIT 1 OFFSET $2",
     )
     .bind(after).bind(size - 1).fetch_optional(p).await)
     .sql_context("choosing the next background scan batch")?;
@@ -99,15 +100,14 @@ async fn upper_bound(db: &Database, after: i64, size: i64) -> Result<i64> {
 
 /// Returns repositories in the range whose cached counts differ from their replicas. Takes no
 /// locks, so the result may be outdated.
-async fn miscounted(db: &Database, after: i64, until: i64) -> Result<Ids> {
+async fn find_miscounted(db: &Database, after: i64, until: i64) -> Result<Ids> {
     on!(db, p => sqlx::query_scalar(
-        "/* candidates::miscounted */ SELECT p.id FROM repositories p \
-           LEFT JOIN replicas r ON r.repository_id = p.id AND r.repository_id > $1 AND r.repository_id <= $2 \
-           LEFT JOIN fileservers f ON f.id = r.fileserver_id \
-          WHERE p.id > $1 AND p.id <= $2 \
-          GROUP BY p.id, p.replica_count, p.rack_count \
-         HAVING count(r.fileserver_id) <> p.replica_count OR count(DISTINCT f.rack_id) <> p.rack_count \
-          ORDER BY p.id LIMIT $3",
+        "/* candidates::miscounted */ SELECT p.id FROM repositories p LEFT \
+         JOIN replicas r ON r.repository_id = p.id AND r.repository_id > $1 \
+         AND r.repository_id <= $2 LEFT JOIN fileservers f ON f.id = r.fileserver_id \
+         WHERE p.id > $1 AND p.id <= $2 \
+         GROUP BY p.id, p.replica_count, p.rack_count HAVING count(r.fileserver_id) <> \
+         p.replica_count OR count(DISTINCT f.rack_id) <> p.rack_count ORDER BY p.id LIMIT $3",
     )
     .bind(after).bind(until).bind(CORRECTION_BATCH_SIZE).fetch_all(p).await)
     .sql_context("checking cached replica counts")
@@ -121,22 +121,27 @@ async fn correct_counts(db: &Database, incorrect: &Ids) -> Result<i64> {
     let mut tx = Tx::begin(db).await?;
     if tx.engine() == Engine::Postgres {
         within!(&mut tx, c => sqlx::query(
-            "/* candidates::lock, postgres */ SELECT id FROM repositories WHERE id = ANY($1) ORDER BY id FOR UPDATE",
+            "/* candidates::lock, postgres */ SELECT id FROM repositories WHERE id = ANY($1) \
+             ORDER BY id FOR UPDATE",
         )
         .bind(incorrect).execute(c).await.map(drop))
         .sql_context(context)?;
     }
     let sql = tx.engine().sql(
-        "/* candidates::correct_counts, sqlite */ UPDATE repositories SET replica_count = c.replicas, rack_count = c.racks \
-           FROM (SELECT j.value AS id, count(r.fileserver_id) AS replicas, count(DISTINCT f.rack_id) AS racks \
-                   FROM json_each($1) j LEFT JOIN replicas r ON r.repository_id = j.value \
-                   LEFT JOIN fileservers f ON f.id = r.fileserver_id GROUP BY j.value) c \
-          WHERE repositories.id = c.id AND (replica_count <> c.replicas OR rack_count <> c.racks)",
-        "/* candidates::correct_counts, postgres */ UPDATE repositories SET replica_count = c.replicas, rack_count = c.racks \
-           FROM (SELECT p.id, count(r.fileserver_id) AS replicas, count(DISTINCT f.rack_id) AS racks \
-                   FROM unnest(CAST($1 AS BIGINT[])) AS p (id) LEFT JOIN replicas r ON r.repository_id = p.id \
-                   LEFT JOIN fileservers f ON f.id = r.fileserver_id GROUP BY p.id) c \
-          WHERE repositories.id = c.id AND (replica_count <> c.replicas OR rack_count <> c.racks)",
+        "/* candidates::correct_counts, sqlite */ UPDATE repositories \
+         SET replica_count = c.replicas, rack_count = c.racks \
+         FROM (SELECT j.value AS id, count(r.fileserver_id) AS replicas, count(DISTINCT \
+         f.rack_id) AS racks FROM json_each($1) j LEFT \
+         JOIN replicas r ON r.repository_id = j.value LEFT \
+         JOIN fileservers f ON f.id = r.fileserver_id GROUP BY j.value) c \
+         WHERE repositories.id = c.id AND (replica_count <> c.replicas OR rack_count <> c.racks)",
+        "/* candidates::correct_counts, postgres */ UPDATE repositories \
+         SET replica_count = c.replicas, rack_count = c.racks \
+         FROM (SELECT p.id, count(r.fileserver_id) AS replicas, count(DISTINCT f.rack_id) AS \
+         racks FROM unnest(CAST($1 AS BIGINT[])) AS p (id) LEFT \
+         JOIN replicas r ON r.repository_id = p.id LEFT \
+         JOIN fileservers f ON f.id = r.fileserver_id GROUP BY p.id) c \
+         WHERE repositories.id = c.id AND (replica_count <> c.replicas OR rack_count <> c.racks)",
     );
     let corrected = within!(&mut tx, c => sqlx::query(sql).bind(incorrect)
         .execute(c).await.map(|result| result.rows_affected()))
@@ -147,9 +152,10 @@ async fn correct_counts(db: &Database, incorrect: &Ids) -> Result<i64> {
 
 async fn store_batch(db: &Database, batch: ScanBatch) -> Result<()> {
     on_writer!(db, p => sqlx::query(
-        "/* candidates::keep_slice */ UPDATE counters SET value = CASE name WHEN 'audit_after' THEN $1 \
-            WHEN 'audit_until' THEN $2 WHEN 'audit_at' THEN (SELECT now FROM clock) ELSE value + $3 END \
-          WHERE name IN ('audit_after', 'audit_until', 'audit_at') OR (name = 'audit_drift' AND $3 > 0)",
+        "/* candidates::record_batch */ UPDATE counters \
+         SET value = CASE name WHEN 'scan_after' THEN $1 WHEN 'scan_until' THEN $2 WHEN 'scan_at' \
+         THEN (SELECT now FROM clock) ELSE value + $3 END \
+         WHERE name IN ('scan_after', 'scan_until', 'scan_at') OR (name = 'scan_drift' AND $3 > 0)",
     )
     .bind(batch.after).bind(batch.until).bind(batch.corrected)
     .execute(p).await.map(drop))
@@ -162,7 +168,7 @@ async fn store_batch(db: &Database, batch: ScanBatch) -> Result<()> {
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn missed(
+pub async fn missed_subjects(
     db: &Database,
     goal: &str,
     evaluation: EvaluationId,
@@ -173,48 +179,50 @@ pub async fn missed(
     // EXCEPT reads each side once. With stale statistics, an anti-join would evaluate the view once
     // per finding.
     let subjects: Vec<String> = on!(db, p => sqlx::query_scalar(
-        "/* candidates::missed */ WITH missed AS MATERIALIZED ( \
-           SELECT repository_id FROM findings \
-            WHERE goal = $1 AND opened_evaluation = $2 AND repository_id > $3 AND repository_id <= $4 \
-           EXCEPT SELECT repository_id FROM suspects \
-            WHERE repository_id > $3 AND repository_id <= $4 AND NOT (slight AND $6) \
-           ORDER BY repository_id LIMIT $5) \
-         SELECT n.subject FROM missed m CROSS JOIN findings n \
-          WHERE n.repository_id = m.repository_id AND n.goal = $1 AND n.opened_evaluation = $2 \
-          ORDER BY n.id LIMIT $5",
+        "/* candidates::missed */ WITH missed AS MATERIALIZED ( SELECT repository_id \
+         FROM findings WHERE goal = $1 AND opened_evaluation = $2 AND repository_id > $3 \
+         AND repository_id <= $4 EXCEPT SELECT repository_id FROM live_candidates \
+         WHERE repository_id > $3 AND repository_id <= $4 AND NOT (single_fault AND $6) \
+         ORDER BY repository_id LIMIT $5) SELECT n.subject FROM missed m CROSS JOIN findings n \
+         WHERE n.repository_id = m.repository_id AND n.goal = $1 AND n.opened_evaluation = $2 \
+         ORDER BY n.id LIMIT $5",
     )
     .bind(goal).bind(evaluation).bind(batch.after).bind(batch.until).bind(limit).bind(skips_single_fault)
     .fetch_all(p).await)
     .sql_context("checking for violations that only the background scan found")?;
-    subjects.iter().map(|sql| rows::parse_subject(sql)).collect()
+    subjects.iter().map(|subject| rows::parse_subject(subject)).collect()
 }
 
 /// Counts these repositories as drift and keeps them as candidates while they have open findings.
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn record(db: &Database, repositories: &[i64]) -> Result<()> {
-    retrying!(try_record(db, repositories).await)
+pub async fn record_drift(db: &Database, repositories: &[i64]) -> Result<()> {
+    retrying!(try_record_drift(db, repositories).await)
 }
 
-async fn try_record(db: &Database, repositories: &[i64]) -> Result<()> {
+async fn try_record_drift(db: &Database, repositories: &[i64]) -> Result<()> {
     let context = "recording background scan drift";
     let mut tx = Tx::begin(db).await?;
     let sql = tx.engine().sql(
-        "/* candidates::mark_drift, sqlite */ UPDATE suspect SET drift = TRUE, slight = FALSE, amiss_on = NULL, \
-                wanted = NULL, replica_count = NULL WHERE repository_id IN (SELECT value FROM json_each($1))",
-        "/* candidates::mark_drift, postgres */ UPDATE suspect SET drift = TRUE, slight = FALSE, amiss_on = NULL, \
-                wanted = NULL, replica_count = NULL WHERE repository_id = ANY($1)",
+        "/* candidates::mark_drift, sqlite */ UPDATE candidates \
+         SET drift = TRUE, single_fault = FALSE, faulty_fileserver_id = NULL, replication_factor \
+         = NULL, replica_count = NULL WHERE repository_id IN (SELECT value FROM json_each($1))",
+        "/* candidates::mark_drift, postgres */ UPDATE candidates \
+         SET drift = TRUE, single_fault = FALSE, faulty_fileserver_id = NULL, replication_factor \
+         = NULL, replica_count = NULL WHERE repository_id = ANY($1)",
     );
     let ids = Ids(repositories.to_vec());
-    within!(&mut tx, c => sqlx::query(sql).bind(&ids).execute(c).await.map(drop)).sql_context(context)?;
+    within!(&mut tx, c => sqlx::query(sql).bind(&ids).execute(c).await.map(drop))
+        .sql_context(context)?;
     count_drift(&mut tx, i64::try_from(repositories.len()).unwrap_or(i64::MAX)).await?;
     tx.commit().await
 }
 
 pub(super) async fn count_drift(tx: &mut Tx, count: i64) -> Result<()> {
     within!(tx, c => sqlx::query(
-        "/* candidates::count_drift */ UPDATE counters SET value = value + $1 WHERE name = 'audit_drift'",
+        "/* candidates::count_drift */ UPDATE counters SET value = value + $1 \
+         WHERE name = 'scan_drift'",
     )
     .bind(count).execute(c).await.map(drop))
     .sql_context("updating the drift count")

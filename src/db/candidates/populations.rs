@@ -3,7 +3,7 @@
 //! Counting scans all rows, which takes minutes at 100 million replicas. It holds no lock or lease,
 //! and no other task may wait for it.
 use crate::transaction::{Tx, retrying, within};
-use crate::{Database, SqlContext, Engine, Result, on, timeouts};
+use crate::{Database, Engine, Result, SqlContext, on, timeouts};
 
 /// An incorrect counter.
 #[derive(Debug, Clone, sqlx::FromRow)]
@@ -21,26 +21,26 @@ pub struct CounterMismatch {
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn count(db: &Database) -> Result<Vec<CounterMismatch>> {
+pub async fn find_mismatches(db: &Database) -> Result<Vec<CounterMismatch>> {
     // A fileserver that never had a replica needs no counter.
     let sql = "/* candidates::populations */ WITH held (name, value) AS MATERIALIZED ( \
-           SELECT 'replicas@' || CAST(f.id AS TEXT), \
-                  (SELECT count(*) FROM replicas r WHERE r.fileserver_id = f.id) FROM fileservers f), \
-         counted (name, value) AS ( \
-           SELECT name, value FROM held \
-           UNION ALL SELECT 'replicas', CAST(COALESCE(sum(value), 0) AS BIGINT) FROM held \
-           UNION ALL SELECT 'fileservers', count(*) FROM held \
-           UNION ALL SELECT 'repositories', count(*) FROM repositories) \
-         SELECT n.name, n.value - COALESCE(c.value, 0) AS difference, \
-                (SELECT value FROM counters WHERE name = 'populations_mended') AS corrections \
-           FROM counted n LEFT JOIN counters c ON c.name = n.name WHERE n.value <> COALESCE(c.value, 0)";
+         SELECT 'replicas@' || CAST(f.id AS TEXT), (SELECT find_mismatches(*) FROM replicas r \
+         WHERE r.fileserver_id = f.id) FROM fileservers f), counted (name, value) AS ( \
+         SELECT name, value FROM held UNION ALL \
+         SELECT 'replicas', CAST(COALESCE(sum(value), 0) AS BIGINT) FROM held UNION ALL \
+         SELECT 'fileservers', find_mismatches(*) FROM held UNION ALL \
+         SELECT 'repositories', find_mismatches(*) FROM repositories) \
+         SELECT n.name, n.value - COALESCE(c.value, 0) AS difference, (SELECT value FROM counters \
+         WHERE name = 'population_corrections') AS corrections FROM counted n LEFT \
+         JOIN counters c ON c.name = n.name WHERE n.value <> COALESCE(c.value, 0)";
     let context = "verifying population counters";
     if db.engine() == Engine::Sqlite {
         // A transaction would hold the write lock.
         return on!(db, p => sqlx::query_as(sql).fetch_all(p).await).sql_context(context);
     }
     let mut tx = timeouts::begin(db, timeouts::BULK).await?;
-    let mismatches = within!(&mut tx, c => sqlx::query_as(sql).fetch_all(c).await).sql_context(context)?;
+    let mismatches =
+        within!(&mut tx, c => sqlx::query_as(sql).fetch_all(c).await).sql_context(context)?;
     tx.commit().await?;
     Ok(mismatches)
 }
@@ -68,7 +68,7 @@ async fn correct(db: &Database, mismatch: &CounterMismatch, corrections: i64) ->
     let mut tx = Tx::begin(db).await?;
     let claimed = within!(&mut tx, c => sqlx::query(
         "/* candidates::next_correction */ UPDATE counters SET value = value + 1 \
-          WHERE name = 'populations_mended' AND value = $1",
+          WHERE name = 'population_corrections' AND value = $1",
     )
     .bind(corrections).execute(c).await.map(|result| result.rows_affected() > 0))
     .sql_context(context)?;
@@ -76,7 +76,7 @@ async fn correct(db: &Database, mismatch: &CounterMismatch, corrections: i64) ->
         return Ok(false);
     }
     within!(&mut tx, c => sqlx::query(
-        "/* candidates::mend_population */ INSERT INTO counters (name, value) VALUES ($1, $2) \
+        "/* candidates::correct_population */ INSERT INTO counters (name, value) VALUES ($1, $2) \
              ON CONFLICT (name) DO UPDATE SET value = counters.value + excluded.value",
     )
     .bind(&mismatch.name).bind(mismatch.difference).execute(c).await.map(drop))

@@ -1,11 +1,11 @@
 //! Adoption: an operator declares one replica authoritative when automatic recovery is impossible.
 //! The request is stored as a row and applied later in one transaction.
 
-use super::close::{PushHandle, to_ids, advance_version};
 use super::{MAX_EPOCH, next_epoch};
+use super::{PushHandle, advance_version, to_ids};
 use crate::repositories::lock;
 use crate::transaction::{Tx, retrying, within};
-use crate::{Database, SqlContext, Result, on, on_writer};
+use crate::{Database, Result, SqlContext, on, on_writer};
 use trued_model::checksum::Checksum;
 use trued_model::fleet::Repository;
 use trued_model::id::{FileserverId, RepositoryId};
@@ -14,12 +14,17 @@ use trued_model::id::{FileserverId, RepositoryId};
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn request_adoption(db: &Database, repository: RepositoryId, from: FileserverId) -> Result<()> {
+pub async fn request_adoption(
+    db: &Database,
+    repository: RepositoryId,
+    from: FileserverId,
+) -> Result<()> {
     let mut tx = Tx::begin(db).await?;
     within!(&mut tx, c => sqlx::query(
-        "/* pushes::request_adoption */ INSERT INTO adoptions (repository_id, fileserver_id, wished_at) \
-         SELECT $1, $2, now FROM clock WHERE true \
-         ON CONFLICT (repository_id) DO UPDATE SET fileserver_id = excluded.fileserver_id, wished_at = excluded.wished_at",
+        "/* pushes::request_adoption */ INSERT INTO adoptions (repository_id, fileserver_id, \
+         requested_at) SELECT $1, $2, now FROM clock WHERE true \
+         ON CONFLICT (repository_id) DO UPDATE \
+         SET fileserver_id = excluded.fileserver_id, requested_at = excluded.requested_at",
     )
     .bind(repository).bind(from).execute(c).await.map(drop))
     .sql_context("recording an adoption request")?;
@@ -30,9 +35,13 @@ pub async fn request_adoption(db: &Database, repository: RepositoryId, from: Fil
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn pending_adoption(db: &Database, repository: RepositoryId) -> Result<Option<FileserverId>> {
+pub async fn pending_adoption(
+    db: &Database,
+    repository: RepositoryId,
+) -> Result<Option<FileserverId>> {
     on!(db, p => sqlx::query_scalar(
-        "/* pushes::pending_adoption */ SELECT fileserver_id FROM adoptions WHERE repository_id = $1",
+        "/* pushes::pending_adoption */ SELECT fileserver_id FROM adoptions \
+         WHERE repository_id = $1",
     )
     .bind(repository).fetch_optional(p).await)
     .sql_context("reading an adoption request")
@@ -47,9 +56,9 @@ pub async fn pending_adoption(db: &Database, repository: RepositoryId) -> Result
 /// Fails on a database error.
 pub async fn cancel_superseded_adoption(db: &Database, repository: RepositoryId) -> Result<bool> {
     on_writer!(db, p => sqlx::query(
-        "/* pushes::cancel_superseded_adoption */ DELETE FROM adoptions WHERE repository_id = $1 AND EXISTS \
-           (SELECT 1 FROM pushes u WHERE u.repository_id = $1 AND u.state = 'committed' \
-               AND u.closed_at > adoptions.wished_at AND u.closed_at <= (SELECT now FROM clock))",
+        "/* pushes::cancel_superseded_adoption */ DELETE FROM adoptions WHERE repository_id = $1 \
+         AND EXISTS (SELECT 1 FROM pushes u WHERE u.repository_id = $1 AND u.state = 'committed' \
+         AND u.closed_at > adoptions.requested_at AND u.closed_at <= (SELECT now FROM clock))",
     )
     .bind(repository).execute(p).await.map(|result| result.rows_affected() > 0))
     .sql_context("checking for pushes since an adoption request")
@@ -62,15 +71,14 @@ pub async fn cancel_superseded_adoption(db: &Database, repository: RepositoryId)
 /// Fails on a database error.
 pub async fn repositories_ahead_of_database(db: &Database) -> Result<Vec<String>> {
     on!(db, p => sqlx::query_scalar(
-        "/* pushes::repositories_ahead_of_database */ SELECT name FROM ( \
-           SELECT * FROM (SELECT p.id, p.name FROM pushes u JOIN repositories p ON p.id = u.repository_id \
-                           WHERE u.state = 'open' AND u.undecided LIKE 'HISTORY_LOST%' AND p.removed_at IS NULL \
-                           LIMIT 1000) AS open \
-           UNION \
-           SELECT * FROM (SELECT p.id, p.name FROM lost_histories l JOIN repositories p ON p.id = l.repository_id \
-                             JOIN replicas r ON r.repository_id = l.repository_id AND r.fileserver_id = l.fileserver_id \
-                           WHERE p.removed_at IS NULL ORDER BY l.repository_id LIMIT 1000) AS compared \
-         ) AS lost ORDER BY id",
+        "/* pushes::repositories_ahead_of_database */ SELECT name FROM ( SELECT * \
+         FROM (SELECT p.id, p.name FROM pushes u JOIN repositories p ON p.id = u.repository_id \
+         WHERE u.state = 'open' AND u.undecided LIKE 'DATABASE_BEHIND%' \
+         AND p.removed_at IS NULL LIMIT 1000) AS open UNION SELECT * FROM (SELECT p.id, p.name \
+         FROM replicas_ahead l JOIN repositories p ON p.id = l.repository_id \
+         JOIN replicas r ON r.repository_id = l.repository_id \
+         AND r.fileserver_id = l.fileserver_id WHERE p.removed_at IS NULL \
+         ORDER BY l.repository_id LIMIT 1000) AS compared ) AS lost ORDER BY id",
     )
     .fetch_all(p).await)
     .sql_context("listing repositories with replicas ahead of the database")
@@ -82,10 +90,11 @@ pub async fn repositories_ahead_of_database(db: &Database) -> Result<Vec<String>
 /// Fails on a database error.
 pub async fn is_database_behind(db: &Database, repository: RepositoryId) -> Result<bool> {
     on!(db, p => sqlx::query_scalar(
-        "/* pushes::is_database_behind */ SELECT EXISTS (SELECT 1 FROM lost_histories l JOIN replicas r \
-                  ON r.repository_id = l.repository_id AND r.fileserver_id = l.fileserver_id WHERE l.repository_id = $1) \
-             OR EXISTS (SELECT 1 FROM pushes WHERE repository_id = $1 AND state = 'open' \
-                           AND undecided LIKE 'HISTORY_LOST%')",
+        "/* pushes::is_database_behind */ SELECT EXISTS (SELECT 1 FROM replicas_ahead l \
+         JOIN replicas r ON r.repository_id = l.repository_id \
+         AND r.fileserver_id = l.fileserver_id WHERE l.repository_id = $1) OR EXISTS (SELECT 1 \
+         FROM pushes WHERE repository_id = $1 AND state = 'open' \
+         AND undecided LIKE 'DATABASE_BEHIND%')",
     )
     .bind(repository).fetch_one(p).await)
     .sql_context("checking whether the database is behind a replica")
@@ -96,9 +105,14 @@ pub async fn is_database_behind(db: &Database, repository: RepositoryId) -> Resu
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn advance_epoch(db: &Database, repository: RepositoryId, observed_epoch: i64) -> Result<bool> {
+pub async fn advance_epoch(
+    db: &Database,
+    repository: RepositoryId,
+    observed_epoch: i64,
+) -> Result<bool> {
     on_writer!(db, p => sqlx::query(
-        "/* pushes::advance_epoch */ UPDATE repositories SET push_epoch = $2 WHERE id = $1 AND push_epoch < $2 AND $2 < $3",
+        "/* pushes::advance_epoch */ UPDATE repositories SET push_epoch = $2 WHERE id = $1 \
+         AND push_epoch < $2 AND $2 < $3",
     )
     .bind(repository).bind(observed_epoch).bind(MAX_EPOCH).execute(p).await.map(|result| result.rows_affected() > 0))
     .sql_context("raising a push epoch")
@@ -120,7 +134,8 @@ async fn try_fence_all(db: &Database, repository: RepositoryId) -> Result<Option
     }
     let epoch = next_epoch(&mut tx, repository, 0).await?;
     within!(&mut tx, c => sqlx::query(
-        "/* pushes::fence_all */ UPDATE pushes SET epoch = $2 WHERE repository_id = $1 AND state = 'open'",
+        "/* pushes::fence_all */ UPDATE pushes SET epoch = $2 WHERE repository_id = $1 \
+         AND state = 'open'",
     )
     .bind(repository).bind(epoch).execute(c).await.map(drop))
     .sql_context("fencing a repository's pushes")?;
@@ -160,40 +175,50 @@ pub async fn adopt(db: &Database, adoption: &Adoption<'_>) -> Result<bool> {
 }
 
 async fn try_adopt(db: &Database, adoption: &Adoption<'_>) -> Result<bool> {
-    let Adoption { repository, epoch, version, next_version_number, from, checksum, matching, by } = adoption;
+    let Adoption { repository, epoch, version, next_version_number, from, checksum, matching, by } =
+        adoption;
     let context = "adopting a replica";
     let mut tx = Tx::begin(db).await?;
     let row = lock(&mut tx, *repository).await?;
-    let is_unchanged =
-        |row: &Repository| row.removed_at.is_none() && row.version == *version && row.push_epoch == *epoch;
+    let is_unchanged = |row: &Repository| {
+        row.removed_at.is_none() && row.version == *version && row.push_epoch == *epoch
+    };
     if !row.as_ref().is_some_and(is_unchanged) {
         return Ok(false);
     }
     within!(&mut tx, c => sqlx::query(
-        "/* pushes::adopt_over */ UPDATE pushes SET state = 'aborted', closed_at = (SELECT now FROM clock), \
-                settled_by = $2, undecided = NULL WHERE repository_id = $1 AND state = 'open'",
+        "/* pushes::adopt_over */ UPDATE pushes SET state = 'aborted', closed_at = (SELECT now \
+         FROM clock), recovered_by = $2, undecided = NULL WHERE repository_id = $1 \
+         AND state = 'open'",
     )
     .bind(repository).bind(by).execute(c).await.map(drop))
     .sql_context(context)?;
     within!(&mut tx, c => sqlx::query("/* pushes::adopted */ DELETE FROM adoptions WHERE repository_id = $1")
         .bind(repository).execute(c).await.map(drop))
     .sql_context(context)?;
-    within!(&mut tx, c => sqlx::query("/* pushes::found_again */ DELETE FROM lost_histories WHERE repository_id = $1")
+    within!(&mut tx, c => sqlx::query("/* pushes::found_again */ DELETE FROM replicas_ahead WHERE repository_id = $1")
         .bind(repository).execute(c).await.map(drop))
     .sql_context(context)?;
     let matching = to_ids(matching);
     let sql = tx.engine().sql(
-        "/* pushes::adopt_equal, sqlite */ UPDATE replicas SET in_sync = TRUE, out_of_sync_since = NULL, damage = NULL \
-          WHERE repository_id = $1 AND state IN ('live', 'leaving') AND (damage IS NULL OR fileserver_id = $3) \
-            AND fileserver_id IN (SELECT value FROM json_each($2))",
-        "/* pushes::adopt_equal, postgres */ UPDATE replicas SET in_sync = TRUE, out_of_sync_since = NULL, damage = NULL \
-          WHERE repository_id = $1 AND state IN ('live', 'leaving') AND (damage IS NULL OR fileserver_id = $3) \
-            AND fileserver_id = ANY($2)",
+        "/* pushes::adopt_equal, sqlite */ UPDATE replicas \
+         SET in_sync = TRUE, out_of_sync_since = NULL, corruption = NULL WHERE repository_id = $1 \
+         AND state IN ('live', 'leaving') AND (corruption IS NULL OR fileserver_id = $3) \
+         AND fileserver_id IN (SELECT value FROM json_each($2))",
+        "/* pushes::adopt_equal, postgres */ UPDATE replicas \
+         SET in_sync = TRUE, out_of_sync_since = NULL, corruption = NULL WHERE repository_id = $1 \
+         AND state IN ('live', 'leaving') AND (corruption IS NULL OR fileserver_id = $3) \
+         AND fileserver_id = ANY($2)",
     );
     within!(&mut tx, c => sqlx::query(sql)
         .bind(repository).bind(&matching).bind(from).execute(c).await.map(drop))
     .sql_context(context)?;
-    let closing = PushHandle { repository: *repository, id: 0, epoch: 0, base_version: next_version_number - 1 };
+    let closing = PushHandle {
+        repository: *repository,
+        id: 0,
+        epoch: 0,
+        base_version: next_version_number - 1,
+    };
     advance_version(&mut tx, closing, checksum, &matching, 0).await?;
     tx.commit().await?;
     Ok(true)

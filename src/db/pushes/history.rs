@@ -1,9 +1,11 @@
-//! A repository's push history, for display.
+//! Push history: a repository's pushes for display, and fleet-wide outcome counts that reveal a
+//! high abort rate.
 
-use crate::{Database, DatabaseError, SqlContext, Result, on};
-use trued_model::Millis;
+use trued_model::Timestamp;
 use trued_model::id::RepositoryId;
 use trued_model::wire::push::RefCommand;
+
+use crate::{Database, DatabaseError, Result, SqlContext, on};
 
 /// Maximum number of ref updates returned per push. A push may have 100,000.
 const MAX_LISTED_COMMANDS: i64 = 20;
@@ -28,11 +30,12 @@ pub struct PushRecord {
     /// Total number of ref updates.
     pub changes: i64,
     /// When the push was opened.
-    pub opened_at: Millis,
+    pub opened_at: Timestamp,
     /// When the push was closed.
-    pub closed_at: Option<Millis>,
+    pub closed_at: Option<Timestamp>,
 }
 
+/// A [`PushRecord`] whose ref updates are still JSON text.
 #[derive(sqlx::FromRow)]
 struct PushRecordRow {
     id: i64,
@@ -43,24 +46,32 @@ struct PushRecordRow {
     undecided: Option<String>,
     commands: Option<String>,
     changes: i64,
-    opened_at: Millis,
-    closed_at: Option<Millis>,
+    opened_at: Timestamp,
+    closed_at: Option<Timestamp>,
 }
 
 /// Returns a repository's pushes with IDs below `before`, newest first.
 ///
 /// # Errors
 /// Fails if a row cannot be decoded, or on a database error.
-pub async fn list_history(db: &Database, repository: RepositoryId, before: i64, limit: i64) -> Result<Vec<PushRecord>> {
+pub async fn list_history(
+    db: &Database,
+    repository: RepositoryId,
+    before: i64,
+    limit: i64,
+) -> Result<Vec<PushRecord>> {
     let sql = db.engine().sql(
-        "/* pushes::list_history, sqlite */ SELECT id, state, base_version, router, settled_by, undecided, opened_at, closed_at, \
-                (SELECT json_group_array(json(value)) FROM (SELECT value FROM json_each(commands) LIMIT $4)) AS commands, \
-                json_array_length(commands) AS changes \
-           FROM pushes WHERE repository_id = $1 AND id < $2 ORDER BY id DESC LIMIT $3",
-        "/* pushes::list_history, postgres */ SELECT id, state, base_version, router, settled_by, undecided, opened_at, closed_at, \
-                (SELECT CAST(jsonb_agg(value) AS TEXT) FROM (SELECT value FROM jsonb_array_elements(commands) LIMIT $4) first) AS commands, \
-                CAST(jsonb_array_length(commands) AS BIGINT) AS changes \
-           FROM pushes WHERE repository_id = $1 AND id < $2 ORDER BY id DESC LIMIT $3",
+        "/* pushes::list_history, sqlite */ \
+         SELECT id, state, base_version, router, recovered_by, undecided, opened_at, closed_at, \
+         (SELECT json_group_array(json(value)) FROM (SELECT value \
+         FROM json_each(commands) LIMIT $4)) AS commands, json_array_length(commands) AS changes \
+         FROM pushes WHERE repository_id = $1 AND id < $2 ORDER BY id DESC LIMIT $3",
+        "/* pushes::list_history, postgres */ \
+         SELECT id, state, base_version, router, recovered_by, undecided, opened_at, closed_at, \
+         (SELECT CAST(jsonb_agg(value) AS TEXT) FROM (SELECT value \
+         FROM jsonb_array_elements(commands) LIMIT $4) first) AS commands, \
+         CAST(jsonb_array_length(commands) AS BIGINT) AS changes FROM pushes \
+         WHERE repository_id = $1 AND id < $2 ORDER BY id DESC LIMIT $3",
     );
     let rows: Vec<PushRecordRow> = on!(db, p => sqlx::query_as(sql)
         .bind(repository).bind(before).bind(limit).bind(MAX_LISTED_COMMANDS).fetch_all(p).await)
@@ -70,7 +81,9 @@ pub async fn list_history(db: &Database, repository: RepositoryId, before: i64, 
 
 fn decode_row(row: PushRecordRow) -> Result<PushRecord> {
     let commands = serde_json::from_str(row.commands.as_deref().unwrap_or("[]"));
-    let invalid = |error| DatabaseError::InvalidData(format!("invalid ref updates in push {}: {error}", row.id));
+    let invalid = |error| {
+        DatabaseError::InvalidData(format!("invalid ref updates in push {}: {error}", row.id))
+    };
     Ok(PushRecord {
         commands: commands.map_err(invalid)?,
         id: row.id,
@@ -83,4 +96,31 @@ fn decode_row(row: PushRecordRow) -> Result<PushRecord> {
         opened_at: row.opened_at,
         closed_at: row.closed_at,
     })
+}
+
+/// Sample size. A busy fleet closes far more pushes in ten minutes than each check needs to read.
+const SAMPLE_SIZE: i64 = 1_000;
+
+/// Outcome counts of recently closed pushes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct RecentPushCounts {
+    /// Number of closed pushes.
+    pub closed: i64,
+    /// Number of aborted pushes.
+    pub aborted: i64,
+}
+
+/// Counts the outcomes of the latest pushes that closed after `since`.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn recent_counts(db: &Database, since: Timestamp) -> Result<RecentPushCounts> {
+    let (closed, aborted): (i64, i64) = on!(db, p => sqlx::query_as(
+        "/* pushes::recent_counts */ SELECT count(*), CAST(COALESCE(sum(CASE WHEN state = \
+         'aborted' THEN 1 ELSE 0 END), 0) AS BIGINT) FROM (SELECT state FROM pushes \
+         WHERE closed_at > $1 ORDER BY closed_at DESC LIMIT $2) latest",
+    )
+    .bind(since).bind(SAMPLE_SIZE).fetch_one(p).await)
+    .sql_context("counting push outcomes")?;
+    Ok(RecentPushCounts { closed, aborted })
 }

@@ -4,16 +4,16 @@
 //! can no longer close the push. Closing always increments the version, even on abort: an
 //! unreachable replica may have committed, and must not later appear to be ahead of the database.
 
-use super::close::{PushHandle, close, to_ids, advance_version};
-use super::{PushReplica, new_checksum, replicas_in_tx, next_epoch};
+use super::{PushHandle, advance_version, close, to_ids};
+use super::{PushReplica, new_checksum, next_epoch, replicas_in_tx};
 use crate::repositories::lock;
 use crate::transaction::{Tx, retrying, within};
-use crate::{Database, DatabaseError, SqlContext, Result, on, on_writer};
+use crate::{Database, DatabaseError, Result, SqlContext, on, on_writer};
+use sqlx::types::Json;
 use trued_model::checksum::Checksum;
 use trued_model::fleet::Repository;
 use trued_model::id::{FileserverId, RepositoryId};
-use trued_model::{MAX_LEASE_DURATION, Millis};
-use sqlx::types::Json;
+use trued_model::{DurationMs, MAX_LEASE_DURATION};
 
 /// An open push that the caller has taken over.
 #[derive(Debug, Clone)]
@@ -38,6 +38,7 @@ impl ClaimedPush {
     }
 }
 
+/// The columns of an open push that recovery needs.
 #[derive(sqlx::FromRow)]
 struct OpenPushRow {
     id: i64,
@@ -58,7 +59,7 @@ pub async fn take_over(
     repository: RepositoryId,
     owner: &str,
     own: Option<(i64, i64)>,
-    lease_ms: Millis,
+    lease_ms: DurationMs,
 ) -> Result<Option<ClaimedPush>> {
     retrying!(try_take_over(db, repository, owner, own, lease_ms).await)
 }
@@ -68,7 +69,7 @@ async fn try_take_over(
     repository: RepositoryId,
     owner: &str,
     own: Option<(i64, i64)>,
-    lease_ms: Millis,
+    lease_ms: DurationMs,
 ) -> Result<Option<ClaimedPush>> {
     let context = "taking over a push";
     let mut tx = Tx::begin(db).await?;
@@ -77,24 +78,24 @@ async fn try_take_over(
     };
     let (id, epoch) = own.unwrap_or((-1, -1));
     let open: Option<OpenPushRow> = within!(&mut tx, c => sqlx::query_as(
-        "/* pushes::to_take */ SELECT id, base_version, new_checksum, checksum_key, voters FROM pushes \
-          WHERE repository_id = $1 AND state = 'open' \
-            AND (lease_until < (SELECT now FROM clock) OR lease_until > (SELECT now FROM clock) + $4 \
-              OR (id = $2 AND epoch = $3))",
+        "/* pushes::to_take */ SELECT id, base_version, new_checksum, checksum_key, voters \
+         FROM pushes WHERE repository_id = $1 AND state = 'open' AND (lease_until < (SELECT now \
+         FROM clock) OR lease_until > (SELECT now FROM clock) + $4 OR (id = $2 AND epoch = $3))",
     )
     .bind(repository).bind(id).bind(epoch).bind(MAX_LEASE_DURATION).fetch_optional(c).await)
     .sql_context(context)?;
     let Some(open) = open else { return Ok(None) };
     let epoch = next_epoch(&mut tx, repository, 0).await?;
     within!(&mut tx, c => sqlx::query(
-        "/* pushes::take_over */ UPDATE pushes SET epoch = $2, router = $3, lease_until = (SELECT now FROM clock) + $4 \
-          WHERE id = $1",
+        "/* pushes::take_over */ UPDATE pushes \
+         SET epoch = $2, router = $3, lease_until = (SELECT now FROM clock) + $4 WHERE id = $1",
     )
     .bind(open.id).bind(epoch).bind(owner).bind(lease_ms).execute(c).await.map(drop))
     .sql_context(context)?;
     let replicas = replicas_in_tx(&mut tx, repository).await?;
-    let new = new_checksum(open.new_checksum.as_deref(), open.checksum_key)?
-        .ok_or_else(|| DatabaseError::InvalidData(format!("push {} has no new checksum", open.id)))?;
+    let new = new_checksum(open.new_checksum.as_deref(), open.checksum_key)?.ok_or_else(|| {
+        DatabaseError::InvalidData(format!("push {} has no new checksum", open.id))
+    })?;
     tx.commit().await?;
     let handle = PushHandle { repository, id: open.id, epoch, base_version: open.base_version };
     Ok(Some(ClaimedPush { handle, new, voters: open.voters.0, repository: row, replicas }))
@@ -127,7 +128,9 @@ async fn try_close(
 ) -> Result<bool> {
     let mut tx = Tx::begin(db).await?;
     let state = if committed { "committed" } else { "aborted" };
-    if lock(&mut tx, push.repository).await?.is_none() || !close(&mut tx, push, state, Some(owner)).await? {
+    if lock(&mut tx, push.repository).await?.is_none()
+        || !close(&mut tx, push, state, Some(owner)).await?
+    {
         return Ok(false);
     }
     advance_version(&mut tx, push, checksum, &to_ids(matching), 0).await?;
@@ -141,7 +144,8 @@ async fn try_close(
 /// Fails on a database error.
 pub async fn mark_undecided(db: &Database, push: PushHandle, reason: &str) -> Result<bool> {
     let updated = on_writer!(db, p => sqlx::query(
-        "/* pushes::mark_undecided */ UPDATE pushes SET undecided = $3 WHERE id = $1 AND epoch = $2 AND state = 'open'",
+        "/* pushes::mark_undecided */ UPDATE pushes SET undecided = $3 WHERE id = $1 \
+         AND epoch = $2 AND state = 'open'",
     )
     .bind(push.id).bind(push.epoch).bind(reason).execute(p).await.map(|result| result.rows_affected()))
     .sql_context("marking a push as unrecoverable")?;
@@ -154,9 +158,10 @@ pub async fn mark_undecided(db: &Database, push: PushHandle, reason: &str) -> Re
 /// Fails on a database error.
 pub async fn expired(db: &Database, limit: i64) -> Result<Vec<RepositoryId>> {
     on!(db, p => sqlx::query_scalar(
-        "/* pushes::expired */ SELECT u.repository_id FROM pushes u JOIN repositories p ON p.id = u.repository_id \
-          WHERE u.state = 'open' AND u.lease_until < (SELECT now FROM clock) AND p.removed_at IS NULL \
-          ORDER BY u.lease_until LIMIT $1",
+        "/* pushes::expired */ SELECT u.repository_id FROM pushes u \
+         JOIN repositories p ON p.id = u.repository_id WHERE u.state = 'open' \
+         AND u.lease_until < (SELECT now FROM clock) AND p.removed_at IS NULL \
+         ORDER BY u.lease_until LIMIT $1",
     )
     .bind(limit).fetch_all(p).await)
     .sql_context("listing pushes with expired leases")

@@ -3,49 +3,8 @@
 use super::super::{Database, DatabaseError, Result, on};
 use super::backlog::{BacklogRow, RawBacklogRow};
 use super::timeline::{AttemptRow, ClosedFindingRow};
-use trued_model::Millis;
-use serde::{Deserialize, Serialize};
 
-/// A live attempt with its repository and fileserver names resolved.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, sqlx::FromRow, utoipa::ToSchema)]
-pub struct LiveAttemptRow {
-    /// Attempt ID.
-    pub id: i64,
-    /// Finding ID.
-    pub finding_id: i64,
-    /// Goal name.
-    pub goal: String,
-    /// Subject of the finding.
-    pub subject: String,
-    /// Repository name.
-    pub repository: Option<String>,
-    /// Repair name.
-    pub repair: String,
-    /// Repair step.
-    pub step: String,
-    /// Sequence number among the finding's attempts.
-    pub number: i32,
-    /// `queued` or `running`.
-    pub state: String,
-    /// Priority. Higher values are claimed first.
-    pub priority: i32,
-    /// Name of the source fileserver.
-    pub source: Option<String>,
-    /// Name of the destination fileserver.
-    pub destination: Option<String>,
-    /// Worker that claimed the attempt.
-    pub worker: Option<String>,
-    /// Expiry of the worker's lease.
-    pub lease_until: Option<Millis>,
-    /// Bytes expected to be transferred.
-    pub bytes: i64,
-    /// Time at which the attempt was admitted.
-    pub queued_at: Millis,
-    /// Time at which the attempt was claimed.
-    pub started_at: Option<Millis>,
-    /// Latest progress message.
-    pub progress: Option<String>,
-}
+pub use trued_api_types::LiveAttemptRow;
 
 /// Lists up to `limit` live attempts with an ID above `after`, in ID order.
 ///
@@ -53,7 +12,7 @@ pub struct LiveAttemptRow {
 /// Fails on a database error.
 pub async fn live(db: &Database, after: i64, limit: i64) -> Result<Vec<LiveAttemptRow>> {
     on!(db, p => sqlx::query_as(
-        "/* report::work::live */
+        "/* report::activity::live */
          SELECT a.id, a.finding_id, a.goal, a.subject, p.name AS repository, a.repair, a.step, a.number, a.state,
                 a.priority, s.name AS source, d.name AS destination, a.worker, a.lease_until, a.bytes, a.queued_at,
                 a.started_at, a.progress
@@ -67,7 +26,7 @@ pub async fn live(db: &Database, after: i64, limit: i64) -> Result<Vec<LiveAttem
     .bind(limit)
     .fetch_all(p)
     .await)
-    .map_err(|source| DatabaseError::Sql { doing: "listing live attempts", source })
+    .map_err(|source| DatabaseError::Sql { context: "listing live attempts", source })
 }
 
 /// Lists up to `limit` finished attempts with an ID below `before`, highest first.
@@ -76,7 +35,7 @@ pub async fn live(db: &Database, after: i64, limit: i64) -> Result<Vec<LiveAttem
 /// Fails on a database error.
 pub async fn finished(db: &Database, before: i64, limit: i64) -> Result<Vec<AttemptRow>> {
     on!(db, p => sqlx::query_as(
-        "/* report::work::ended */
+        "/* report::activity::ended */
          SELECT a.id, a.goal, a.subject, a.repair, a.step, a.number, a.outcome AS state, s.name AS source,
                 d.name AS destination, a.worker, a.bytes, a.queued_at, a.started_at, a.finished_at, a.message
            FROM attempt_history a
@@ -88,7 +47,7 @@ pub async fn finished(db: &Database, before: i64, limit: i64) -> Result<Vec<Atte
     .bind(limit)
     .fetch_all(p)
     .await)
-    .map_err(|source| DatabaseError::Sql { doing: "listing finished attempts", source })
+    .map_err(|source| DatabaseError::Sql { context: "listing finished attempts", source })
 }
 
 /// Counts live attempts by repair.
@@ -97,11 +56,12 @@ pub async fn finished(db: &Database, before: i64, limit: i64) -> Result<Vec<Atte
 /// Fails on a database error.
 pub async fn in_flight(db: &Database) -> Result<Vec<(String, i64)>> {
     on!(db, p => sqlx::query_as(
-        "/* report::work::in_flight */ SELECT repair, count(*) FROM attempts GROUP BY repair ORDER BY repair",
+        "/* report::activity::in_flight */ SELECT repair, count(*) FROM attempts GROUP BY repair \
+         ORDER BY repair",
     )
     .fetch_all(p)
     .await)
-    .map_err(|source| DatabaseError::Sql { doing: "counting live attempts", source })
+    .map_err(|source| DatabaseError::Sql { context: "counting live attempts", source })
 }
 
 /// An open or closed finding with its evidence.
@@ -119,10 +79,10 @@ pub struct FindingLookup {
 ///
 /// # Errors
 /// Fails on a database error or if a row cannot be decoded.
-pub async fn finding(db: &Database, id: i64) -> Result<Option<FindingLookup>> {
-    let doing = "reading a finding";
+pub async fn look_up_finding(db: &Database, id: i64) -> Result<Option<FindingLookup>> {
+    let context = "reading a finding";
     let open: Option<RawBacklogRow> = on!(db, p => sqlx::query_as(
-        "/* report::work::open */
+        "/* report::activity::open */
          SELECT n.id, n.goal, n.subject, r.name AS repository, f.name AS fileserver, n.repair, n.state, n.priority,
                 n.reason, CAST(n.deferral AS TEXT) AS deferral, n.opened_at, n.tries, n.ineffective, n.next_at,
                 a.progress
@@ -135,27 +95,27 @@ pub async fn finding(db: &Database, id: i64) -> Result<Option<FindingLookup>> {
     .bind(id)
     .fetch_optional(p)
     .await)
-    .map_err(|source| DatabaseError::Sql { doing, source })?;
+    .map_err(|source| DatabaseError::Sql { context, source })?;
     let closed: Option<ClosedFindingRow> = on!(db, p => sqlx::query_as(
-        "/* report::work::closed */
+        "/* report::activity::closed */
          SELECT h.id, h.goal, h.subject, f.name AS fileserver, h.repair, h.reason, h.opened_at, h.closed_at, h.tries
            FROM finding_history h LEFT JOIN fileservers f ON f.id = h.fileserver_id WHERE h.id = $1",
     )
     .bind(id)
     .fetch_optional(p)
     .await)
-    .map_err(|source| DatabaseError::Sql { doing, source })?;
+    .map_err(|source| DatabaseError::Sql { context, source })?;
     if open.is_none() && closed.is_none() {
         return Ok(None);
     }
     let evidence: Option<String> = on!(db, p => sqlx::query_scalar(
-        "/* report::work::evidence */ SELECT CAST(evidence AS TEXT) FROM findings WHERE id = $1
+        "/* report::activity::evidence */ SELECT CAST(evidence AS TEXT) FROM findings WHERE id = $1
          UNION ALL SELECT CAST(evidence AS TEXT) FROM finding_history WHERE id = $1",
     )
     .bind(id)
     .fetch_optional(p)
     .await)
-    .map_err(|source| DatabaseError::Sql { doing, source })?;
+    .map_err(|source| DatabaseError::Sql { context, source })?;
     let evidence = evidence.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
     Ok(Some(FindingLookup { open: open.map(RawBacklogRow::decode).transpose()?, closed, evidence }))
 }
@@ -166,7 +126,7 @@ pub async fn finding(db: &Database, id: i64) -> Result<Option<FindingLookup>> {
 /// Fails on a database error.
 pub async fn attempts_of(db: &Database, finding: i64, limit: i64) -> Result<Vec<AttemptRow>> {
     on!(db, p => sqlx::query_as(
-        "/* report::work::tried */
+        "/* report::activity::tried */
          SELECT a.id, a.goal, a.subject, a.repair, a.step, a.number, a.state, s.name AS source,
                 d.name AS destination, a.worker, a.bytes, a.queued_at, a.started_at, a.finished_at, a.message
            FROM (SELECT id, goal, subject, repair, step, number, state, source_id, destination_id, worker, bytes,
@@ -184,5 +144,5 @@ pub async fn attempts_of(db: &Database, finding: i64, limit: i64) -> Result<Vec<
     .bind(limit)
     .fetch_all(p)
     .await)
-    .map_err(|source| DatabaseError::Sql { doing: "reading a finding's attempts", source })
+    .map_err(|source| DatabaseError::Sql { context: "reading a finding's attempts", source })
 }

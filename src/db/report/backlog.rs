@@ -2,9 +2,11 @@
 
 use super::super::{Database, DatabaseError, Result, on};
 use super::selective;
-use trued_model::Millis;
-use trued_model::finding::{Deferral, FindingState};
 use serde::{Deserialize, Serialize};
+use trued_model::Timestamp;
+use trued_model::finding::{Deferral, FindingState};
+
+pub use trued_api_types::BacklogRow;
 
 /// Backlog size by state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -12,10 +14,10 @@ pub struct BacklogCounts {
     /// Findings by state.
     pub states: Vec<(FindingState, i64)>,
     /// Time at which the oldest finding was opened.
-    pub oldest: Option<Millis>,
+    pub oldest: Option<Timestamp>,
     /// Ready findings per repair: the repair, the count, and the earliest time at which one became
     /// ready.
-    pub ready: Vec<(String, i64, Millis)>,
+    pub ready: Vec<(String, i64, Timestamp)>,
 }
 
 impl BacklogCounts {
@@ -55,60 +57,6 @@ impl BacklogFilter {
     }
 }
 
-/// An open finding with its repository and fileserver names resolved.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct BacklogRow {
-    /// Finding ID.
-    pub id: i64,
-    /// The violated goal.
-    pub goal: String,
-    /// Subject of the finding.
-    pub subject: String,
-    /// Repository name.
-    pub repository: Option<String>,
-    /// Fileserver name.
-    pub fileserver: Option<String>,
-    /// Repair name.
-    pub repair: Option<String>,
-    /// State of the finding's repair.
-    pub state: FindingState,
-    /// Priority. Higher values are repaired first.
-    pub priority: i32,
-    /// Reason given by the goal.
-    pub reason: Option<String>,
-    /// Reason why the repair is deferred.
-    pub wait_reason: Option<String>,
-    /// Time at which the finding was opened.
-    pub opened_at: Millis,
-    /// Number of failed attempts.
-    pub tries: i32,
-    /// Number of attempts after which the goal still returned the finding.
-    pub ineffective: i32,
-    /// Earliest time of the next attempt.
-    pub next_at: Millis,
-    /// Latest progress message of the running attempt.
-    pub progress: Option<String>,
-}
-
-impl BacklogRow {
-    /// Display name of the subject.
-    #[must_use]
-    pub fn about(&self) -> String {
-        match (&self.repository, &self.fileserver) {
-            (Some(repository), Some(fileserver)) => format!("{repository}@{fileserver}"),
-            (Some(name), None) | (None, Some(name)) => name.clone(),
-            (None, None) => self.subject.clone(),
-        }
-    }
-
-    /// The repair's progress or deferral reason. Empty if dispatch has not considered the finding
-    /// yet.
-    #[must_use]
-    pub fn waits_for(&self) -> &str {
-        self.progress.as_deref().or(self.wait_reason.as_deref()).unwrap_or_default()
-    }
-}
-
 /// Counts open findings per fileserver.
 ///
 /// # Errors
@@ -120,7 +68,7 @@ pub async fn by_fileserver(db: &Database) -> Result<Vec<(i64, i64)>> {
     )
     .fetch_all(p)
     .await)
-    .map_err(|source| DatabaseError::Sql { doing: "counting findings by fileserver", source })
+    .map_err(|source| DatabaseError::Sql { context: "counting findings by fileserver", source })
 }
 
 /// Counts the backlog by state and finds its oldest finding.
@@ -135,8 +83,9 @@ pub async fn counts(db: &Database) -> Result<BacklogCounts> {
     )
     .fetch_all(p)
     .await)
-    .map_err(|source| DatabaseError::Sql { doing: "counting the backlog", source })?;
-    let mut counts = BacklogCounts { oldest: rows.iter().map(|row| row.3).min(), ..BacklogCounts::default() };
+    .map_err(|source| DatabaseError::Sql { context: "counting the backlog", source })?;
+    let mut counts =
+        BacklogCounts { oldest: rows.iter().map(|row| row.3).min(), ..BacklogCounts::default() };
     for (state, repair, n, _, since) in rows {
         let state: FindingState = parse_state(&state)?;
         match counts.states.iter_mut().find(|(entry, _)| *entry == state) {
@@ -154,9 +103,14 @@ pub async fn counts(db: &Database) -> Result<BacklogCounts> {
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn ids(db: &Database, filter: &BacklogFilter, after: i64, limit: i64) -> Result<Vec<i64>> {
-    if let Some(narrowed) = selective::candidate_ids(db, filter).await? {
-        return selective::ids(db, filter, &narrowed, after, limit).await;
+pub async fn ids(
+    db: &Database,
+    filter: &BacklogFilter,
+    after: i64,
+    limit: i64,
+) -> Result<Vec<i64>> {
+    if let Some(candidates) = selective::candidate_ids(db, filter).await? {
+        return selective::matching_ids(db, filter, &candidates, after, limit).await;
     }
     let (goal, fileserver, state) = filter.bind_values();
     on!(db, p => sqlx::query_scalar(
@@ -174,7 +128,7 @@ pub async fn ids(db: &Database, filter: &BacklogFilter, after: i64, limit: i64) 
     .bind(after)
     .fetch_all(p)
     .await)
-    .map_err(|source| DatabaseError::Sql { doing: "selecting findings", source })
+    .map_err(|source| DatabaseError::Sql { context: "selecting findings", source })
 }
 
 /// Returns the most common deferral reason among up to 1,000 ready findings of a repair, or `None`
@@ -185,7 +139,7 @@ pub async fn ids(db: &Database, filter: &BacklogFilter, after: i64, limit: i64) 
 pub async fn top_deferral(db: &Database, repair: &str) -> Result<Option<String>> {
     let top: Option<(Option<String>, i64)> = on!(db, p => sqlx::query_as(
         // Order by the index of deferred findings. Otherwise SQLite scans the whole backlog.
-        "/* report::backlog::mostly_waits */
+        "/* report::backlog::common_deferral */
          SELECT s.why, count(*) AS many FROM (SELECT CAST(deferral AS TEXT) AS why FROM findings
                   WHERE state = 'ready' AND repair || '' = $1 AND deferral IS NOT NULL
                   ORDER BY goal, id LIMIT 1000) s
@@ -194,7 +148,10 @@ pub async fn top_deferral(db: &Database, repair: &str) -> Result<Option<String>>
     .bind(repair)
     .fetch_optional(p)
     .await)
-    .map_err(|source| DatabaseError::Sql { doing: "reading the backlog's deferral reasons", source })?;
+    .map_err(|source| DatabaseError::Sql {
+        context: "reading the backlog's deferral reasons",
+        source,
+    })?;
     Ok(top.and_then(|(reason, _)| reason).map(|text| describe_deferral(&text)))
 }
 
@@ -214,16 +171,19 @@ impl std::fmt::Display for BacklogCursor {
     }
 }
 
-impl std::str::FromStr for BacklogCursor {
-    type Err = String;
+/// A string that is not a valid [`BacklogCursor`].
+#[derive(Debug, thiserror::Error)]
+#[error("invalid backlog cursor {0:?}: expected PRIORITY.ID, such as 500.17")]
+pub struct ParseCursorError(String);
 
-    fn from_str(text: &str) -> std::result::Result<Self, String> {
+impl std::str::FromStr for BacklogCursor {
+    type Err = ParseCursorError;
+
+    fn from_str(text: &str) -> std::result::Result<Self, Self::Err> {
         let parse_parts = |(priority, id): (&str, &str)| {
             Some(Self { priority: priority.parse().ok()?, id: id.parse().ok()? })
         };
-        text.split_once('.')
-            .and_then(parse_parts)
-            .ok_or_else(|| format!("invalid backlog cursor {text:?}: expected PRIORITY.ID, such as 500.17"))
+        text.split_once('.').and_then(parse_parts).ok_or_else(|| ParseCursorError(text.to_owned()))
     }
 }
 
@@ -238,8 +198,8 @@ pub async fn list(
     limit: i64,
 ) -> Result<Vec<BacklogRow>> {
     let after = after.unwrap_or(BacklogCursor { priority: i32::MAX, id: 0 });
-    if let Some(narrowed) = selective::candidate_ids(db, filter).await? {
-        let rows = selective::list(db, filter, &narrowed, after, limit).await?;
+    if let Some(candidates) = selective::candidate_ids(db, filter).await? {
+        let rows = selective::list(db, filter, &candidates, after, limit).await?;
         return rows.into_iter().map(RawBacklogRow::decode).collect();
     }
     let (goal, fileserver, state) = filter.bind_values();
@@ -265,10 +225,11 @@ pub async fn list(
     .bind(after.id)
     .fetch_all(p)
     .await)
-    .map_err(|source| DatabaseError::Sql { doing: "listing the backlog", source })?;
+    .map_err(|source| DatabaseError::Sql { context: "listing the backlog", source })?;
     rows.into_iter().map(RawBacklogRow::decode).collect()
 }
 
+/// A [`BacklogRow`] whose state and deferral are not decoded yet.
 #[derive(sqlx::FromRow)]
 pub(super) struct RawBacklogRow {
     id: i64,
@@ -293,6 +254,9 @@ impl RawBacklogRow {
         Ok(BacklogRow {
             id: self.id,
             state: parse_state(&self.state)?,
+            occupied_fileservers: self.deferral.as_deref().and_then(|text| {
+                serde_json::from_str::<Deferral>(text).ok()?.occupied_fileservers()
+            }),
             wait_reason: self.deferral.map(|text| describe_deferral(&text)),
             goal: self.goal,
             subject: self.subject,
@@ -312,10 +276,12 @@ impl RawBacklogRow {
 
 /// Formats a stored deferral. One written by a newer version is returned verbatim.
 fn describe_deferral(text: &str) -> String {
-    serde_json::from_str::<Deferral>(text).map_or_else(|_| text.to_owned(), |deferral| deferral.to_string())
+    serde_json::from_str::<Deferral>(text)
+        .map_or_else(|_| text.to_owned(), |deferral| deferral.to_string())
 }
 
 fn parse_state(text: &str) -> Result<FindingState> {
-    text.parse()
-        .map_err(|error: trued_model::token::UnknownWord| DatabaseError::InvalidData(error.to_string()))
+    text.parse().map_err(|error: trued_model::keyword::UnknownKeyword| {
+        DatabaseError::InvalidData(error.to_string())
+    })
 }

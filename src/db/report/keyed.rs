@@ -27,7 +27,7 @@ pub async fn open(db: &Database, subject: &str, limit: i64) -> Result<Vec<Backlo
     .bind(limit)
     .fetch_all(p)
     .await)
-    .map_err(|source| DatabaseError::Sql { doing: "reading open findings of a key", source })?;
+    .map_err(|source| DatabaseError::Sql { context: "reading open findings of a key", source })?;
     rows.into_iter().map(RawBacklogRow::decode).collect()
 }
 
@@ -53,7 +53,7 @@ pub async fn attempts(db: &Database, subject: &str, limit: i64) -> Result<Vec<At
     .bind(limit)
     .fetch_all(p)
     .await)
-    .map_err(|source| DatabaseError::Sql { doing: "reading attempts of a key", source })
+    .map_err(|source| DatabaseError::Sql { context: "reading attempts of a key", source })
 }
 
 /// Returns the subject's closed findings, newest first.
@@ -73,5 +73,5 @@ pub async fn closed(db: &Database, subject: &str, limit: i64) -> Result<Vec<Clos
     .bind(limit)
     .fetch_all(p)
     .await)
-    .map_err(|source| DatabaseError::Sql { doing: "reading closed findings of a key", source })
+    .map_err(|source| DatabaseError::Sql { context: "reading closed findings of a key", source })
 }

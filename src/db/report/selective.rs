@@ -5,23 +5,23 @@
 //! reads the whole backlog if few do.
 
 use super::super::values::Ids;
-use super::super::{Database, SqlContext, Result, on};
-use super::backlog::{BacklogFilter, RawBacklogRow, BacklogCursor};
+use super::super::{Database, Result, SqlContext, on};
+use super::backlog::{BacklogCursor, BacklogFilter, RawBacklogRow};
 use trued_model::finding::FindingState;
 
 /// Number of matches at which a filter is no longer selective. A failed probe costs a few
 /// milliseconds.
 pub(crate) const SELECTIVE_LIMIT: i64 = 10_000;
 
-// The planner drops an `ORDER BY` on a column fixed by equality and may then scan the table. A
-// one-value range keeps it.
-const OF_FILESERVER: &str = "/* report::few::of_fileserver */ SELECT id FROM findings \
+// The query planner drops an `ORDER BY` on a column fixed by equality and may then scan the table.
+// A one-value range keeps it.
+const IDS_BY_FILESERVER_SQL: &str = "/* report::selective::of_fileserver */ SELECT id FROM findings \
       WHERE fileserver_id BETWEEN (SELECT id FROM fileservers WHERE name = $1) \
                               AND (SELECT id FROM fileservers WHERE name = $1) \
       ORDER BY fileserver_id LIMIT $2";
 
-const OF_GOAL: &str =
-    "/* report::few::of_goal */ SELECT id FROM findings WHERE goal = $1 ORDER BY subject LIMIT $2";
+const IDS_BY_GOAL_SQL: &str = "/* report::selective::of_goal */ SELECT id FROM findings WHERE goal = $1 \
+     ORDER BY subject LIMIT $2";
 
 /// Returns a superset of the IDs that match the filter, or `None` if the filter is not selective.
 ///
@@ -30,19 +30,20 @@ const OF_GOAL: &str =
 pub(crate) async fn candidate_ids(db: &Database, filter: &BacklogFilter) -> Result<Option<Ids>> {
     let (goal, fileserver, _) = filter.bind_values();
     if !fileserver.is_empty()
-        && let Some(narrowed) = if_complete(probe_by_name(db, OF_FILESERVER, fileserver).await?)
+        && let Some(candidates) =
+            if_complete(probe_by_name(db, IDS_BY_FILESERVER_SQL, fileserver).await?)
     {
-        return Ok(Some(narrowed));
+        return Ok(Some(candidates));
     }
     if let Some(state) = filter.state
-        && let Some(narrowed) = if_complete(in_state(db, state).await?)
+        && let Some(candidates) = if_complete(probe_by_state(db, state).await?)
     {
-        return Ok(Some(narrowed));
+        return Ok(Some(candidates));
     }
     if goal.is_empty() {
         return Ok(None);
     }
-    Ok(if_complete(probe_by_name(db, OF_GOAL, goal).await?))
+    Ok(if_complete(probe_by_name(db, IDS_BY_GOAL_SQL, goal).await?))
 }
 
 /// Returns the IDs if they are complete, which is the case when the limit was not reached.
@@ -50,61 +51,66 @@ fn if_complete(ids: Vec<i64>) -> Option<Ids> {
     i64::try_from(ids.len()).is_ok_and(|count| count < SELECTIVE_LIMIT).then_some(Ids(ids))
 }
 
-async fn probe_by_name(db: &Database, text: &'static str, name: &str) -> Result<Vec<i64>> {
-    on!(db, p => sqlx::query_scalar(text).bind(name).bind(SELECTIVE_LIMIT).fetch_all(p).await)
+async fn probe_by_name(db: &Database, sql: &'static str, name: &str) -> Result<Vec<i64>> {
+    on!(db, p => sqlx::query_scalar(sql).bind(name).bind(SELECTIVE_LIMIT).fetch_all(p).await)
         .sql_context("probing a backlog filter")
 }
 
-/// Reads each state's own index in its order, so that the planner cannot choose a scan.
-async fn in_state(db: &Database, state: FindingState) -> Result<Vec<i64>> {
-    let text = match state {
+/// Returns the IDs of the findings that may be in `state`, cut off at the limit. Reads each state's
+/// own index in its order, so that the query planner cannot choose a scan.
+async fn probe_by_state(db: &Database, state: FindingState) -> Result<Vec<i64>> {
+    let sql = match state {
         FindingState::Waiting => {
-            "/* report::few::waiting */ SELECT id FROM (SELECT id FROM findings \
-                  WHERE state = 'waiting' AND repair IS NOT NULL AND repaired_at IS NULL ORDER BY next_at LIMIT $1) d \
-             UNION ALL SELECT id FROM (SELECT id FROM findings \
-                  WHERE repaired_at IS NOT NULL ORDER BY goal, ineffective LIMIT $1) j"
+            "/* report::selective::waiting */ SELECT id FROM (SELECT id FROM findings \
+             WHERE state = 'waiting' AND repair IS NOT NULL AND repaired_at IS NULL \
+             ORDER BY next_at LIMIT $1) d UNION ALL SELECT id FROM (SELECT id FROM findings \
+             WHERE repaired_at IS NOT NULL ORDER BY goal, ineffective LIMIT $1) j"
         }
         FindingState::Ready => {
-            "/* report::few::ready */ SELECT id FROM findings WHERE state = 'ready' \
-              ORDER BY lane, repair, priority DESC, id LIMIT $1"
+            "/* report::selective::ready */ SELECT id FROM findings WHERE state = 'ready' \
+              ORDER BY priority_class, repair, priority DESC, id LIMIT $1"
         }
         FindingState::Running => {
-            "/* report::few::running */ SELECT finding_id FROM attempts ORDER BY finding_id LIMIT $1"
+            "/* report::selective::running */ SELECT finding_id FROM attempts \
+             ORDER BY finding_id LIMIT $1"
         }
         FindingState::Blocked => {
-            "/* report::few::held */ SELECT id FROM findings WHERE state = 'held' ORDER BY held_by, id LIMIT $1"
+            "/* report::selective::held */ SELECT id FROM findings WHERE state = 'held' \
+             ORDER BY held_by, id LIMIT $1"
         }
         FindingState::Stuck => {
-            "/* report::few::stuck */ SELECT id FROM findings WHERE state = 'stuck' ORDER BY id LIMIT $1"
+            "/* report::selective::stuck */ SELECT id FROM findings WHERE state = 'stuck' \
+             ORDER BY id LIMIT $1"
         }
     };
-    on!(db, p => sqlx::query_scalar(text).bind(SELECTIVE_LIMIT).fetch_all(p).await).sql_context("probing a backlog filter")
+    on!(db, p => sqlx::query_scalar(sql).bind(SELECTIVE_LIMIT).fetch_all(p).await)
+        .sql_context("probing a backlog filter")
 }
 
 /// Returns up to `limit` of the given IDs that match the filter, ascending from `after`.
 ///
 /// # Errors
 /// Fails on a database error.
-pub(super) async fn ids(
+pub(super) async fn matching_ids(
     db: &Database,
     filter: &BacklogFilter,
-    narrowed: &Ids,
+    candidates: &Ids,
     after: i64,
     limit: i64,
 ) -> Result<Vec<i64>> {
-    let text = db.engine().sql(
-        "/* report::few::ids, sqlite */ SELECT id FROM findings \
-          WHERE id IN (SELECT value FROM json_each($6)) AND id > $5 AND repair IS NOT NULL AND ($1 = '' OR goal = $1) \
-            AND ($2 = '' OR fileserver_id = (SELECT id FROM fileservers WHERE name = $2)) AND ($3 = '' OR state = $3) \
-          ORDER BY id LIMIT $4",
-        "/* report::few::ids, postgres */ SELECT id FROM findings \
-          WHERE id = ANY($6) AND id > $5 AND repair IS NOT NULL AND ($1 = '' OR goal = $1) \
-            AND ($2 = '' OR fileserver_id = (SELECT id FROM fileservers WHERE name = $2)) AND ($3 = '' OR state = $3) \
-          ORDER BY id LIMIT $4",
+    let sql = db.engine().sql(
+        "/* report::selective::ids, sqlite */ SELECT id FROM findings WHERE id IN (SELECT value \
+         FROM json_each($6)) AND id > $5 AND repair IS NOT NULL AND ($1 = '' OR goal = $1) \
+         AND ($2 = '' OR fileserver_id = (SELECT id FROM fileservers WHERE name = $2)) \
+         AND ($3 = '' OR state = $3) ORDER BY id LIMIT $4",
+        "/* report::selective::ids, postgres */ SELECT id FROM findings WHERE id = ANY($6) \
+         AND id > $5 AND repair IS NOT NULL AND ($1 = '' OR goal = $1) \
+         AND ($2 = '' OR fileserver_id = (SELECT id FROM fileservers WHERE name = $2)) \
+         AND ($3 = '' OR state = $3) ORDER BY id LIMIT $4",
     );
     let (goal, fileserver, state) = filter.bind_values();
-    on!(db, p => sqlx::query_scalar(text)
-        .bind(goal).bind(fileserver).bind(state).bind(limit).bind(after).bind(narrowed).fetch_all(p).await)
+    on!(db, p => sqlx::query_scalar(sql)
+        .bind(goal).bind(fileserver).bind(state).bind(limit).bind(after).bind(candidates).fetch_all(p).await)
     .sql_context("selecting findings")
 }
 
@@ -116,14 +122,14 @@ pub(super) async fn ids(
 pub(super) async fn list(
     db: &Database,
     filter: &BacklogFilter,
-    narrowed: &Ids,
+    candidates: &Ids,
     after: BacklogCursor,
     limit: i64,
 ) -> Result<Vec<RawBacklogRow>> {
-    // Join the names after selecting the page. Ordering by an expression keeps the planner from
-    // using an index for it.
-    let text = db.engine().sql(
-        "/* report::few::list, sqlite */
+    // Join the names after selecting the page. Ordering by an expression keeps the query planner
+    // from using an index for it.
+    let sql = db.engine().sql(
+        "/* report::selective::list, sqlite */
          SELECT n.id, n.goal, n.subject, r.name AS repository, f.name AS fileserver, n.repair, n.state, n.priority,
                 n.reason, CAST(n.deferral AS TEXT) AS deferral, n.opened_at, n.tries, n.ineffective, n.next_at,
                 a.progress
@@ -137,7 +143,7 @@ pub(super) async fn list(
            LEFT JOIN fileservers f ON f.id = n.fileserver_id
            LEFT JOIN attempts a ON a.finding_id = n.id
           WHERE n.id = s.id ORDER BY -n.priority, n.id",
-        "/* report::few::list, postgres */
+        "/* report::selective::list, postgres */
          SELECT n.id, n.goal, n.subject, r.name AS repository, f.name AS fileserver, n.repair, n.state, n.priority,
                 n.reason, CAST(n.deferral AS TEXT) AS deferral, n.opened_at, n.tries, n.ineffective, n.next_at,
                 a.progress
@@ -153,8 +159,8 @@ pub(super) async fn list(
           ORDER BY -n.priority, n.id",
     );
     let (goal, fileserver, state) = filter.bind_values();
-    on!(db, p => sqlx::query_as(text)
-        .bind(goal).bind(fileserver).bind(state).bind(limit).bind(after.priority).bind(after.id).bind(narrowed)
+    on!(db, p => sqlx::query_as(sql)
+        .bind(goal).bind(fileserver).bind(state).bind(limit).bind(after.priority).bind(after.id).bind(candidates)
         .fetch_all(p).await)
     .sql_context("listing the backlog")
 }

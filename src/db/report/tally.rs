@@ -2,7 +2,7 @@
 //! end of an index.
 
 use super::super::{Database, DatabaseError, Result, on};
-use trued_model::Millis;
+use trued_model::Timestamp;
 
 /// Counts of one goal's finished evaluations.
 #[derive(Debug, Clone, PartialEq, Eq, sqlx::FromRow)]
@@ -34,13 +34,13 @@ pub struct AttemptTally {
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn last_evaluation(db: &Database) -> Result<i64> {
+pub async fn last_evaluation_id(db: &Database) -> Result<i64> {
     let (last,): (i64,) = on!(db, p => sqlx::query_as(
         "/* report::tally::last_evaluation */ SELECT COALESCE(max(id), 0) FROM evaluations",
     )
     .fetch_one(p)
     .await)
-    .map_err(|source| DatabaseError::Sql { doing: "reading the last evaluation", source })?;
+    .map_err(|source| DatabaseError::Sql { context: "reading the last evaluation", source })?;
     Ok(last)
 }
 
@@ -58,7 +58,7 @@ pub async fn evaluations_after(db: &Database, id: i64) -> Result<Vec<EvaluationT
     .bind(id)
     .fetch_all(p)
     .await)
-    .map_err(|source| DatabaseError::Sql { doing: "counting evaluations", source })
+    .map_err(|source| DatabaseError::Sql { context: "counting evaluations", source })
 }
 
 /// Whether an attempt of `repair` has succeeded or failed since `since`. Searches backwards and
@@ -66,9 +66,9 @@ pub async fn evaluations_after(db: &Database, id: i64) -> Result<Vec<EvaluationT
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn is_progressing(db: &Database, repair: &str, since: Millis) -> Result<bool> {
+pub async fn is_progressing(db: &Database, repair: &str, since: Timestamp) -> Result<bool> {
     let latest: Option<i64> = on!(db, p => sqlx::query_scalar(
-        "/* report::tally::goes_on */
+        "/* report::tally::is_progressing */
          SELECT id FROM attempt_history
           WHERE finished_at >= $1 AND repair = $2 AND outcome IN ('succeeded', 'failed')
           ORDER BY finished_at DESC LIMIT 1",
@@ -77,7 +77,10 @@ pub async fn is_progressing(db: &Database, repair: &str, since: Millis) -> Resul
     .bind(repair)
     .fetch_optional(p)
     .await)
-    .map_err(|source| DatabaseError::Sql { doing: "checking whether a repair is making progress", source })?;
+    .map_err(|source| DatabaseError::Sql {
+        context: "checking whether a repair is making progress",
+        source,
+    })?;
     Ok(latest.is_some())
 }
 
@@ -85,7 +88,11 @@ pub async fn is_progressing(db: &Database, repair: &str, since: Millis) -> Resul
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn finished_between(db: &Database, from: Millis, before: Millis) -> Result<Vec<AttemptTally>> {
+pub async fn finished_between(
+    db: &Database,
+    from: Timestamp,
+    before: Timestamp,
+) -> Result<Vec<AttemptTally>> {
     on!(db, p => sqlx::query_as(
         "/* report::tally::ended_between */
          SELECT repair, outcome, count(*) AS count FROM attempt_history
@@ -95,5 +102,5 @@ pub async fn finished_between(db: &Database, from: Millis, before: Millis) -> Re
     .bind(before)
     .fetch_all(p)
     .await)
-    .map_err(|source| DatabaseError::Sql { doing: "counting finished attempts", source })
+    .map_err(|source| DatabaseError::Sql { context: "counting finished attempts", source })
 }

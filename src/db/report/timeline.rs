@@ -2,9 +2,9 @@
 
 use super::super::{Database, DatabaseError, Result, on};
 use super::backlog::{BacklogRow, RawBacklogRow};
-use trued_model::Millis;
 use trued_model::id::{FileserverId, RepositoryId};
-use serde::{Deserialize, Serialize};
+
+pub use trued_api_types::{AttemptRow, ClosedFindingRow, InventoryDriftRow};
 
 /// Subject of a timeline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,76 +28,6 @@ impl TimelineSubject {
     }
 }
 
-/// A live or finished attempt.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, sqlx::FromRow, utoipa::ToSchema)]
-pub struct AttemptRow {
-    /// Attempt ID.
-    pub id: i64,
-    /// Goal name.
-    pub goal: String,
-    /// Subject of the finding.
-    pub subject: String,
-    /// Repair name.
-    pub repair: String,
-    /// Repair step.
-    pub step: String,
-    /// Sequence number among the finding's attempts.
-    pub number: i32,
-    /// `queued`, `running`, or the outcome.
-    pub state: String,
-    /// Name of the source fileserver.
-    pub source: Option<String>,
-    /// Name of the destination fileserver.
-    pub destination: Option<String>,
-    /// Worker that claimed the attempt.
-    pub worker: Option<String>,
-    /// Bytes expected or transferred.
-    pub bytes: i64,
-    /// Time at which the attempt was admitted.
-    pub queued_at: Millis,
-    /// Time at which the attempt was claimed.
-    pub started_at: Option<Millis>,
-    /// Time at which the attempt finished.
-    pub finished_at: Option<Millis>,
-    /// Result or progress message.
-    pub message: Option<String>,
-}
-
-/// A closed finding.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, sqlx::FromRow, utoipa::ToSchema)]
-pub struct ClosedFindingRow {
-    /// Finding ID.
-    pub id: i64,
-    /// The violated goal.
-    pub goal: String,
-    /// Subject of the finding.
-    pub subject: String,
-    /// Fileserver name.
-    pub fileserver: Option<String>,
-    /// Repair name.
-    pub repair: Option<String>,
-    /// Reason given by the goal.
-    pub reason: Option<String>,
-    /// Time at which the finding was opened.
-    pub opened_at: Millis,
-    /// Time at which the finding was closed.
-    pub closed_at: Millis,
-    /// Number of failed attempts.
-    pub tries: i32,
-}
-
-/// Inventory drift recorded for one replica.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, sqlx::FromRow, utoipa::ToSchema)]
-pub struct InventoryDriftRow {
-    /// Fileserver name.
-    pub fileserver: String,
-    /// `missing`, `changed`, `untracked`, or a description of a version that the database does not
-    /// know.
-    pub found: String,
-    /// Time at which the drift was first detected.
-    pub since: Millis,
-}
-
 /// Returns up to `limit` open findings of the subject, most urgent first.
 ///
 /// # Errors
@@ -107,7 +37,7 @@ pub async fn open(db: &Database, subject: TimelineSubject, limit: i64) -> Result
     let replica = matches!(subject, TimelineSubject::Replica(..));
     let rows: Vec<RawBacklogRow> = if repository > 0 {
         on!(db, p => sqlx::query_as(
-            "/* report::story::open, of a repository */
+            "/* report::timeline::open, of a repository */
              SELECT n.id, n.goal, n.subject, r.name AS repository, f.name AS fileserver, n.repair, n.state, n.priority,
                     n.reason, CAST(n.deferral AS TEXT) AS deferral, n.opened_at, n.tries, n.ineffective, n.next_at,
                     a.progress
@@ -125,7 +55,7 @@ pub async fn open(db: &Database, subject: TimelineSubject, limit: i64) -> Result
         .await)
     } else {
         on!(db, p => sqlx::query_as(
-            "/* report::story::open, of a fileserver */
+            "/* report::timeline::open, of a fileserver */
              SELECT n.id, n.goal, n.subject, r.name AS repository, f.name AS fileserver, n.repair, n.state, n.priority,
                     n.reason, CAST(n.deferral AS TEXT) AS deferral, n.opened_at, n.tries, n.ineffective, n.next_at,
                     a.progress
@@ -141,7 +71,7 @@ pub async fn open(db: &Database, subject: TimelineSubject, limit: i64) -> Result
         .fetch_all(p)
         .await)
     }
-    .map_err(|source| DatabaseError::Sql { doing: "reading open findings of a subject", source })?;
+    .map_err(|source| DatabaseError::Sql { context: "reading open findings of a subject", source })?;
     rows.into_iter().map(RawBacklogRow::decode).collect()
 }
 
@@ -153,7 +83,7 @@ pub async fn open(db: &Database, subject: TimelineSubject, limit: i64) -> Result
 pub async fn live(db: &Database, subject: TimelineSubject, limit: i64) -> Result<Vec<AttemptRow>> {
     let (repository, fileserver) = subject.bind_values();
     on!(db, p => sqlx::query_as(
-        "/* report::story::live */
+        "/* report::timeline::live */
          SELECT a.id, a.goal, a.subject, a.repair, a.step, a.number, a.state, s.name AS source,
                 d.name AS destination, a.worker, a.bytes, a.queued_at, a.started_at,
                 CAST(NULL AS BIGINT) AS finished_at, a.progress AS message
@@ -168,18 +98,22 @@ pub async fn live(db: &Database, subject: TimelineSubject, limit: i64) -> Result
     .bind(limit)
     .fetch_all(p)
     .await)
-    .map_err(|source| DatabaseError::Sql { doing: "reading live attempts of a subject", source })
+    .map_err(|source| DatabaseError::Sql { context: "reading live attempts of a subject", source })
 }
 
 /// Returns finished attempts, newest first. For a fileserver, searches only the fleet's last 1,000.
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn finished(db: &Database, subject: TimelineSubject, limit: i64) -> Result<Vec<AttemptRow>> {
+pub async fn finished(
+    db: &Database,
+    subject: TimelineSubject,
+    limit: i64,
+) -> Result<Vec<AttemptRow>> {
     let (repository, fileserver) = subject.bind_values();
     if repository > 0 {
         on!(db, p => sqlx::query_as(
-            "/* report::story::ended, of a repository */
+            "/* report::timeline::ended, of a repository */
              SELECT a.id, a.goal, a.subject, a.repair, a.step, a.number, a.outcome AS state, s.name AS source,
                     d.name AS destination, a.worker, a.bytes, a.queued_at, a.started_at, a.finished_at, a.message
                FROM attempt_history a
@@ -195,7 +129,7 @@ pub async fn finished(db: &Database, subject: TimelineSubject, limit: i64) -> Re
         .await)
     } else {
         on!(db, p => sqlx::query_as(
-            "/* report::story::ended, of a fileserver */
+            "/* report::timeline::ended, of a fileserver */
              SELECT a.id, a.goal, a.subject, a.repair, a.step, a.number, a.outcome AS state, s.name AS source,
                     d.name AS destination, a.worker, a.bytes, a.queued_at, a.started_at, a.finished_at, a.message
                FROM (SELECT * FROM attempt_history ORDER BY finished_at DESC LIMIT 1000) a
@@ -209,18 +143,22 @@ pub async fn finished(db: &Database, subject: TimelineSubject, limit: i64) -> Re
         .fetch_all(p)
         .await)
     }
-    .map_err(|source| DatabaseError::Sql { doing: "reading finished attempts of a subject", source })
+    .map_err(|source| DatabaseError::Sql { context: "reading finished attempts of a subject", source })
 }
 
 /// Returns closed findings, newest first. For a fileserver, searches only the fleet's last 1,000.
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn closed(db: &Database, subject: TimelineSubject, limit: i64) -> Result<Vec<ClosedFindingRow>> {
+pub async fn closed(
+    db: &Database,
+    subject: TimelineSubject,
+    limit: i64,
+) -> Result<Vec<ClosedFindingRow>> {
     let (repository, fileserver) = subject.bind_values();
     if repository > 0 {
         on!(db, p => sqlx::query_as(
-            "/* report::story::closed, of a repository */
+            "/* report::timeline::closed, of a repository */
              SELECT h.id, h.goal, h.subject, f.name AS fileserver, h.repair, h.reason, h.opened_at, h.closed_at, h.tries
                FROM finding_history h LEFT JOIN fileservers f ON f.id = h.fileserver_id
               WHERE h.repository_id = $1 AND ($2 = 0 OR h.fileserver_id = $2 OR h.fileserver_id IS NULL)
@@ -233,7 +171,7 @@ pub async fn closed(db: &Database, subject: TimelineSubject, limit: i64) -> Resu
         .await)
     } else {
         on!(db, p => sqlx::query_as(
-            "/* report::story::closed, of a fileserver */
+            "/* report::timeline::closed, of a fileserver */
              SELECT h.id, h.goal, h.subject, f.name AS fileserver, h.repair, h.reason, h.opened_at, h.closed_at, h.tries
                FROM (SELECT * FROM finding_history ORDER BY closed_at DESC LIMIT 1000) h
                JOIN fileservers f ON f.id = h.fileserver_id
@@ -245,25 +183,28 @@ pub async fn closed(db: &Database, subject: TimelineSubject, limit: i64) -> Resu
         .fetch_all(p)
         .await)
     }
-    .map_err(|source| DatabaseError::Sql { doing: "reading closed findings of a subject", source })
+    .map_err(|source| DatabaseError::Sql { context: "reading closed findings of a subject", source })
 }
 
 /// Returns the inventory drift of a repository's replicas.
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn inventory_drift(db: &Database, repository: RepositoryId) -> Result<Vec<InventoryDriftRow>> {
+pub async fn inventory_drift(
+    db: &Database,
+    repository: RepositoryId,
+) -> Result<Vec<InventoryDriftRow>> {
     on!(db, p => sqlx::query_as(
-        "/* report::story::flags */
+        "/* report::timeline::flags */
          SELECT f.name AS fileserver, i.found, i.since
-           FROM inventory i JOIN fileservers f ON f.id = i.fileserver_id WHERE i.repository_id = $1
+           FROM inventory_drift i JOIN fileservers f ON f.id = i.fileserver_id WHERE i.repository_id = $1
          UNION ALL
-         SELECT f.name, 'at version ' || CAST(l.version AS TEXT) || ', which the database does not know,', l.since
-           FROM lost_histories l JOIN fileservers f ON f.id = l.fileserver_id WHERE l.repository_id = $1
+         SELECT f.name, 'at version ' || CAST(l.version AS TEXT) || ', ahead of the database,', l.since
+           FROM replicas_ahead l JOIN fileservers f ON f.id = l.fileserver_id WHERE l.repository_id = $1
           ORDER BY 1",
     )
     .bind(repository.0)
     .fetch_all(p)
     .await)
-    .map_err(|source| DatabaseError::Sql { doing: "reading inventory drift of a repository", source })
+    .map_err(|source| DatabaseError::Sql { context: "reading inventory drift of a repository", source })
 }

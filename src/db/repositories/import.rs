@@ -5,13 +5,13 @@
 //! staged data on disks, and can be resumed.
 use super::{MAX_REPLICATION_FACTOR, lock};
 use crate::transaction::{Tx, retrying, within};
-use crate::values::{to_u32, parse_enum};
-use crate::{Database, DatabaseError, SqlContext, Result, on};
+use crate::values::{parse_enum, to_u32};
+use crate::{Database, DatabaseError, Result, SqlContext, on};
+use sqlx::types::Json;
+use std::collections::BTreeMap;
 use trued_model::checksum::Checksum;
 use trued_model::fleet::{ObjectFormat, Repository, quorum};
 use trued_model::id::{FileserverId, RepositoryId};
-use sqlx::types::Json;
-use std::collections::BTreeMap;
 
 /// An import in progress.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,6 +30,7 @@ pub struct Import {
     pub fileservers: Vec<FileserverId>,
 }
 
+/// A row of `imports`.
 #[derive(sqlx::FromRow)]
 struct ImportRow {
     id: RepositoryId,
@@ -71,7 +72,8 @@ pub async fn plan_import(
 ) -> Result<Import> {
     if replication_factor == 0 || replication_factor > MAX_REPLICATION_FACTOR {
         return Err(DatabaseError::Rejected(format!(
-            "the replication factor must be between 1 and {MAX_REPLICATION_FACTOR}, not {replication_factor}"
+            "the replication factor must be between 1 and {MAX_REPLICATION_FACTOR}, not \
+             {replication_factor}"
         )));
     }
     let context = "planning an import";
@@ -79,23 +81,23 @@ pub async fn plan_import(
     // The counter row serializes concurrent imports of one name. A restored database has an
     // outdated counter, so also skip every ID known from tombstones or disks.
     let sql = tx.engine().sql(
-        "/* repositories::next_id, sqlite */ UPDATE counters SET value = 1 + max(value, (SELECT max(known.id) FROM \
-                 (SELECT 0 AS id UNION ALL SELECT max(id) FROM repositories \
-                  UNION ALL SELECT max(repository_id) FROM tombstones \
-                  UNION ALL SELECT max(repository_id) FROM quarantine \
-                  UNION ALL SELECT max(repository_id) FROM inventory) AS known)) \
-           WHERE name = 'repository_id' RETURNING value",
-        "/* repositories::next_id, postgres */ UPDATE counters SET value = 1 + GREATEST(value, (SELECT max(known.id) FROM \
-                 (SELECT max(id) AS id FROM repositories \
-                  UNION ALL SELECT max(repository_id) FROM tombstones \
-                  UNION ALL SELECT max(repository_id) FROM quarantine \
-                  UNION ALL SELECT max(repository_id) FROM inventory) AS known)) \
-           WHERE name = 'repository_id' RETURNING value",
+        "/* repositories::next_id, sqlite */ UPDATE counters \
+         SET value = 1 + max(value, (SELECT max(known.id) FROM (SELECT 0 AS id UNION ALL \
+         SELECT max(id) FROM repositories UNION ALL SELECT max(repository_id) FROM tombstones \
+         UNION ALL SELECT max(repository_id) FROM quarantine UNION ALL SELECT max(repository_id) \
+         FROM inventory_drift) AS known)) WHERE name = 'repository_id' RETURNING value",
+        "/* repositories::next_id, postgres */ UPDATE counters \
+         SET value = 1 + GREATEST(value, (SELECT max(known.id) FROM (SELECT max(id) AS id \
+         FROM repositories UNION ALL SELECT max(repository_id) FROM tombstones UNION ALL \
+         SELECT max(repository_id) FROM quarantine UNION ALL SELECT max(repository_id) \
+         FROM inventory_drift) AS known)) WHERE name = 'repository_id' RETURNING value",
     );
-    let id: RepositoryId = within!(&mut tx, c => sqlx::query_scalar(sql).fetch_one(c).await).sql_context(context)?;
+    let id: RepositoryId =
+        within!(&mut tx, c => sqlx::query_scalar(sql).fetch_one(c).await).sql_context(context)?;
     let existing: Option<ImportRow> = within!(&mut tx, c => sqlx::query_as(
-        "/* repositories::import_of_name */ SELECT id, name, object_format, wanted, bytes, fileserver_ids \
-           FROM imports WHERE name = $1",
+        "/* repositories::import_of_name */ \
+         SELECT id, name, object_format, replication_factor, bytes, fileserver_ids FROM imports \
+         WHERE name = $1",
     )
     .bind(name).fetch_optional(c).await)
     .sql_context(context)?;
@@ -105,7 +107,7 @@ pub async fn plan_import(
     ensure_name_unused(&mut tx, name).await?;
     within!(&mut tx, c => sqlx::query(
         "/* repositories::plan_import */ INSERT INTO imports \
-           (id, name, object_format, wanted, bytes, fileserver_ids, created_at) \
+           (id, name, object_format, replication_factor, bytes, fileserver_ids, created_at) \
          SELECT $1, $2, $3, $4, $5, $6, now FROM clock",
     )
     .bind(id).bind(name).bind(format.as_str()).bind(i64::from(replication_factor)).bind(bytes).bind(Json(fileservers))
@@ -113,7 +115,14 @@ pub async fn plan_import(
     .sql_context(context)?;
     tx.commit().await?;
     let fileservers = fileservers.to_vec();
-    Ok(Import { id, name: name.to_owned(), object_format: format, replication_factor, bytes, fileservers })
+    Ok(Import {
+        id,
+        name: name.to_owned(),
+        object_format: format,
+        replication_factor,
+        bytes,
+        fileservers,
+    })
 }
 
 pub(super) async fn ensure_name_unused(tx: &mut Tx, name: &str) -> Result<()> {
@@ -133,7 +142,11 @@ pub(super) async fn ensure_name_unused(tx: &mut Tx, name: &str) -> Result<()> {
 ///
 /// # Errors
 /// Fails if the import does not exist, or on a database error.
-pub async fn replan_import(db: &Database, id: RepositoryId, fileservers: &[FileserverId]) -> Result<()> {
+pub async fn replan_import(
+    db: &Database,
+    id: RepositoryId,
+    fileservers: &[FileserverId],
+) -> Result<()> {
     let mut tx = Tx::begin(db).await?;
     let changed = within!(&mut tx, c => sqlx::query(
         "/* repositories::replan_import */ UPDATE imports SET fileserver_ids = $2 WHERE id = $1",
@@ -151,10 +164,10 @@ fn import_not_found(id: RepositoryId) -> DatabaseError {
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn import(db: &Database, id: RepositoryId) -> Result<Option<Import>> {
+pub async fn find_import(db: &Database, id: RepositoryId) -> Result<Option<Import>> {
     let row: Option<ImportRow> = on!(db, p => sqlx::query_as(
-        "/* repositories::import */ SELECT id, name, object_format, wanted, bytes, fileserver_ids \
-           FROM imports WHERE id = $1",
+        "/* repositories::import */ SELECT id, name, object_format, replication_factor, bytes, \
+         fileserver_ids FROM imports WHERE id = $1",
     )
     .bind(id).fetch_optional(p).await)
     .sql_context("reading an import")?;
@@ -162,7 +175,7 @@ pub async fn import(db: &Database, id: RepositoryId) -> Result<Option<Import>> {
 }
 
 /// Abandons an import and leaves a tombstone. The tombstone identifies published replicas as
-/// leftovers rather than a repository that the database lost.
+/// orphans of the import rather than of a repository that the database lost.
 ///
 /// # Errors
 /// Fails on a database error.
@@ -170,8 +183,8 @@ pub async fn abandon_import(db: &Database, id: RepositoryId) -> Result<()> {
     let mut tx = Tx::begin(db).await?;
     if let Some(name) = delete_import(&mut tx, id).await? {
         within!(&mut tx, c => sqlx::query(
-            "/* repositories::bury_import */ INSERT INTO tombstones (repository_id, name, removed_at) \
-             SELECT $1, $2, now FROM clock",
+            "/* repositories::tombstone_import */ INSERT INTO tombstones (repository_id, name, \
+             removed_at) SELECT $1, $2, now FROM clock",
         )
         .bind(id).bind(&name).execute(c).await.map(drop))
         .sql_context("abandoning an import")?;
@@ -189,57 +202,58 @@ async fn delete_import(tx: &mut Tx, id: RepositoryId) -> Result<Option<String>> 
 }
 
 /// Completes an import in one transaction. Creates the repository at version 1 and a live, in-sync,
-/// verified replica for each `(fileserver, bytes)` in `holders`, and deletes the import row. The
-/// repository's size is that of the largest replica.
+/// verified replica for each `(fileserver, bytes)` in `replica_sizes`, and deletes the import row.
+/// The repository's size is that of the largest replica.
 ///
 /// # Errors
-/// Fails if the import does not exist or `holders` is less than a quorum, or on a database error.
+/// Fails if the import does not exist or fewer than a quorum of replicas are given, or on a
+/// database error.
 pub async fn finish_import(
     db: &Database,
     id: RepositoryId,
     checksum: &Checksum,
-    holders: &[(FileserverId, i64)],
+    replica_sizes: &[(FileserverId, i64)],
 ) -> Result<Repository> {
-    let holders: BTreeMap<FileserverId, i64> = holders.iter().copied().collect();
-    retrying!(try_finish(db, id, checksum, &holders).await)
+    let replica_sizes: BTreeMap<FileserverId, i64> = replica_sizes.iter().copied().collect();
+    retrying!(try_finish(db, id, checksum, &replica_sizes).await)
 }
 
 async fn try_finish(
     db: &Database,
     id: RepositoryId,
     checksum: &Checksum,
-    holders: &BTreeMap<FileserverId, i64>,
+    replica_sizes: &BTreeMap<FileserverId, i64>,
 ) -> Result<Repository> {
     let context = "finishing an import";
     let mut tx = Tx::begin(db).await?;
     let row: Option<ImportRow> = within!(&mut tx, c => sqlx::query_as(
         "/* repositories::end_import */ DELETE FROM imports WHERE id = $1 \
-         RETURNING id, name, object_format, wanted, bytes, fileserver_ids",
+         RETURNING id, name, object_format, replication_factor, bytes, fileserver_ids",
     )
     .bind(id).fetch_optional(c).await)
     .sql_context(context)?;
     let import = Import::try_from(row.ok_or_else(|| import_not_found(id))?)?;
     let needed = quorum(import.replication_factor);
-    if holders.len() < needed as usize {
+    if replica_sizes.len() < needed as usize {
         return Err(DatabaseError::Rejected(format!(
             "only {} of {} replicas are complete; {needed} are required to create {}",
-            holders.len(),
+            replica_sizes.len(),
             import.replication_factor,
             import.name
         )));
     }
     ensure_name_unused(&mut tx, &import.name).await?;
-    let bytes = holders.values().copied().max().unwrap_or_default();
+    let bytes = replica_sizes.values().copied().max().unwrap_or_default();
     within!(&mut tx, c => sqlx::query(
-        "/* repositories::create */ INSERT INTO repositories \
-           (id, name, object_format, bytes, wanted, seats, version, checksum, checksum_key, created_at) \
+        "/* repositories::create */ INSERT INTO repositories (id, name, object_format, bytes, \
+         replication_factor, voter_count, version, checksum, checksum_key, created_at) \
          SELECT $1, $2, $3, $4, $5, $5, 1, $6, $7, now FROM clock",
     )
     .bind(id).bind(&import.name).bind(import.object_format.as_str()).bind(bytes)
     .bind(i64::from(import.replication_factor)).bind(checksum.sum.to_vec()).bind(checksum.key)
     .execute(c).await.map(drop))
     .sql_context(context)?;
-    insert_replicas(&mut tx, id, checksum, holders).await?;
+    insert_replicas(&mut tx, id, checksum, replica_sizes).await?;
     let created = lock(&mut tx, id).await?.ok_or_else(|| import_not_found(id))?;
     tx.commit().await?;
     Ok(created)
@@ -250,27 +264,29 @@ async fn insert_replicas(
     tx: &mut Tx,
     id: RepositoryId,
     checksum: &Checksum,
-    holders: &BTreeMap<FileserverId, i64>,
+    replica_sizes: &BTreeMap<FileserverId, i64>,
 ) -> Result<()> {
     let context = "finishing an import";
-    let holders: Vec<_> =
-        holders.iter().map(|(id, bytes)| serde_json::json!({ "id": id, "bytes": bytes })).collect();
+    let replica_sizes: Vec<_> = replica_sizes
+        .iter()
+        .map(|(id, bytes)| serde_json::json!({ "id": id, "bytes": bytes }))
+        .collect();
     let sql = tx.engine().sql(
-        "/* repositories::first_copies, sqlite */ INSERT INTO replicas (repository_id, fileserver_id, state, \
-                version, checksum, checksum_key, in_sync, bytes, verified_at, state_since) \
-         SELECT $1, value->>'id', 'live', 1, $3, $4, TRUE, value->>'bytes', now, now \
-           FROM json_each($2), clock",
-        "/* repositories::first_copies, postgres */ INSERT INTO replicas (repository_id, fileserver_id, state, \
-                version, checksum, checksum_key, in_sync, bytes, verified_at, state_since) \
-         SELECT $1, h.id, 'live', 1, $3, $4, TRUE, h.bytes, now, now \
-           FROM jsonb_to_recordset($2) AS h (id BIGINT, bytes BIGINT), clock",
+        "/* repositories::initial_replicas, sqlite */ INSERT INTO replicas (repository_id, \
+         fileserver_id, state, version, checksum, checksum_key, in_sync, bytes, verified_at, \
+         state_since) SELECT $1, value->>'id', 'live', 1, $3, $4, TRUE, value->>'bytes', now, now \
+         FROM json_each($2), clock",
+        "/* repositories::initial_replicas, postgres */ INSERT INTO replicas (repository_id, \
+         fileserver_id, state, version, checksum, checksum_key, in_sync, bytes, verified_at, \
+         state_since) SELECT $1, h.id, 'live', 1, $3, $4, TRUE, h.bytes, now, now \
+         FROM jsonb_to_recordset($2) AS h (id BIGINT, bytes BIGINT), clock",
     );
     within!(&mut *tx, c => sqlx::query(sql)
-        .bind(id).bind(Json(&holders)).bind(checksum.sum.to_vec()).bind(checksum.key)
+        .bind(id).bind(Json(&replica_sizes)).bind(checksum.sum.to_vec()).bind(checksum.key)
         .execute(c).await.map(drop))
     .sql_context(context)?;
     within!(tx, c => sqlx::query(
-        "/* repositories::no_flags */ DELETE FROM inventory WHERE repository_id = $1",
+        "/* repositories::no_flags */ DELETE FROM inventory_drift WHERE repository_id = $1",
     )
     .bind(id).execute(c).await.map(drop))
     .sql_context(context)

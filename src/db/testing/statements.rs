@@ -28,7 +28,7 @@ impl Statement {
 
 fn sources(directory: &Path, found: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(directory).expect("the database module's sources") {
-        let path = entry.expect("an entry").path();
+        let path = entry.expect("failed to read a directory entry").path();
         if path.is_dir() {
             if path.file_name().is_some_and(|name| name != "tests" && name != "testing") {
                 sources(&path, found);
@@ -78,11 +78,12 @@ pub fn statements() -> Vec<Statement> {
     sources(Path::new(env!("CARGO_MANIFEST_DIR")), &mut files);
     let mut statements = Vec::new();
     for file in files {
-        let source = std::fs::read_to_string(&file).expect("a source file");
+        let source = std::fs::read_to_string(&file).expect("failed to read a source file");
         let code = source.lines().filter(|line| !line.trim_start().starts_with("//"));
         let source = code.collect::<Vec<_>>().join("\n");
         for text in literals(&source) {
-            let label = text.trim_start_matches("/* ").split(" */").next().unwrap_or_default().to_owned();
+            let label =
+                text.trim_start_matches("/* ").split(" */").next().unwrap_or_default().to_owned();
             statements.push(Statement { label, text });
         }
     }
@@ -90,4 +91,3 @@ pub fn statements() -> Vec<Statement> {
     statements.sort_by_key(|statement| (!statement.creates_temp_table(), statement.label.clone()));
     statements
 }
-

@@ -1,20 +1,22 @@
 //! Tests of fileservers, components, imports, the fleet row and schema versions.
 
-use super::{evaluate, fileservers, execute, query_i64, on_each_engine, component, repository, repository_rows, test_checksum};
-use crate::fileservers as room;
+use super::{
+    component, evaluate, execute, fileservers, on_each_engine, query_i64, repository,
+    repository_rows, test_checksum,
+};
 use crate::fleet::{FleetIdentity, ensure};
 use crate::repositories::{
-    abandon_import, any_new_under_replicated, by_ids, by_name, finish_import, import, page, plan_import, replan_import,
-    set_replication_factor,
+    abandon_import, any_new_under_replicated, by_ids, by_name, find_import, finish_import, page,
+    plan_import, replan_import, set_replication_factor,
 };
 use crate::scratch::ScratchDatabase;
-use crate::{Database, DatabaseError, Engine, SchemaState, audit, leases, components};
+use crate::{Database, DatabaseError, Engine, SchemaState, audit, components, leases};
+use tokio::task::JoinSet;
 use trued_model::checksum::ChecksumKey;
 use trued_model::fleet::{Health, Intent, ObjectFormat};
 use trued_model::grant::{Component, Role};
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::wire::AgentStatus;
-use tokio::task::JoinSet;
 
 fn rejection<T: std::fmt::Debug>(result: crate::Result<T>) -> String {
     let Err(DatabaseError::Rejected(message)) = result else { panic!("not rejected: {result:?}") };
@@ -48,117 +50,210 @@ fn status(root: &str) -> AgentStatus {
 
 on_each_engine! {
     async fn adding_fileserver_is_idempotent_and_updates_url(db) {
-        let id = room::add(db, "fs1", "rack1", "http://a", &component("fs1", 1)).await.expect("added");
-        assert_eq!(room::add(db, "fs1", "rack1", "http://b", &component("fs1", 1)).await.expect("added"), id);
-        let all = room::all(db).await.expect("fileservers");
-        assert_eq!((all.len(), all[0].url.as_str(), all[0].rack.as_str()), (1, "http://b", "rack1"));
-        assert_eq!((all[0].counts_for_replication, all[0].health), (false, Health::Offline), "no heartbeat yet");
-        rejection(room::add(db, "fs1", "rack2", "http://b", &component("fs1", 1)).await);
-        rejection(room::add(db, "fs1", "rack1", "http://b", &component("fs1", 2)).await);
-        assert_eq!(query_i64(db, "SELECT count(*) FROM racks").await, 1, "a rejected request adds no rack");
+        let id = crate::fileservers::add(db, "fs1", "rack1", "http://a", &component("fs1", 1))
+            .await
+            .unwrap();
+        assert_eq!(
+            crate::fileservers::add(db, "fs1", "rack1", "http://b", &component("fs1", 1))
+                .await
+                .unwrap(),
+            id
+        );
+        let all = crate::fileservers::all(db).await.unwrap();
+        assert_eq!(
+            (all.len(), all[0].url.as_str(), all[0].rack.as_str()),
+            (1, "http://b", "rack1")
+        );
+        assert_eq!(
+            (all[0].counts_for_replication, all[0].health),
+            (false, Health::Offline),
+            "no heartbeat yet"
+        );
+        rejection(
+            crate::fileservers::add(db, "fs1", "rack2", "http://b", &component("fs1", 1)).await,
+        );
+        rejection(
+            crate::fileservers::add(db, "fs1", "rack1", "http://b", &component("fs1", 2)).await,
+        );
+        assert_eq!(
+            query_i64(db, "SELECT count(*) FROM racks").await,
+            1,
+            "a rejected request adds no rack"
+        );
         assert_eq!(query_i64(db, "SELECT value FROM counters WHERE name = 'fileservers'").await, 1);
-        room::set_url(db, id, "http://c").await.expect("set");
-        rejection(room::set_url(db, FileserverId(99), "http://c").await);
-        rejection(room::set_intent(db, FileserverId(99), Intent::Quiesce).await);
+        crate::fileservers::set_url(db, id, "http://c").await.unwrap();
+        rejection(crate::fileservers::set_url(db, FileserverId(99), "http://c").await);
+        rejection(crate::fileservers::set_intent(db, FileserverId(99), Intent::Quiesce).await);
     }
 
     async fn fileserver_with_replicas_cannot_retire(db) {
         let on = fileservers(db, 2).await;
         repository(db, "r", 1, &on[..1]).await;
-        rejection(room::set_intent(db, on[0], Intent::Retire).await);
-        room::set_intent(db, on[1], Intent::Retire).await.expect("set");
-        let all = room::all(db).await.expect("fileservers");
-        assert_eq!((all[0].intent, all[1].intent, all[1].counts_for_replication), (Intent::Serve, Intent::Retire, false));
-        assert_eq!(room::replica_counts(db).await.expect("counts"), [(on[0], 1)]);
+        rejection(crate::fileservers::set_intent(db, on[0], Intent::Retire).await);
+        crate::fileservers::set_intent(db, on[1], Intent::Retire).await.unwrap();
+        let all = crate::fileservers::all(db).await.unwrap();
+        assert_eq!(
+            (all[0].intent, all[1].intent, all[1].counts_for_replication),
+            (Intent::Serve, Intent::Retire, false)
+        );
+        assert_eq!(crate::fileservers::replica_counts(db).await.unwrap(), [(on[0], 1)]);
     }
 
     async fn new_root_is_adopted_after_inventory_comparison(db) {
         let id = fileservers(db, 1).await[0];
-        room::record_status(db, id, &status("root-1"), 55).await.expect("recorded");
-        room::record_inventory_comparison(db, id, "start-1", 8).await.expect("compared");
-        room::record_status(db, id, &status("root-2"), 66).await.expect("recorded");
-        let now = room::all(db).await.expect("fileservers").remove(0);
+        crate::fileservers::record_status(db, id, &status("root-1"), 55).await.unwrap();
+        crate::fileservers::record_inventory_comparison(db, id, "start-1", 8).await.unwrap();
+        crate::fileservers::record_status(db, id, &status("root-2"), 66).await.unwrap();
+        let now = crate::fileservers::all(db).await.unwrap().remove(0);
         assert_eq!((now.root_id.as_deref(), now.seen_at), (Some("root-1"), Some(66)));
-        assert_eq!((now.compared_start_id.as_deref(), now.inventory_generation), (Some("start-1"), 8));
-        assert_eq!((now.disk_free, now.load, now.git_version.as_deref()), (600, 250, Some("2.39.5")));
-        room::record_inventory_comparison(db, id, "start-1", 9).await.expect("compared");
-        assert_eq!(room::all(db).await.expect("fileservers")[0].root_id.as_deref(), Some("root-2"));
+        assert_eq!(
+            (now.compared_start_id.as_deref(), now.inventory_generation),
+            (Some("start-1"), 8)
+        );
+        assert_eq!(
+            (now.disk_free, now.load, now.git_version.as_deref()),
+            (600, 250, Some("2.39.5"))
+        );
+        crate::fileservers::record_inventory_comparison(db, id, "start-1", 9).await.unwrap();
+        assert_eq!(
+            crate::fileservers::all(db).await.unwrap()[0].root_id.as_deref(),
+            Some("root-2")
+        );
     }
 
     async fn component_id_is_never_reused(db) {
-        components::add(db, &component("b", 1)).await.expect("added");
-        components::add(db, &component("B", 2)).await.expect("added");
+        components::add(db, &component("b", 1)).await.unwrap();
+        components::add(db, &component("B", 2)).await.unwrap();
         components::add(db, &component("b", 1)).await.expect("adding is idempotent");
         rejection(components::add(db, &component("b", 2)).await);
-        rejection(components::add(db, &Component { public_key: "AAAA".to_owned(), ..component("c", 1) }).await);
-        components::record_heartbeat(db, "b", true).await.expect("seen");
-        assert_eq!(query_i64(db, "SELECT count(*) FROM parts WHERE started_at IS NOT NULL").await, 1);
-        let ids: Vec<_> = components::list(db).await.expect("parts").into_iter().map(|part| part.id).collect();
+        rejection(
+            components::add(db, &Component { public_key: "AAAA".to_owned(), ..component("c", 1) })
+                .await,
+        );
+        components::record_heartbeat(db, "b", true).await.unwrap();
+        assert_eq!(
+            query_i64(db, "SELECT count(*) FROM components WHERE started_at IS NOT NULL").await,
+            1
+        );
+        let ids: Vec<_> =
+            components::list(db).await.unwrap().into_iter().map(|row| row.id).collect();
         assert_eq!(ids, ["B", "b"], "sorted bytewise");
-        assert!(!components::is_revoked(db, "b").await.expect("query"));
-        assert!(components::revoke(db, "b").await.expect("withdrawn"));
-        assert!(!components::revoke(db, "b").await.expect("already revoked"));
-        assert!(components::is_revoked(db, "b").await.expect("query"));
-        assert_eq!(components::list(db).await.expect("parts"), [component("B", 2)]);
+        assert!(!components::is_revoked(db, "b").await.unwrap());
+        assert!(components::revoke(db, "b").await.unwrap());
+        assert!(!components::revoke(db, "b").await.unwrap());
+        assert!(components::is_revoked(db, "b").await.unwrap());
+        assert_eq!(components::list(db).await.unwrap(), [component("B", 2)]);
         rejection(components::add(db, &component("b", 1)).await);
     }
 
     async fn non_agent_components_are_listed_with_last_seen(db) {
-        for (id, role, byte) in
-            [("w-2", Role::Worker, 1), ("w-1", Role::Worker, 2), ("c", Role::Controller, 3), ("fs", Role::Agent, 4)]
-        {
-            components::add(db, &Component { role, ..component(id, byte) }).await.expect("added");
+        for (id, role, byte) in [
+            ("w-2", Role::Worker, 1),
+            ("w-1", Role::Worker, 2),
+            ("c", Role::Controller, 3),
+            ("fs", Role::Agent, 4),
+        ] {
+            components::add(db, &Component { role, ..component(id, byte) }).await.unwrap();
         }
-        components::record_heartbeat(db, "w-1", false).await.expect("seen");
-        components::revoke(db, "w-2").await.expect("withdrawn");
-        let components = components::heartbeats(db).await.expect("parts");
-        let summary: Vec<_> = components.iter().map(|entry| (entry.id.as_str(), entry.role, entry.seen_at.is_some())).collect();
+        components::record_heartbeat(db, "w-1", false).await.unwrap();
+        components::revoke(db, "w-2").await.unwrap();
+        let components = components::heartbeats(db).await.unwrap();
+        let summary: Vec<_> = components
+            .iter()
+            .map(|entry| (entry.id.as_str(), entry.role, entry.seen_at.is_some()))
+            .collect();
         assert_eq!(summary, [("c", Role::Controller, false), ("w-1", Role::Worker, true)]);
     }
 
     async fn unused_credentials_can_be_replaced(db) {
         let worker = |byte| Component { role: Role::Worker, ..component("w", byte) };
-        components::enroll(db, &worker(1)).await.expect("added");
+        components::enroll(db, &worker(1)).await.unwrap();
         components::enroll(db, &worker(2)).await.expect("unused credentials are replaced");
-        assert_eq!(components::list(db).await.expect("parts"), [worker(2)]);
+        assert_eq!(components::list(db).await.unwrap(), [worker(2)]);
         rejection(components::enroll(db, &component("w", 3)).await);
-        components::record_heartbeat(db, "w", true).await.expect("seen");
+        components::record_heartbeat(db, "w", true).await.unwrap();
         rejection(components::enroll(db, &worker(3)).await);
-        let id = room::enroll(db, "fs1", "rack1", "http://a", &component("fs1", 1)).await.expect("added");
-        rejection(room::enroll(db, "fs1", "rack2", "http://a", &component("fs1", 2)).await);
-        assert!(components::list(db).await.expect("parts").contains(&component("fs1", 1)), "a rejected request changes nothing");
-        assert_eq!(room::enroll(db, "fs1", "rack1", "http://b", &component("fs1", 2)).await.expect("added"), id);
-        assert!(components::list(db).await.expect("parts").contains(&component("fs1", 2)));
-        room::record_status(db, id, &status("root-1"), 55).await.expect("recorded");
-        rejection(room::enroll(db, "fs1", "rack1", "http://b", &component("fs1", 3)).await);
+        let id = crate::fileservers::enroll(db, "fs1", "rack1", "http://a", &component("fs1", 1))
+            .await
+            .unwrap();
+        rejection(
+            crate::fileservers::enroll(db, "fs1", "rack2", "http://a", &component("fs1", 2)).await,
+        );
+        assert!(
+            components::list(db).await.unwrap().contains(&component("fs1", 1)),
+            "a rejected request changes nothing"
+        );
+        assert_eq!(
+            crate::fileservers::enroll(db, "fs1", "rack1", "http://b", &component("fs1", 2))
+                .await
+                .unwrap(),
+            id
+        );
+        assert!(components::list(db).await.unwrap().contains(&component("fs1", 2)));
+        crate::fileservers::record_status(db, id, &status("root-1"), 55).await.unwrap();
+        rejection(
+            crate::fileservers::enroll(db, "fs1", "rack1", "http://b", &component("fs1", 3)).await,
+        );
     }
 
     async fn import_finishes_atomically_with_quorum(db) {
         let on = fileservers(db, 4).await;
-        let plan = plan_import(db, "r", ObjectFormat::Sha256, 3, 50, &on[..3]).await.expect("a plan");
-        let again = plan_import(db, "r", ObjectFormat::Sha1, 1, 7, &on[..1]).await.expect("a plan");
+        let plan = plan_import(db, "r", ObjectFormat::Sha256, 3, 50, &on[..3]).await.unwrap();
+        let again = plan_import(db, "r", ObjectFormat::Sha1, 1, 7, &on[..1]).await.unwrap();
         assert_eq!(again, plan, "the existing import is returned");
-        replan_import(db, plan.id, &on[1..]).await.expect("replanned");
-        assert_eq!(import(db, plan.id).await.expect("query").expect("an import").fileservers, on[1..]);
-        assert!(by_name(db, "r").await.expect("query").is_none());
+        replan_import(db, plan.id, &on[1..]).await.unwrap();
+        assert_eq!(find_import(db, plan.id).await.unwrap().unwrap().fileservers, on[1..]);
+        assert!(by_name(db, "r").await.unwrap().is_none());
         rejection(finish_import(db, plan.id, &test_checksum(1), &[(on[1], 10)]).await);
         rejection(finish_import(db, plan.id, &test_checksum(1), &[(on[1], 10), (on[1], 10)]).await);
-        assert!(import(db, plan.id).await.expect("query").is_some(), "a rejected request keeps the import");
-        let created = finish_import(db, plan.id, &test_checksum(1), &[(on[1], 10), (on[2], 30)]).await.expect("made");
-        assert_eq!((created.id, created.version, created.voter_count, created.replication_factor, created.bytes), (plan.id, 1, 3, 3, 30));
-        assert_eq!((created.object_format, created.checksum), (ObjectFormat::Sha256, Some(test_checksum(1))));
-        assert_eq!(by_name(db, "r").await.expect("query").expect("a repository"), created);
-        assert_eq!(query_i64(db, "SELECT count(*) FROM replicas WHERE in_sync AND verified_at > 1 AND bytes > 9").await, 2);
-        assert_eq!(query_i64(db, "SELECT count(*) FROM repositories WHERE miscounted").await, 1, "one replica is missing");
+        assert!(
+            find_import(db, plan.id).await.unwrap().is_some(),
+            "a rejected request keeps the import"
+        );
+        let created = finish_import(db, plan.id, &test_checksum(1), &[(on[1], 10), (on[2], 30)])
+            .await
+            .unwrap();
+        assert_eq!(
+            (
+                created.id,
+                created.version,
+                created.voter_count,
+                created.replication_factor,
+                created.bytes
+            ),
+            (plan.id, 1, 3, 3, 30)
+        );
+        assert_eq!(
+            (created.object_format, created.checksum),
+            (ObjectFormat::Sha256, Some(test_checksum(1)))
+        );
+        assert_eq!(by_name(db, "r").await.unwrap().unwrap(), created);
+        assert_eq!(
+            query_i64(
+                db,
+                "SELECT count(*) FROM replicas WHERE in_sync AND verified_at > 1 AND bytes > 9"
+            )
+            .await,
+            2
+        );
+        assert_eq!(
+            query_i64(db, "SELECT count(*) FROM repositories WHERE miscounted").await,
+            1,
+            "one replica is missing"
+        );
         assert_eq!(query_i64(db, "SELECT value FROM counters WHERE name = 'replicas'").await, 2);
         rejection(finish_import(db, plan.id, &test_checksum(1), &[(on[1], 10), (on[2], 30)]).await);
         rejection(plan_import(db, "r", ObjectFormat::Sha1, 3, 50, &on).await);
-        let next = plan_import(db, "s", ObjectFormat::Sha1, 3, 50, &on).await.expect("a plan");
-        abandon_import(db, next.id).await.expect("abandoned");
+        let next = plan_import(db, "s", ObjectFormat::Sha1, 3, 50, &on).await.unwrap();
+        abandon_import(db, next.id).await.unwrap();
         abandon_import(db, created.id).await.expect("abandoning a finished import is a no-op");
-        assert_eq!(query_i64(db, "SELECT max(repository_id) FROM tombstones").await, next.id.0, "an abandoned import leaves a tombstone");
+        assert_eq!(
+            query_i64(db, "SELECT max(repository_id) FROM tombstones").await,
+            next.id.0,
+            "an abandoned import leaves a tombstone"
+        );
         assert_eq!(query_i64(db, "SELECT count(*) FROM tombstones").await, 1);
-        let later = plan_import(db, "s", ObjectFormat::Sha1, 3, 50, &on).await.expect("a plan");
+        let later = plan_import(db, "s", ObjectFormat::Sha1, 3, 50, &on).await.unwrap();
         assert!(later.id > next.id, "IDs are never reused");
         rejection(replan_import(db, next.id, &on).await);
     }
@@ -167,16 +262,20 @@ on_each_engine! {
         let on = fileservers(db, 3).await;
         let under_replicated = || any_new_under_replicated(db, "g", 60_000);
         repository(db, "whole", 3, &on).await;
-        assert!(!under_replicated().await.expect("asked"), "fully replicated");
+        assert!(!under_replicated().await.unwrap(), "fully replicated");
         repository(db, "r", 3, &on[..2]).await;
-        assert!(under_replicated().await.expect("asked"), "not evaluated yet");
-        assert!(leases::acquire(db, "goal:g", "c", 60_000).await.expect("asked"));
-        assert!(!under_replicated().await.expect("asked"), "an evaluation is running");
-        leases::release(db, "goal:g", "c").await.expect("released");
-        assert!(under_replicated().await.expect("asked"), "the evaluation ended without a result");
-        execute(db, "INSERT INTO goal_states (goal, state, evaluated_at) \
-                  SELECT 'g', 'unmet', max(created_at) + 1000 FROM repositories").await;
-        assert!(!under_replicated().await.expect("asked"), "evaluated since");
+        assert!(under_replicated().await.unwrap(), "not evaluated yet");
+        assert!(leases::acquire(db, "goal:g", "c", 60_000).await.unwrap());
+        assert!(!under_replicated().await.unwrap(), "an evaluation is running");
+        leases::release(db, "goal:g", "c").await.unwrap();
+        assert!(under_replicated().await.unwrap(), "the evaluation ended without a result");
+        execute(
+            db,
+            "INSERT INTO goal_states (goal, state, evaluated_at) \
+                  SELECT 'g', 'unmet', max(created_at) + 1000 FROM repositories",
+        )
+        .await;
+        assert!(!under_replicated().await.unwrap(), "evaluated since");
     }
 
     async fn concurrent_imports_get_one_id_per_name(db) {
@@ -186,7 +285,7 @@ on_each_engine! {
             let (db, on) = (db.clone(), on.clone());
             tasks.spawn(async move {
                 let name = format!("r{}", number % 6);
-                plan_import(&db, &name, ObjectFormat::Sha1, 1, 1, &on).await.expect("a plan").id
+                plan_import(&db, &name, ObjectFormat::Sha1, 1, 1, &on).await.unwrap().id
             });
         }
         let mut ids = tasks.join_all().await;
@@ -203,16 +302,20 @@ on_each_engine! {
         let names = |page: Vec<trued_model::fleet::Repository>| {
             page.into_iter().map(|entry| entry.name).collect::<Vec<_>>()
         };
-        assert_eq!(names(page(db, "", 3, false).await.expect("a page")), ["a", "b", "c"]);
-        assert_eq!(names(page(db, "c", 3, false).await.expect("a page")), ["d"]);
-        assert!(page(db, "", 9, true).await.expect("a page").is_empty());
-        let b = by_name(db, "b").await.expect("query").expect("a repository");
+        assert_eq!(names(page(db, "", 3, false).await.unwrap()), ["a", "b", "c"]);
+        assert_eq!(names(page(db, "c", 3, false).await.unwrap()), ["d"]);
+        assert!(page(db, "", 9, true).await.unwrap().is_empty());
+        let b = by_name(db, "b").await.unwrap().unwrap();
         evaluate(db, "g", &repository_rows([b.id.0, b.id.0 - 1])).await;
-        assert!(page(db, "", 9, true).await.expect("a page").is_empty(), "no replica is missing");
-        execute(db, "UPDATE replicas SET in_sync = FALSE WHERE fileserver_id = (SELECT min(id) FROM fileservers) \
-                     AND repository_id = (SELECT id FROM repositories WHERE name = 'b')").await;
-        assert_eq!(names(page(db, "", 9, true).await.expect("a page")), ["b"]);
-        assert_eq!(by_ids(db, &[b.id, RepositoryId(99)]).await.expect("query"), [b]);
+        assert!(page(db, "", 9, true).await.unwrap().is_empty(), "no replica is missing");
+        execute(
+            db,
+            "UPDATE replicas SET in_sync = FALSE WHERE fileserver_id = (SELECT min(id) \
+             FROM fileservers) AND repository_id = (SELECT id FROM repositories WHERE name = 'b')",
+        )
+        .await;
+        assert_eq!(names(page(db, "", 9, true).await.unwrap()), ["b"]);
+        assert_eq!(by_ids(db, &[b.id, RepositoryId(99)]).await.unwrap(), [b]);
         rejection(by_ids(db, &vec![RepositoryId(1); 10_001]).await);
     }
 
@@ -221,15 +324,28 @@ on_each_engine! {
         if db.engine() == Engine::Postgres {
             // Simulate a database with an English collation. Views must be dropped before the
             // column can change.
-            execute(db, "DO $$ DECLARE one text; BEGIN \
-                        FOR one IN SELECT viewname FROM pg_views WHERE schemaname = current_schema() LOOP \
-                            EXECUTE format('DROP VIEW IF EXISTS %I CASCADE', one); \
-                        END LOOP; END $$").await;
-            execute(db, "ALTER TABLE repositories ALTER COLUMN name TYPE TEXT COLLATE \"en-x-icu\"").await;
+            execute(
+                db,
+                "DO $$ DECLARE one text; BEGIN FOR one IN SELECT viewname FROM pg_views \
+                 WHERE schemaname = current_schema() LOOP EXECUTE format('DROP VIEW IF EXISTS %I \
+                 CASCADE', one); END LOOP; END $$",
+            )
+            .await;
+            execute(
+                db,
+                "ALTER TABLE repositories ALTER COLUMN name TYPE TEXT COLLATE \"en-x-icu\"",
+            )
+            .await;
         }
-        execute(db, "INSERT INTO repositories (id, name, created_at) \
-                  VALUES (1, 'tea', 1), (2, 'Teal', 1), (3, 'tea/a', 1), (4, 'TEAM', 1), (5, 'tea-b', 1), (6, 'teb', 1)").await;
-        let after: Vec<_> = page(db, "tea", 9, false).await.expect("a page").into_iter().map(|entry| entry.name).collect();
+        execute(
+            db,
+            "INSERT INTO repositories (id, name, created_at) \
+             VALUES (1, 'tea', 1), (2, 'Teal', 1), (3, 'tea/a', 1), (4, 'TEAM', 1), (5, 'tea-b', \
+             1), (6, 'teb', 1)",
+        )
+        .await;
+        let after: Vec<_> =
+            page(db, "tea", 9, false).await.unwrap().into_iter().map(|entry| entry.name).collect();
         assert_eq!(after, ["tea-b", "tea/a", "teb"]);
     }
 
@@ -240,9 +356,9 @@ on_each_engine! {
             rejection(set_replication_factor(db, id, replication_factor).await);
         }
         rejection(set_replication_factor(db, RepositoryId(99), 2).await);
-        let row = set_replication_factor(db, id, 5).await.expect("set");
+        let row = set_replication_factor(db, id, 5).await.unwrap();
         assert_eq!((row.replication_factor, row.voter_count), (5, 2));
-        assert_eq!(by_name(db, "r").await.expect("query"), Some(row));
+        assert_eq!(by_name(db, "r").await.unwrap(), Some(row));
     }
 
     async fn fleet_is_created_once(db) {
@@ -252,7 +368,7 @@ on_each_engine! {
             tasks.spawn(async move {
                 let key = ChecksumKey { id: 1, secret: [number; 32] };
                 let fleet = FleetIdentity { fleet_id: format!("fleet{number}"), checksum_key: key };
-                let created = ensure(&db, &fleet).await.expect("a fleet");
+                let created = ensure(&db, &fleet).await.unwrap();
                 (created.fleet_id, created.checksum_key.secret)
             });
         }
@@ -263,34 +379,46 @@ on_each_engine! {
 
     async fn audit_log_stores_changes(db) {
         let detail = serde_json::json!({ "old": 3, "new": 4 });
-        let change = audit::AuditEvent { actor: "me", action: "repo.set-replicas", subject: "r", reason: None, detail };
-        audit::append(db, &change).await.expect("kept");
-        assert_eq!(query_i64(db, "SELECT count(*) FROM audit WHERE at > 1 AND who = 'me'").await, 1);
+        let change = audit::AuditEvent {
+            actor: "me",
+            action: "repo.set-replicas",
+            subject: "r",
+            reason: None,
+            detail,
+        };
+        audit::append(db, &change).await.unwrap();
+        assert_eq!(
+            query_i64(db, "SELECT count(*) FROM audit_log WHERE at > 1 AND actor = 'me'").await,
+            1
+        );
     }
 
     async fn migration_is_idempotent_and_rejects_newer_schema(db) {
-        assert_eq!(db.schema().await.expect("a schema"), SchemaState::Current);
-        assert_eq!(db.migrate().await.expect("migrated"), 0);
-        let newer = "INSERT INTO _sqlx_migrations (version, description, success, checksum, execution_time) \
-                     SELECT 9000, 'newer', success, checksum, 1 FROM _sqlx_migrations WHERE version = 1";
+        assert_eq!(db.schema().await.unwrap(), SchemaState::Current);
+        assert_eq!(db.migrate().await.unwrap(), 0);
+        let newer = "INSERT INTO _sqlx_migrations (version, description, success, checksum, \
+             execution_time) SELECT 9000, 'newer', success, checksum, 1 FROM _sqlx_migrations \
+             WHERE version = 100";
         execute(db, newer).await;
-        assert!(matches!(db.schema().await.expect("a schema"), SchemaState::Ahead { found: 9000, .. }));
-        let Err(DatabaseError::SchemaVersion(message)) = db.migrate().await else { panic!("not rejected") };
+        assert!(matches!(db.schema().await.unwrap(), SchemaState::Ahead { found: 9000, .. }));
+        let Err(DatabaseError::SchemaVersion(message)) = db.migrate().await else {
+            panic!("not rejected")
+        };
         assert!(message.contains("newer trued"), "{message}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_migrations_succeed_on_sqlite() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().unwrap();
     let url = format!("sqlite://{}", directory.path().join("new.db").display());
     let mut tasks = JoinSet::new();
     for _ in 0..6 {
         let url = url.clone();
         tasks.spawn(async move {
-            let db = Database::open(&url).await.expect("opened");
-            db.migrate().await.expect("migrated");
-            let schema = db.schema().await.expect("a schema");
+            let db = Database::open(&url).await.unwrap();
+            db.migrate().await.unwrap();
+            let schema = db.schema().await.unwrap();
             db.close().await;
             schema
         });
@@ -307,13 +435,13 @@ async fn concurrent_migrations_succeed_on_postgres() {
     for _ in 0..4 {
         let url = scratch.url().to_owned();
         tasks.spawn(async move {
-            let db = Database::open(&url).await.expect("opened");
+            let db = Database::open(&url).await.unwrap();
             assert!(matches!(
-                db.schema().await.expect("a schema"),
+                db.schema().await.unwrap(),
                 SchemaState::Behind(_) | SchemaState::Current
             ));
-            db.migrate().await.expect("migrated");
-            let schema = db.schema().await.expect("a schema");
+            db.migrate().await.unwrap();
+            let schema = db.schema().await.unwrap();
             db.close().await;
             schema
         });
@@ -323,20 +451,23 @@ async fn concurrent_migrations_succeed_on_postgres() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_sqlite_writers_are_serialized() {
-    let scratch = ScratchDatabase::sqlite().await.expect("a scratch database");
-    let other = Database::open(scratch.url()).await.expect("opened once more");
+    let scratch = ScratchDatabase::sqlite().await.unwrap();
+    let other = Database::open(scratch.url()).await.unwrap();
     let mut tasks = JoinSet::new();
     for (writer, db) in [scratch.database().clone(), other.clone()].into_iter().enumerate() {
         tasks.spawn(async move {
             for number in 0..60 {
                 let name = format!("r{writer}-{number}");
-                plan_import(&db, &name, ObjectFormat::Sha1, 1, 1, &[]).await.expect("planned");
+                plan_import(&db, &name, ObjectFormat::Sha1, 1, 1, &[]).await.unwrap();
             }
         });
     }
     tasks.join_all().await;
     assert_eq!(query_i64(&other, "SELECT count(*) FROM imports").await, 120);
-    assert_eq!(query_i64(&other, "SELECT value FROM counters WHERE name = 'repository_id'").await, 120);
+    assert_eq!(
+        query_i64(&other, "SELECT value FROM counters WHERE name = 'repository_id'").await,
+        120
+    );
     other.close().await;
 }
 
@@ -349,7 +480,7 @@ async fn rejects_unsupported_and_in_memory_urls() {
 
 #[tokio::test]
 async fn sqlite_read_pool_cannot_write() {
-    let scratch = ScratchDatabase::sqlite().await.expect("a scratch database");
+    let scratch = ScratchDatabase::sqlite().await.unwrap();
     let written = crate::on!(scratch.database(), p => sqlx::query("DELETE FROM racks").execute(p).await.map(drop));
     assert!(written.is_err());
 }
@@ -359,14 +490,15 @@ async fn sqlite_read_pool_cannot_write() {
 #[tokio::test]
 async fn every_table_is_published_dashboard_or_private() {
     use trued_model::published::{DASHBOARDS, PRIVATE, PUBLISHED};
-    let scratch = ScratchDatabase::sqlite().await.expect("a scratch database");
-    let pool = sqlx::SqlitePool::connect(scratch.url()).await.expect("a pool");
+    let scratch = ScratchDatabase::sqlite().await.unwrap();
+    let pool = sqlx::SqlitePool::connect(scratch.url()).await.unwrap();
     let names: Vec<String> = sqlx::query_scalar(
-        "SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') AND name NOT LIKE 'sqlite_%'",
+        "SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') \
+         AND name NOT LIKE 'sqlite_%'",
     )
     .fetch_all(&pool)
     .await
-    .expect("names");
+    .unwrap();
     for name in &names {
         let lists = [&PUBLISHED[..], &DASHBOARDS, &PRIVATE];
         let count = lists.iter().filter(|list| list.contains(&name.as_str())).count();

@@ -1,49 +1,65 @@
 //! Tests of circuit breakers during a merge, their release, and findings that must persist before a
 //! repair starts.
 
-use crate::testing::statements::{Statement, statements};
 use super::{
-    violation, fileservers, merge_target, execute, merge, next_tick, query_i64, on_each_engine, repository, repository_rows,
+    execute, fileservers, merge, merge_target, next_tick, on_each_engine, query_i64, repository,
+    repository_rows, violation,
 };
 use crate::findings::{self, BreakerCheck, MergeParams};
 use crate::scratch::ScratchDatabase;
+use crate::testing::statements::{Statement, statements};
 use crate::{circuit_breakers, goals};
-use trued_model::Millis;
+use sqlx::{Connection as _, Executor as _, Row as _, SqliteConnection};
+use trued_model::Timestamp;
 use trued_model::circuit_breaker::{BreakerThreshold, RESET_AFTER_EVALUATIONS};
-use trued_model::finding::{Violation, Subject};
+use trued_model::finding::{Subject, Violation};
 use trued_model::goal::SubjectKind;
 use trued_model::id::{FileserverId, RepositoryId};
-use sqlx::{Connection as _, Executor as _, Row as _, SqliteConnection};
 
-fn with_breaker(began_at: Millis) -> MergeParams {
+fn with_breaker(started_at: Timestamp) -> MergeParams {
     let bound = BreakerThreshold { count: Some(10), share: Some(0.2) };
-    MergeParams { breaker: Some(BreakerCheck { bound, population: Some(20) }), ..merge_target("a", began_at) }
+    MergeParams {
+        breaker: Some(BreakerCheck { bound, population: Some(20) }),
+        ..merge_target("a", started_at)
+    }
 }
 
 /// Violations for the replicas of twelve repositories on each of these fileservers.
 fn replicas_on(fileservers: &[FileserverId]) -> Vec<Violation> {
-    let replicas =
-        fileservers.iter().flat_map(|fileserver| (1..=12).map(move |id| Subject::Replica(RepositoryId(id), *fileserver)));
+    let replicas = fileservers.iter().flat_map(|fileserver| {
+        (1..=12).map(move |id| Subject::Replica(RepositoryId(id), *fileserver))
+    });
     replicas.map(|replica| violation(replica, 100)).collect()
 }
 
 on_each_engine! {
     async fn flood_is_held_immediately_and_released_by_approval(db) {
         merge(db, with_breaker(next_tick(db).await), &repository_rows(1..=11)).await;
-        assert_eq!(query_i64(db, "SELECT count(*) FROM findings WHERE state = 'held' AND held_by = 'goal:a'").await, 11);
-        assert_eq!(circuit_breakers::held_counts(db).await.expect("held"), [("goal:a".to_owned(), 11)]);
+        assert_eq!(
+            query_i64(
+                db,
+                "SELECT count(*) FROM findings WHERE state = 'held' AND held_by = 'goal:a'"
+            )
+            .await,
+            11
+        );
+        assert_eq!(circuit_breakers::held_counts(db).await.unwrap(), [("goal:a".to_owned(), 11)]);
         // New findings are also held, and none is released automatically.
         merge(db, with_breaker(next_tick(db).await), &repository_rows(1..=12)).await;
-        findings::promote_due(db, 100).await.expect("promoted");
-        assert!(findings::ready_classes(db).await.expect("lanes").is_empty());
+        findings::promote_due(db, 100).await.unwrap();
+        assert!(findings::ready_classes(db).await.unwrap().is_empty());
         let names = ["goal:a".to_owned(), "removals:a".to_owned()];
-        assert_eq!(circuit_breakers::approve(db, &names, "local", "a real flood").await.expect("approved"), ["goal:a"]);
-        assert!(circuit_breakers::approve(db, &names, "local", "again").await.expect("approved").is_empty());
-        let audited = "SELECT count(*) FROM audit WHERE what = 'brake.approve' AND reason = 'a real flood'";
+        assert_eq!(
+            circuit_breakers::approve(db, &names, "local", "a real flood").await.unwrap(),
+            ["goal:a"]
+        );
+        assert!(circuit_breakers::approve(db, &names, "local", "again").await.unwrap().is_empty());
+        let audited = "SELECT count(*) FROM audit_log WHERE action = 'breaker.approve' \
+             AND reason = 'a real flood'";
         assert_eq!(query_i64(db, audited).await, 1);
-        assert_eq!(circuit_breakers::release(db, 5).await.expect("released"), 5, "in batches");
-        circuit_breakers::release(db, 100).await.expect("released");
-        assert_eq!(findings::promote_due(db, 100).await.expect("promoted"), 12);
+        assert_eq!(circuit_breakers::release(db, 5).await.unwrap(), 5, "in batches");
+        circuit_breakers::release(db, 100).await.unwrap();
+        assert_eq!(findings::promote_due(db, 100).await.unwrap(), 12);
         // The approval lasts as long as the flood.
         merge(db, with_breaker(next_tick(db).await), &repository_rows(1..=13)).await;
         assert_eq!(query_i64(db, "SELECT count(*) FROM findings WHERE state = 'ready'").await, 13);
@@ -53,24 +69,42 @@ on_each_engine! {
         for found in [11, 12, 1, 1, 1, 1, 1] {
             merge(db, with_breaker(next_tick(db).await), &repository_rows(1..=found)).await;
         }
-        let held = "SELECT count(*) FROM audit WHERE what = 'brake.hold' AND subject = 'goal:a' AND reason LIKE '11 %'";
+        let held = "SELECT count(*) FROM audit_log WHERE action = 'breaker.hold' AND subject = 'goal:a' \
+             AND reason LIKE '11 %'";
         assert_eq!(query_i64(db, held).await, 1);
-        assert_eq!(query_i64(db, "SELECT count(*) FROM audit WHERE what = 'brake.clear'").await, 1);
-        assert_eq!(query_i64(db, "SELECT count(*) FROM audit").await, 2);
+        assert_eq!(
+            query_i64(db, "SELECT count(*) FROM audit_log WHERE action = 'breaker.clear'").await,
+            1
+        );
+        assert_eq!(query_i64(db, "SELECT count(*) FROM audit_log").await, 2);
         merge(db, with_breaker(next_tick(db).await), &repository_rows(1..=11)).await;
-        crate::goals::register(db, &[]).await.expect("goal removed");
-        assert_eq!(query_i64(db, "SELECT count(*) FROM audit WHERE what = 'brake.clear'").await, 2);
+        crate::goals::register(db, &[]).await.unwrap();
+        assert_eq!(
+            query_i64(db, "SELECT count(*) FROM audit_log WHERE action = 'breaker.clear'").await,
+            2
+        );
     }
 
     async fn approval_does_not_survive_goal_edit(db) {
         merge(db, with_breaker(next_tick(db).await), &repository_rows(1..=11)).await;
-        circuit_breakers::approve(db, &["goal:a".to_owned()], "local", "a real flood").await.expect("approved");
-        circuit_breakers::release(db, 100).await.expect("released");
+        circuit_breakers::approve(db, &["goal:a".to_owned()], "local", "a real flood")
+            .await
+            .unwrap();
+        circuit_breakers::release(db, 100).await.unwrap();
         let edit = |at| MergeParams { digest: "an edit".to_owned(), ..with_breaker(at) };
         merge(db, edit(next_tick(db).await), &repository_rows(1..=30)).await;
-        assert_eq!(query_i64(db, "SELECT count(*) FROM findings WHERE state = 'held' AND held_by = 'goal:a'").await, 30);
-        circuit_breakers::approve(db, &["goal:a".to_owned()], "local", "it is meant").await.expect("approved");
-        circuit_breakers::release(db, 100).await.expect("released");
+        assert_eq!(
+            query_i64(
+                db,
+                "SELECT count(*) FROM findings WHERE state = 'held' AND held_by = 'goal:a'"
+            )
+            .await,
+            30
+        );
+        circuit_breakers::approve(db, &["goal:a".to_owned()], "local", "it is meant")
+            .await
+            .unwrap();
+        circuit_breakers::release(db, 100).await.unwrap();
         merge(db, edit(next_tick(db).await), &repository_rows(1..=30)).await;
         assert_eq!(query_i64(db, "SELECT count(*) FROM findings WHERE state = 'held'").await, 0);
     }
@@ -83,27 +117,36 @@ on_each_engine! {
             file_error: None,
             rolled_back_digest: None,
         };
-        goals::register(db, &[declared]).await.expect("declared");
+        goals::register(db, &[declared]).await.unwrap();
         merge(db, with_breaker(next_tick(db).await), &repository_rows(1..=11)).await;
-        circuit_breakers::approve(db, &["goal:a".to_owned()], "local", "a real flood").await.expect("approved");
+        circuit_breakers::approve(db, &["goal:a".to_owned()], "local", "a real flood")
+            .await
+            .unwrap();
         let other = |at| MergeParams { digest: "d+values".to_owned(), ..with_breaker(at) };
         merge(db, other(next_tick(db).await), &repository_rows(1..=30)).await;
-        assert!(circuit_breakers::all(db).await.expect("brakes").iter().all(|breaker| breaker.tripped));
-        let state = goals::states(db).await.expect("states").remove(0);
-        assert_eq!(state.completed_digest.as_deref(), Some("d"), "completion is tracked by text, regardless of parameter values");
+        assert!(circuit_breakers::all(db).await.unwrap().iter().all(|breaker| breaker.tripped));
+        let state = goals::states(db).await.unwrap().remove(0);
+        assert_eq!(
+            state.completed_digest.as_deref(),
+            Some("d"),
+            "completion is tracked by text, regardless of parameter values"
+        );
     }
 
     async fn breaker_resets_after_several_clear_evaluations(db) {
         merge(db, with_breaker(next_tick(db).await), &repository_rows(1..=11)).await;
         for _ in 1..RESET_AFTER_EVALUATIONS {
             merge(db, with_breaker(next_tick(db).await), &repository_rows(1..=10)).await;
-            circuit_breakers::release(db, 100).await.expect("released");
-            assert_eq!(query_i64(db, "SELECT count(*) FROM findings WHERE state = 'held'").await, 10);
+            circuit_breakers::release(db, 100).await.unwrap();
+            assert_eq!(
+                query_i64(db, "SELECT count(*) FROM findings WHERE state = 'held'").await,
+                10
+            );
         }
         merge(db, with_breaker(next_tick(db).await), &repository_rows(1..=10)).await;
-        assert_eq!(circuit_breakers::release(db, 100).await.expect("released"), 10);
-        circuit_breakers::release(db, 100).await.expect("forgotten");
-        assert!(circuit_breakers::all(db).await.expect("brakes").is_empty());
+        assert_eq!(circuit_breakers::release(db, 100).await.unwrap(), 10);
+        circuit_breakers::release(db, 100).await.unwrap();
+        assert!(circuit_breakers::all(db).await.unwrap().is_empty());
     }
 
     async fn explained_and_last_replica_findings_are_not_counted(db) {
@@ -111,16 +154,33 @@ on_each_engine! {
         for name in 1..=12 {
             repository(db, &format!("r{name}"), 3, &ids).await;
         }
-        execute(db, "UPDATE fileservers SET counts = FALSE, health = 'offline' WHERE name = 'fs2'").await;
+        execute(
+            db,
+            "UPDATE fileservers SET counts_for_replication = FALSE, health = 'offline' \
+             WHERE name = 'fs2'",
+        )
+        .await;
         merge(db, with_breaker(next_tick(db).await), &repository_rows(1..=12)).await;
         assert_eq!(query_i64(db, "SELECT count(*) FROM findings WHERE state = 'held'").await, 0);
         // The same findings are held while too many fileservers are offline.
-        execute(db, "INSERT INTO brakes (name, since, reason) VALUES ('offline', 1, 'x')").await;
+        execute(
+            db,
+            "INSERT INTO circuit_breakers (name, since, reason) VALUES ('offline', 1, 'x')",
+        )
+        .await;
         merge(db, with_breaker(next_tick(db).await), &repository_rows(1..=12)).await;
         assert_eq!(query_i64(db, "SELECT count(*) FROM findings WHERE state = 'held'").await, 12);
-        let last = MergeParams { goal: "last".to_owned(), last_replicas: true, ..with_breaker(next_tick(db).await) };
+        let last = MergeParams {
+            goal: "last".to_owned(),
+            last_replicas: true,
+            ..with_breaker(next_tick(db).await)
+        };
         merge(db, last, &repository_rows(1..=12)).await;
-        assert_eq!(query_i64(db, "SELECT count(*) FROM findings WHERE goal = 'last' AND state = 'ready'").await, 12);
+        assert_eq!(
+            query_i64(db, "SELECT count(*) FROM findings WHERE goal = 'last' AND state = 'ready'")
+                .await,
+            12
+        );
     }
 
     async fn empty_root_and_its_rebuild_are_not_a_flood(db) {
@@ -129,13 +189,32 @@ on_each_engine! {
             repository(db, &format!("r{name}"), 3, &ids[..3]).await;
         }
         let held = "SELECT count(*) FROM findings WHERE state = 'held'";
-        execute(db, "UPDATE fileservers SET counts = FALSE, empty_since = 1 WHERE name = 'fs2'").await;
+        execute(
+            db,
+            "UPDATE fileservers SET counts_for_replication = FALSE, empty_since = 1 \
+             WHERE name = 'fs2'",
+        )
+        .await;
         merge(db, with_breaker(next_tick(db).await), &repository_rows(1..=12)).await;
         assert_eq!(query_i64(db, held).await, 0, "the empty root explains the findings");
         // The empty root is accepted, and all its replicas are rebuilt.
-        execute(db, "UPDATE fileservers SET counts = TRUE, empty_since = NULL WHERE name = 'fs2'").await;
-        execute(db, "UPDATE replicas SET in_sync = FALSE WHERE fileserver_id = (SELECT id FROM fileservers WHERE name = 'fs2')").await;
-        let replicas = |at| MergeParams { goal: "b".to_owned(), subject: SubjectKind::Replica, ..with_breaker(at) };
+        execute(
+            db,
+            "UPDATE fileservers SET counts_for_replication = TRUE, empty_since = NULL \
+             WHERE name = 'fs2'",
+        )
+        .await;
+        execute(
+            db,
+            "UPDATE replicas SET in_sync = FALSE WHERE fileserver_id = (SELECT id \
+             FROM fileservers WHERE name = 'fs2')",
+        )
+        .await;
+        let replicas = |at| MergeParams {
+            goal: "b".to_owned(),
+            subject: SubjectKind::Replica,
+            ..with_breaker(at)
+        };
         merge(db, replicas(next_tick(db).await), &replicas_on(&ids[1..2])).await;
         merge(db, with_breaker(next_tick(db).await), &repository_rows(1..=12)).await;
         assert_eq!(query_i64(db, held).await, 0, "a slow rebuild is not held either");
@@ -148,23 +227,29 @@ on_each_engine! {
         merge(db, removing(next_tick(db).await), &repository_rows(1..=50)).await;
         assert_eq!(query_i64(db, "SELECT count(*) FROM findings WHERE state = 'held'").await, 0);
         merge(db, removing(next_tick(db).await), &repository_rows(1..=51)).await;
-        assert_eq!(query_i64(db, "SELECT count(*) FROM findings WHERE held_by = 'removals:a'").await, 51);
+        assert_eq!(
+            query_i64(db, "SELECT count(*) FROM findings WHERE held_by = 'removals:a'").await,
+            51
+        );
     }
 
     async fn finding_waits_for_consecutive_evaluations(db) {
         let persistent = |at| MergeParams { required_evaluations: 3, ..merge_target("a", at) };
         for _ in 1..=2 {
             merge(db, persistent(next_tick(db).await), &repository_rows(1..=2)).await;
-            findings::promote_due(db, 100).await.expect("promoted");
-            assert!(findings::ready_classes(db).await.expect("lanes").is_empty());
+            findings::promote_due(db, 100).await.unwrap();
+            assert!(findings::ready_classes(db).await.unwrap().is_empty());
         }
-        assert_eq!(query_i64(db, "SELECT count(*) FROM findings WHERE deferral IS NOT NULL AND ripe_at = 3").await, 2);
+        assert_eq!(query_i64(db, "SELECT count(*) FROM findings WHERE deferral IS NOT NULL AND eligible_evaluation = 3").await, 2);
         // A finding that closes and reopens restarts its count.
         merge(db, persistent(next_tick(db).await), &repository_rows(1..=1)).await;
         assert_eq!(query_i64(db, "SELECT count(*) FROM findings WHERE state = 'ready'").await, 1);
         merge(db, persistent(next_tick(db).await), &repository_rows(1..=2)).await;
         assert_eq!(query_i64(db, "SELECT count(*) FROM findings WHERE state = 'ready'").await, 1);
-        assert_eq!(query_i64(db, "SELECT ripe_at FROM findings WHERE repository_id = 2").await, 6);
+        assert_eq!(
+            query_i64(db, "SELECT eligible_evaluation FROM findings WHERE repository_id = 2").await,
+            6
+        );
     }
 }
 
@@ -173,14 +258,14 @@ on_each_engine! {
 #[tokio::test]
 #[allow(clippy::disallowed_types, reason = "statements are extracted from this module's source")]
 async fn flood_replicas_are_looked_up_by_repository_on_sqlite() {
-    let scratch = ScratchDatabase::sqlite().await.expect("a scratch database");
+    let scratch = ScratchDatabase::sqlite().await.unwrap();
     let path = scratch.url().replace("sqlite:", "sqlite://");
-    let mut connection = SqliteConnection::connect(&path).await.expect("a connection");
+    let mut connection = SqliteConnection::connect(&path).await.unwrap();
     for Statement { label, text } in statements() {
         // Expected lookups by fileserver. The second statement has one, for a fixed fileserver.
         let expected = match label.as_str() {
             "findings::collect, sqlite" => {
-                connection.execute(sqlx::AssertSqlSafe(text)).await.expect("a table");
+                connection.execute(sqlx::AssertSqlSafe(text)).await.unwrap();
                 continue;
             }
             "findings::recovering_fileserver" => 0,
@@ -188,7 +273,7 @@ async fn flood_replicas_are_looked_up_by_repository_on_sqlite() {
             _ => continue,
         };
         let explain = sqlx::query(sqlx::AssertSqlSafe(format!("EXPLAIN QUERY PLAN {text}")));
-        let rows = explain.fetch_all(&mut connection).await.expect("a plan");
+        let rows = explain.fetch_all(&mut connection).await.unwrap();
         let steps: Vec<String> = rows.iter().map(|row| row.get(3)).collect();
         let by_fileserver = steps.iter().filter(|step| step.contains("fileserver_id=?")).count();
         assert_eq!(by_fileserver, expected, "{label}: {steps:#?}");

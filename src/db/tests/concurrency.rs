@@ -1,13 +1,15 @@
 //! Runs evaluations, dispatch and workers concurrently and checks that nothing is lost, duplicated
 //! or left running.
 
-use super::{evaluate, fileservers, next_tick, query_i64, on_each_engine, repository, repository_rows};
-use crate::{Database, attempts, findings, candidates};
+use super::{
+    evaluate, fileservers, next_tick, on_each_engine, query_i64, repository, repository_rows,
+};
+use crate::{Database, attempts, candidates, findings};
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
 use trued_model::attempt::{AttemptEvent, AttemptOutcome, Plan, Step};
 use trued_model::finding::{Deferral, PriorityClass};
 use trued_model::id::FileserverId;
-use tokio::task::JoinSet;
-use tokio_util::sync::CancellationToken;
 
 const ROUNDS: usize = 25;
 
@@ -16,7 +18,8 @@ const RUNNING_WITHOUT_ATTEMPT: &str = "SELECT count(*) FROM findings f WHERE f.s
                              AND NOT EXISTS (SELECT 1 FROM attempts a WHERE a.finding_id = f.id)";
 const ATTEMPT_NOT_RUNNING: &str = "SELECT count(*) FROM attempts a JOIN findings f ON f.id = a.finding_id \
                              WHERE f.state <> 'running'";
-const LIVE_AND_FINISHED: &str = "SELECT count(*) FROM attempt_history h JOIN attempts a ON a.id = h.id";
+const LIVE_AND_FINISHED: &str =
+    "SELECT count(*) FROM attempt_history h JOIN attempts a ON a.id = h.id";
 
 /// Returns different subjects in each round, so that findings open and close while the other tasks
 /// use them.
@@ -26,23 +29,25 @@ async fn evaluator(db: Database, goal: &'static str, ids: Vec<i64>) {
         let rows = ids.iter().copied().enumerate().filter(|(index, _)| index % 3 != left_out);
         let mut rows = repository_rows(rows.map(|(_, id)| id));
         for row in &mut rows {
-            row.priority = i32::try_from(round).expect("small");
+            row.priority = i32::try_from(round).unwrap();
         }
         evaluate(&db, goal, &rows).await;
-        candidates::refresh(&db).await.expect("suspects");
+        candidates::refresh(&db).await.unwrap();
         next_tick(&db).await;
     }
 }
 
 async fn dispatcher(db: Database, destination: FileserverId, stop: CancellationToken) {
     while !stop.is_cancelled() {
-        findings::promote_due(&db, 100).await.expect("promoted");
-        for (lane, _) in findings::ready_classes(&db).await.expect("lanes") {
-            assert_eq!(lane, PriorityClass::Common);
-            let head = findings::class_head(&db, lane, 30, 4).await.expect("a head");
-            let (start, wait): (Vec<_>, Vec<_>) = head.into_iter().partition(|entry| entry.id.0 % 4 != 0);
-            let wait: Vec<_> = wait.iter().map(|entry| (entry.id, Deferral::RepositoryBusy, None)).collect();
-            findings::defer(&db, &wait).await.expect("deferred");
+        findings::promote_due(&db, 100).await.unwrap();
+        for (class, _) in findings::ready_classes(&db).await.unwrap() {
+            assert_eq!(class, PriorityClass::Common);
+            let head = findings::class_head(&db, class, 30, 4).await.unwrap();
+            let (start, wait): (Vec<_>, Vec<_>) =
+                head.into_iter().partition(|entry| entry.id.0 % 4 != 0);
+            let wait: Vec<_> =
+                wait.iter().map(|entry| (entry.id, Deferral::RepositoryBusy, None)).collect();
+            findings::defer(&db, &wait).await.unwrap();
             let plans: Vec<_> = start
                 .into_iter()
                 .map(|finding| {
@@ -61,10 +66,10 @@ async fn dispatcher(db: Database, destination: FileserverId, stop: CancellationT
                     (finding, plan)
                 })
                 .collect();
-            attempts::admit(&db, &plans).await.expect("admitted");
+            attempts::admit(&db, &plans).await.unwrap();
         }
-        attempts::cancel_obsolete(&db, 50).await.expect("cancelled");
-        attempts::reap_lost(&db, 50).await.expect("taken");
+        attempts::cancel_obsolete(&db, 50).await.unwrap();
+        attempts::reap_lost(&db, 50).await.unwrap();
     }
 }
 
@@ -73,17 +78,18 @@ async fn worker(db: Database, name: &'static str, stop: CancellationToken) -> u6
     while !stop.is_cancelled() {
         for (index, attempt) in attempts::claim(&db, name, 5, 60_000, &["replicate"])
             .await
-            .expect("claimed")
+            .unwrap()
             .into_iter()
             .enumerate()
         {
-            let event = [AttemptEvent::Succeed, AttemptEvent::Fail, AttemptEvent::MarkStale][index % 3];
+            let event =
+                [AttemptEvent::Succeed, AttemptEvent::Fail, AttemptEvent::MarkStale][index % 3];
             let ending = AttemptOutcome { event, message: String::new(), bytes: 1, blame: None };
             let (id, epoch) = (attempt.id, attempt.epoch);
             if index == 4 {
-                attempts::requeue(&db, id, epoch).await.expect("handed back");
-            } else if attempts::renew(&db, id, epoch, 60_000, Some("half")).await.expect("renewed") {
-                finished += u64::from(attempts::finish(&db, id, epoch, &ending, 0).await.expect("finished"));
+                attempts::requeue(&db, id, epoch).await.unwrap();
+            } else if attempts::renew(&db, id, epoch, 60_000, Some("half")).await.unwrap() {
+                finished += u64::from(attempts::finish(&db, id, epoch, &ending, 0).await.unwrap());
             }
         }
         tokio::task::yield_now().await;
@@ -123,8 +129,15 @@ on_each_engine! {
             evaluate(db, goal, &[]).await;
         }
         assert_eq!(query_i64(db, "SELECT count(*) FROM findings").await, 0);
-        assert_eq!(query_i64(db, "SELECT count(*) FROM evaluations WHERE error IS NOT NULL").await, 0);
+        assert_eq!(
+            query_i64(db, "SELECT count(*) FROM evaluations WHERE error IS NOT NULL").await,
+            0
+        );
         let opened = query_i64(db, "SELECT CAST(sum(opened) AS BIGINT) FROM evaluations").await;
-        assert_eq!(query_i64(db, "SELECT count(*) FROM finding_history").await, opened, "every opened finding was closed");
+        assert_eq!(
+            query_i64(db, "SELECT count(*) FROM finding_history").await,
+            opened,
+            "every opened finding was closed"
+        );
     }
 }

@@ -6,10 +6,10 @@ use super::super::goals_role::RoleStatus;
 use super::super::scratch::SyntheticBacklog;
 use super::*;
 use crate::{Engine, on};
-use trued_model::published::DASHBOARDS;
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{ConnectOptions as _, Row as _};
 use std::str::FromStr as _;
+use trued_model::published::DASHBOARDS;
 
 const VIEWS_DOC: &str = include_str!("../../../docs/reference/views.md");
 
@@ -21,9 +21,10 @@ const GRAFANA_DASHBOARDS: [&str; 3] = [
 
 /// All SQL queries of the bundled dashboards, with an unbounded time range.
 fn queries() -> Vec<String> {
-    let boards = GRAFANA_DASHBOARDS.map(|board| serde_json::from_str::<serde_json::Value>(board).expect("JSON"));
-    let panels = boards.iter().flat_map(|board| board["panels"].as_array().expect("panels"));
-    let targets = panels.flat_map(|panel| panel["targets"].as_array().expect("targets"));
+    let boards =
+        GRAFANA_DASHBOARDS.map(|board| serde_json::from_str::<serde_json::Value>(board).unwrap());
+    let panels = boards.iter().flat_map(|board| board["panels"].as_array().unwrap());
+    let targets = panels.flat_map(|panel| panel["targets"].as_array().unwrap());
     let texts = targets.filter_map(|target| target["rawSql"].as_str());
     texts.map(|text| text.replace("$__from", "0").replace("$__to", "9000000000000")).collect()
 }
@@ -39,9 +40,10 @@ fn documented(view: &str) -> Vec<String> {
 async fn columns(db: &Database, view: &str) -> Vec<String> {
     let text = db.engine().sql(
         "SELECT name FROM pragma_table_info($1) ORDER BY cid",
-        "SELECT column_name::text FROM information_schema.columns WHERE table_name = $1 ORDER BY ordinal_position",
+        "SELECT column_name::text FROM information_schema.columns WHERE table_name = $1 \
+         ORDER BY ordinal_position",
     );
-    on!(db, p => sqlx::query_scalar(text).bind(view).fetch_all(p).await).expect("columns")
+    on!(db, p => sqlx::query_scalar(text).bind(view).fetch_all(p).await).unwrap()
 }
 
 /// Typical dashboard queries, each with the table that it must not scan.
@@ -50,11 +52,15 @@ const INDEXED_QUERIES: [(&str, &str); 6] = [
     ("SELECT * FROM goal_status ORDER BY goal", "findings"),
     ("SELECT * FROM fileserver_status ORDER BY fileserver", "replicas"),
     (
-        "SELECT * FROM repair_history WHERE finished_at >= 9000000000000 ORDER BY finished_at DESC LIMIT 100",
+        "SELECT * FROM repair_history WHERE finished_at >= 9000000000000 \
+         ORDER BY finished_at DESC LIMIT 100",
         "attempt_history",
     ),
     ("SELECT * FROM repository_health WHERE repository = 'a'", "repositories"),
-    ("SELECT * FROM repository_health WHERE miscounted ORDER BY repository_id LIMIT 100", "repositories"),
+    (
+        "SELECT * FROM repository_health WHERE miscounted ORDER BY repository_id LIMIT 100",
+        "repositories",
+    ),
 ];
 
 #[allow(clippy::disallowed_types, reason = "the queries come from the bundled dashboards")]
@@ -69,15 +75,15 @@ async fn plan(db: &Database, query: &str) -> Vec<String> {
     let text = format!("{explain}{query}");
     match db.pools() {
         crate::Pools::Sqlite(pools) => {
-            let rows = sqlx::query(sqlx::AssertSqlSafe(text)).fetch_all(&pools.read).await.expect("a plan");
+            let rows = sqlx::query(sqlx::AssertSqlSafe(text)).fetch_all(&pools.read).await.unwrap();
             rows.iter().map(|row| row.get("detail")).collect()
         }
         crate::Pools::Postgres(server) => {
             // A sequential scan is correct for small tables. Disable it to check that an index
             // could be used.
-            let mut tx = server.pool().begin().await.expect("a transaction");
-            sqlx::query("SET LOCAL enable_seqscan = off").execute(&mut *tx).await.expect("set");
-            sqlx::query_scalar(sqlx::AssertSqlSafe(text)).fetch_all(&mut *tx).await.expect("a plan")
+            let mut tx = server.pool().begin().await.unwrap();
+            sqlx::query("SET LOCAL enable_seqscan = off").execute(&mut *tx).await.unwrap();
+            sqlx::query_scalar(sqlx::AssertSqlSafe(text)).fetch_all(&mut *tx).await.unwrap()
         }
     }
 }
@@ -91,16 +97,19 @@ on_each_engine! {
         }
         let listed: Vec<(String, i32)> =
             on!(db, p => sqlx::query_as("SELECT name, version FROM dashboard_views ORDER BY name").fetch_all(p).await)
-                .expect("versions");
+                .unwrap();
         let names: Vec<_> = listed.iter().map(|(name, _)| name.as_str()).collect();
         assert_eq!(names, DASHBOARDS[1..], "every view except the list itself has a version");
         for (name, version) in listed {
-            assert!(VIEWS_DOC.contains(&format!("| [`{name}`](#{name}) | {version} |")), "{name} is not documented with version {version}");
+            assert!(
+                VIEWS_DOC.contains(&format!("| [`{name}`](#{name}) | {version} |")),
+                "{name} is not documented with version {version}"
+            );
         }
     }
 
     async fn bundled_dashboard_queries_run(db) {
-        SyntheticBacklog { fileservers: 3, open: 50, due: 40 }.fill(db).await.expect("synthetic backlog");
+        SyntheticBacklog { fileservers: 3, open: 50, due: 40 }.fill(db).await.unwrap();
         let queries = queries();
         assert!(queries.len() > 5, "only {queries:?}");
         for sql in queries {
@@ -109,13 +118,14 @@ on_each_engine! {
     }
 
     async fn dashboard_queries_use_indexes(db) {
-        SyntheticBacklog { fileservers: 6, open: 20_000, due: 2_000 }.fill(db).await.expect("synthetic backlog");
+        SyntheticBacklog { fileservers: 6, open: 20_000, due: 2_000 }.fill(db).await.unwrap();
         for (query, table) in INDEXED_QUERIES {
             let plan = plan(db, query).await;
             let is_full_scan = |line: &&String| {
                 let line = line.trim_start();
                 // SQLite shows the alias. An index scan in the requested order stops at the limit.
-                line.contains(&format!("Seq Scan on {table}")) || (line.starts_with("SCAN ") && is_large(line))
+                line.contains(&format!("Seq Scan on {table}"))
+                    || (line.starts_with("SCAN ") && is_large(line))
             };
             assert!(!plan.iter().any(|line| is_full_scan(&line)), "{query}\n{}", plan.join("\n"));
         }
@@ -132,17 +142,17 @@ fn is_large(line: &str) -> bool {
 async fn dashboard_role_reads_only_views() {
     let Some(scratch) = postgres().await else { return };
     let db = scratch.database();
-    let RoleStatus::Ready { role, .. } = dashboards_role::ensure(db).await.expect("mended") else {
+    let RoleStatus::Ready { role, .. } = dashboards_role::ensure(db).await.unwrap() else {
         panic!("creating the role was rejected")
     };
     assert_eq!(
-        dashboards_role::ensure(db).await.expect("mended"),
+        dashboards_role::ensure(db).await.unwrap(),
         RoleStatus::Ready { role: role.clone(), extra_privileges: vec![] },
         "the second call changes nothing"
     );
     set_password(db, &role).await;
-    let options = PgConnectOptions::from_str(scratch.url()).expect("options").username(&role).password("p");
-    let mut session = options.connect().await.expect("login");
+    let options = PgConnectOptions::from_str(scratch.url()).unwrap().username(&role).password("p");
+    let mut session = options.connect().await.unwrap();
     for view in DASHBOARDS {
         run_query(&mut session, format!("SELECT count(*) FROM {view}")).await.expect(view);
     }
@@ -150,7 +160,10 @@ async fn dashboard_role_reads_only_views() {
         run_query(&mut session, sql.clone()).await.expect(&sql);
     }
     for table in trued_model::published::PUBLISHED.iter().chain(&trued_model::published::PRIVATE) {
-        assert!(run_query(&mut session, format!("SELECT 1 FROM {table}")).await.is_err(), "the role can read {table}");
+        assert!(
+            run_query(&mut session, format!("SELECT 1 FROM {table}")).await.is_err(),
+            "the role can read {table}"
+        );
     }
 }
 
@@ -159,7 +172,7 @@ async fn dashboard_role_reads_only_views() {
 async fn set_password(db: &Database, role: &str) {
     let crate::Pools::Postgres(server) = db.pools() else { unreachable!() };
     let text = sqlx::AssertSqlSafe(format!("ALTER ROLE {role} PASSWORD 'p'"));
-    sqlx::query(text).execute(&server.pool()).await.expect("altered");
+    sqlx::query(text).execute(&server.pool()).await.unwrap();
 }
 
 #[allow(clippy::disallowed_types, reason = "the names are test constants")]

@@ -1,35 +1,38 @@
 //! Tests of drains, lost fileservers, replaced disks and maintenance leases.
 
-use super::{evaluate, fileservers, execute, query_i64, on_each_engine, online, repository, repository_rows};
-use crate::fileservers as room;
-use crate::{Database, Pools, drains, repositories, maintenance_leases};
-use trued_model::fleet::{Health, Intent};
-use trued_model::id::{FileserverId, RepositoryId};
+use super::{
+    evaluate, execute, fileservers, on_each_engine, online, query_i64, repository, repository_rows,
+};
+use crate::{Database, Pools, drains, maintenance_leases, repositories};
 use std::time::Duration;
 use tokio::task::JoinSet;
+use trued_model::fleet::{Health, Intent};
+use trued_model::id::{FileserverId, RepositoryId};
 
 const HOUR: i64 = 3_600_000;
 
 async fn request_lease(db: &Database, ids: &[FileserverId]) -> maintenance_leases::StopImpact {
-    maintenance_leases::request(db, ids, HOUR, ("a person", Some("a reboot"))).await.expect("an answer")
+    maintenance_leases::request(db, ids, HOUR, ("a person", Some("a reboot"))).await.unwrap()
 }
 
 async fn goes_offline(db: &Database, id: FileserverId) {
-    let verdict = room::HealthAssessment { health: Health::Offline, ..online(id) };
-    room::record_assessments(db, &[verdict]).await.expect("written");
+    let verdict = crate::fileservers::HealthAssessment { health: Health::Offline, ..online(id) };
+    crate::fileservers::record_assessments(db, &[verdict]).await.unwrap();
 }
 
 /// Evacuates a fileserver only if no other is being evacuated.
 async fn evacuate_alone(db: &Database, id: FileserverId) -> bool {
-    let decide =
-        |leaving: &[FileserverId], _: &drains::EvacuationTotals| if leaving.len() == 1 { Ok(()) } else { Err(()) };
-    drains::evacuate(db, &[id], false, true, decide).await.expect("decided").is_ok()
+    let decide = |leaving: &[FileserverId], _: &drains::EvacuationTotals| {
+        if leaving.len() == 1 { Ok(()) } else { Err(()) }
+    };
+    drains::evacuate(db, &[id], false, true, decide).await.unwrap().is_ok()
 }
 
 /// Counts the repositories that would lose their write quorum if every fileserver with a
 /// maintenance lease stopped.
 const BELOW_QUORUM: &str = "SELECT count(*) FROM repositories p WHERE (SELECT count(*) FROM replicas r \
-    WHERE r.repository_id = p.id AND r.in_sync AND r.fileserver_id NOT IN (SELECT fileserver_id FROM stops)) < p.seats / 2 + 1";
+     WHERE r.repository_id = p.id AND r.in_sync AND r.fileserver_id NOT IN (SELECT fileserver_id \
+     FROM maintenance_leases)) < p.voter_count / 2 + 1";
 
 on_each_engine! {
     async fn concurrent_lease_requests_preserve_quorum(db) {
@@ -55,14 +58,22 @@ on_each_engine! {
         repository(db, "three", 3, &on[..3]).await;
         repository(db, "one", 1, &on[..1]).await;
         let denied = request_lease(db, &on[..1]).await;
-        assert_eq!((denied.repositories, denied.below_quorum, denied.at_quorum, denied.until), (2, 1, 1, None), "the fileserver has a repository's only replica");
+        assert_eq!(
+            (denied.repositories, denied.below_quorum, denied.at_quorum, denied.until),
+            (2, 1, 1, None),
+            "the fileserver has a repository's only replica"
+        );
         let granted = request_lease(db, &on[1..2]).await;
         assert_eq!((granted.repositories, granted.below_quorum, granted.at_quorum), (1, 0, 1));
         let second = request_lease(db, &on[2..3]).await;
-        assert_eq!((second.below_quorum, second.reserved.as_slice()), (1, &on[1..2]), "existing leases are visible");
-        maintenance_leases::release(db, &on[1..2]).await.expect("released");
+        assert_eq!(
+            (second.below_quorum, second.reserved.as_slice()),
+            (1, &on[1..2]),
+            "existing leases are visible"
+        );
+        maintenance_leases::release(db, &on[1..2]).await.unwrap();
         assert_eq!(request_lease(db, &on[2..3]).await.below_quorum, 0);
-        execute(db, "UPDATE stops SET until = 1").await;
+        execute(db, "UPDATE maintenance_leases SET until = 1").await;
         assert_eq!(request_lease(db, &on[1..2]).await.below_quorum, 0, "the lease expires");
     }
 
@@ -71,65 +82,90 @@ on_each_engine! {
         repository(db, "r", 3, &on[..3]).await;
         let (one, two) = tokio::join!(evacuate_alone(db, on[0]), evacuate_alone(db, on[1]));
         assert!(one != two, "exactly one evacuation is rejected");
-        assert_eq!(drains::all(db).await.expect("drains").len(), 1);
+        assert_eq!(drains::all(db).await.unwrap().len(), 1);
     }
 
     async fn evacuation_sums_only_under_replicated_repositories(db) {
         let on = fileservers(db, 5).await;
         repository(db, "both", 3, &on[..3]).await;
         repository(db, "spare", 2, &on[2..5]).await;
-        let decide = |leaving: &[FileserverId], sums: &drains::EvacuationTotals| Err::<(), _>((leaving.to_vec(), sums.clone()));
-        let (leaving, sums) = drains::evacuate(db, &on[1..3], false, true, decide).await.expect("decided").unwrap_err();
+        let decide = |leaving: &[FileserverId], sums: &drains::EvacuationTotals| {
+            Err::<(), _>((leaving.to_vec(), sums.clone()))
+        };
+        let (leaving, sums) =
+            drains::evacuate(db, &on[1..3], false, true, decide).await.unwrap().unwrap_err();
         assert_eq!(leaving, on[1..3]);
-        assert_eq!((sums.repositories, sums.max_replication_factor, sums.bytes, sums.unique_bytes, sums.largest_bytes), (1, 3, 200, 100, 100));
-        assert!(drains::all(db).await.expect("drains").is_empty(), "a rejection changes nothing");
+        assert_eq!(
+            (
+                sums.repositories,
+                sums.max_replication_factor,
+                sums.bytes,
+                sums.unique_bytes,
+                sums.largest_bytes
+            ),
+            (1, 3, 200, 100, 100)
+        );
+        assert!(drains::all(db).await.unwrap().is_empty(), "a rejection changes nothing");
     }
 
     async fn drain_progress_is_recorded_until_cancelled(db) {
         let on = fileservers(db, 4).await;
         repository(db, "r", 3, &on[..3]).await;
         assert!(evacuate_alone(db, on[0]).await);
-        let begun = drains::all(db).await.expect("drains").remove(0);
-        assert_eq!((begun.replicas, begun.left, begun.working), (1, 1, false));
-        assert_eq!(drains::record_progress(db).await.expect("noted"), 0, "no progress to record");
+        let started = drains::all(db).await.unwrap().remove(0);
+        assert_eq!((started.replicas, started.left, started.working), (1, 1, false));
+        assert_eq!(drains::record_progress(db).await.unwrap(), 0, "no progress to record");
         execute(db, "DELETE FROM replicas WHERE fileserver_id = 1").await;
-        assert_eq!(drains::record_progress(db).await.expect("noted"), 1);
-        let empty = drains::all(db).await.expect("drains").remove(0);
-        assert!((empty.replicas, empty.left) == (1, 0) && empty.moved_at >= begun.moved_at);
-        room::set_intent(db, on[0], Intent::Serve).await.expect("set");
-        assert!(drains::all(db).await.expect("drains").is_empty());
-        assert_eq!(query_i64(db, "SELECT count(*) FROM fileservers WHERE drain_since IS NOT NULL").await, 0);
+        assert_eq!(drains::record_progress(db).await.unwrap(), 1);
+        let empty = drains::all(db).await.unwrap().remove(0);
+        assert!((empty.replicas, empty.left) == (1, 0) && empty.moved_at >= started.moved_at);
+        crate::fileservers::set_intent(db, on[0], Intent::Serve).await.unwrap();
+        assert!(drains::all(db).await.unwrap().is_empty());
+        assert_eq!(
+            query_i64(db, "SELECT count(*) FROM fileservers WHERE drain_since IS NOT NULL").await,
+            0
+        );
     }
 
     async fn large_drain_uses_stored_counter(db) {
         let on = fileservers(db, 4).await;
         repository(db, "r", 3, &on[..3]).await;
         assert!(evacuate_alone(db, on[0]).await);
-        assert_eq!(drains::approximate_replica_count(db, on[0]).await.expect("looked"), None);
+        assert_eq!(drains::approximate_replica_count(db, on[0]).await.unwrap(), None);
         // An exact count would return 1.
         execute(db, "UPDATE counters SET value = 20000 WHERE name = 'replicas@1'").await;
-        assert_eq!(drains::approximate_replica_count(db, on[0]).await.expect("looked"), Some(20_000));
-        assert_eq!(drains::record_progress(db).await.expect("noted"), 1);
-        assert_eq!(drains::all(db).await.expect("drains")[0].left, 20_000);
+        assert_eq!(drains::approximate_replica_count(db, on[0]).await.unwrap(), Some(20_000));
+        assert_eq!(drains::record_progress(db).await.unwrap(), 1);
+        assert_eq!(drains::all(db).await.unwrap()[0].left, 20_000);
     }
 
     async fn failing_repairs_are_blockers_with_last_error(db) {
         let on = fileservers(db, 4).await;
         let id = repository(db, "r", 3, &on[..3]).await.id;
         evaluate(db, "g", &repository_rows([id.0])).await;
-        assert!(drains::blockers(db, on[0], 9).await.expect("looked").is_empty(), "a ready finding is not a blocker");
+        assert!(
+            drains::blockers(db, on[0], 9).await.unwrap().is_empty(),
+            "a ready finding is not a blocker"
+        );
         execute(db, "UPDATE findings SET state = 'waiting', tries = 2").await;
-        execute(db, "INSERT INTO attempt_history (id, finding_id, goal, subject, repair, step, number, outcome, plan, bytes, epoch, \
-                                               queued_at, finished_at, message) \
-                  SELECT n.i, f.id, f.goal, f.subject, 're-replicate', 'replicate', n.i, n.outcome, '{}', 0, 1, 1, n.i, n.said \
-                    FROM findings f CROSS JOIN (SELECT 1 AS i, 'failed' AS outcome, 'no route' AS said \
-                                                UNION ALL SELECT 2, 'failed', 'the disk is full' \
-                                                UNION ALL SELECT 3, 'stale', 'a push came') n").await;
-        let found = drains::blockers(db, on[0], 9).await.expect("looked");
+        execute(
+            db,
+            "INSERT INTO attempt_history (id, finding_id, goal, subject, repair, step, number, \
+             outcome, plan, bytes, epoch, queued_at, finished_at, message) \
+             SELECT n.i, f.id, f.goal, f.subject, 're-replicate', 'replicate', n.i, n.outcome, \
+             '{}', 0, 1, 1, n.i, n.said FROM findings f CROSS \
+             JOIN (SELECT 1 AS i, 'failed' AS outcome, 'no route' AS said UNION ALL \
+             SELECT 2, 'failed', 'the disk is full' UNION ALL SELECT 3, 'stale', 'a push came') n",
+        )
+        .await;
+        let found = drains::blockers(db, on[0], 9).await.unwrap();
         assert_eq!((found.len(), found[0].failure.as_deref()), (1, Some("the disk is full")));
-        assert!(drains::blockers(db, on[3], 9).await.expect("looked").is_empty(), "the repository has no replica there");
+        assert!(
+            drains::blockers(db, on[3], 9).await.unwrap().is_empty(),
+            "the repository has no replica there"
+        );
         execute(db, "DELETE FROM attempt_history").await;
-        let found = drains::blockers(db, on[0], 9).await.expect("looked");
+        let found = drains::blockers(db, on[0], 9).await.unwrap();
         assert_eq!(found[0].failure.as_deref(), Some(""), "the error message was pruned");
     }
 
@@ -138,16 +174,32 @@ on_each_engine! {
         repository(db, "kept", 3, &on[..3]).await;
         repository(db, "last", 1, &on[..1]).await;
         goes_offline(db, on[0]).await;
-        drains::evacuate(db, &[on[0]], true, true, |_, _| Ok::<_, ()>(())).await.expect("decided").unwrap();
-        assert_eq!(drains::delete_lost_replicas(db, RepositoryId(0)).await.expect("looked"), (0, None), "only two of three replicas exist elsewhere");
+        drains::evacuate(db, &[on[0]], true, true, |_, _| Ok::<_, ()>(())).await.unwrap().unwrap();
+        assert_eq!(
+            drains::delete_lost_replicas(db, RepositoryId(0)).await.unwrap(),
+            (0, None),
+            "only two of three replicas exist elsewhere"
+        );
         // Add a third replica elsewhere, first out of sync and then healthy.
-        execute(db, "INSERT INTO replicas (repository_id, fileserver_id, state, state_since, in_sync, verified_at) \
-                  VALUES (1, 4, 'live', 1, FALSE, 1)").await;
-        assert_eq!(drains::delete_lost_replicas(db, RepositoryId(0)).await.expect("looked").0, 0, "one replica is out of sync");
+        execute(
+            db,
+            "INSERT INTO replicas (repository_id, fileserver_id, state, state_since, in_sync, \
+             verified_at) VALUES (1, 4, 'live', 1, FALSE, 1)",
+        )
+        .await;
+        assert_eq!(
+            drains::delete_lost_replicas(db, RepositoryId(0)).await.unwrap().0,
+            0,
+            "one replica is out of sync"
+        );
         execute(db, "UPDATE replicas SET in_sync = TRUE, verified_at = 1").await;
-        assert_eq!(drains::delete_lost_replicas(db, RepositoryId(0)).await.expect("looked").0, 1);
-        assert_eq!(query_i64(db, "SELECT count(*) FROM replicas WHERE fileserver_id = 1").await, 1, "the last replica's row is never deleted");
-        assert!(drains::all(db).await.expect("drains")[0].lost_at.is_some());
+        assert_eq!(drains::delete_lost_replicas(db, RepositoryId(0)).await.unwrap().0, 1);
+        assert_eq!(
+            query_i64(db, "SELECT count(*) FROM replicas WHERE fileserver_id = 1").await,
+            1,
+            "the last replica's row is never deleted"
+        );
+        assert!(drains::all(db).await.unwrap()[0].lost_at.is_some());
     }
 
     async fn lost_replicas_of_removed_repositories_are_deleted(db) {
@@ -155,14 +207,18 @@ on_each_engine! {
         let both = repository(db, "both", 3, &on[..2]).await;
         let one = repository(db, "one", 1, &on[..1]).await;
         for id in [both.id, one.id] {
-            repositories::remove(db, id).await.expect("removed");
+            repositories::remove(db, id).await.unwrap();
         }
         execute(db, "UPDATE repositories SET removed_at = 7").await;
         goes_offline(db, on[0]).await;
-        drains::evacuate(db, &[on[0]], true, true, |_, _| Ok::<_, ()>(())).await.expect("decided").unwrap();
-        assert_eq!(drains::delete_lost_replicas(db, RepositoryId(0)).await.expect("looked"), (2, None));
-        assert_eq!(drains::count_removed(db, on[0]).await.expect("counted"), 0);
-        assert_eq!(drains::count_removed(db, on[1]).await.expect("counted"), 1, "it can still be undeleted from this fileserver");
+        drains::evacuate(db, &[on[0]], true, true, |_, _| Ok::<_, ()>(())).await.unwrap().unwrap();
+        assert_eq!(drains::delete_lost_replicas(db, RepositoryId(0)).await.unwrap(), (2, None));
+        assert_eq!(drains::count_removed(db, on[0]).await.unwrap(), 0);
+        assert_eq!(
+            drains::count_removed(db, on[1]).await.unwrap(),
+            1,
+            "it can still be undeleted from this fileserver"
+        );
         assert_eq!(query_i64(db, "SELECT count(*) FROM repositories").await, 1);
         assert_eq!(query_i64(db, "SELECT removed_at FROM tombstones WHERE name = 'one'").await, 7);
     }
@@ -171,37 +227,64 @@ on_each_engine! {
         let on = fileservers(db, 5).await;
         repository(db, "r", 3, &on).await;
         execute(db, "UPDATE replicas SET verified_at = 1").await;
-        assert_eq!(drains::delete_lost_replicas(db, RepositoryId(0)).await.expect("looked"), (0, None), "no fileserver is lost");
+        assert_eq!(
+            drains::delete_lost_replicas(db, RepositoryId(0)).await.unwrap(),
+            (0, None),
+            "no fileserver is lost"
+        );
         for id in &on[..2] {
             goes_offline(db, *id).await;
         }
-        drains::evacuate(db, &on[..2], true, true, |_, _| Ok::<_, ()>(())).await.expect("decided").unwrap();
-        assert_eq!(drains::delete_lost_replicas(db, RepositoryId(0)).await.expect("looked"), (2, None));
+        drains::evacuate(db, &on[..2], true, true, |_, _| Ok::<_, ()>(())).await.unwrap().unwrap();
+        assert_eq!(drains::delete_lost_replicas(db, RepositoryId(0)).await.unwrap(), (2, None));
     }
 
     async fn lost_fileserver_that_responds_keeps_its_rows(db) {
         let on = fileservers(db, 4).await;
         repository(db, "r", 3, &on[..3]).await;
-        execute(db, "INSERT INTO replicas (repository_id, fileserver_id, state, state_since, in_sync, verified_at) \
-                  VALUES (1, 4, 'live', 1, TRUE, 1)").await;
+        execute(
+            db,
+            "INSERT INTO replicas (repository_id, fileserver_id, state, state_since, in_sync, \
+             verified_at) VALUES (1, 4, 'live', 1, TRUE, 1)",
+        )
+        .await;
         execute(db, "UPDATE replicas SET verified_at = 1").await;
-        drains::evacuate(db, &[on[0]], true, true, |_, _| Ok::<_, ()>(())).await.expect("decided").unwrap();
-        assert_eq!(drains::delete_lost_replicas(db, RepositoryId(0)).await.expect("looked").0, 0);
+        drains::evacuate(db, &[on[0]], true, true, |_, _| Ok::<_, ()>(())).await.unwrap().unwrap();
+        assert_eq!(drains::delete_lost_replicas(db, RepositoryId(0)).await.unwrap().0, 0);
     }
 
-    // Case 2: the database listed replicas as present on a disk that had been replaced by an empty
+    // The database listed replicas as present on a disk that had been replaced by an empty
     // one.
     async fn accepting_empty_root_marks_replicas_out_of_sync(db) {
         let on = fileservers(db, 3).await;
         repository(db, "r", 3, &on).await;
         assert!(drains::accept_empty(db, on[0]).await.is_err(), "the root has not changed");
-        execute(db, "UPDATE fileservers SET root_id = 'old', seen_root_id = 'new', empty_since = 5, compared_start_id = 's' WHERE id = 1").await;
-        assert_eq!(drains::accept_empty(db, on[0]).await.expect("accepted"), 1);
-        assert_eq!(query_i64(db, "SELECT count(*) FROM replicas WHERE fileserver_id = 1 AND checksum IS NULL AND NOT in_sync \
-                                  AND out_of_sync_since IS NOT NULL").await, 1);
-        assert_eq!(query_i64(db, "SELECT count(*) FROM replicas WHERE in_sync").await, 2, "the other replicas are unchanged");
-        let now = room::all(db).await.expect("fileservers").remove(0);
-        assert_eq!((now.root_id.as_deref(), now.empty_since, now.compared_start_id), (Some("new"), None, None));
+        execute(
+            db,
+            "UPDATE fileservers SET root_id = 'old', seen_root_id = 'new', empty_since = 5, \
+             compared_start_id = 's' WHERE id = 1",
+        )
+        .await;
+        assert_eq!(drains::accept_empty(db, on[0]).await.unwrap(), 1);
+        assert_eq!(
+            query_i64(
+                db,
+                "SELECT count(*) FROM replicas WHERE fileserver_id = 1 AND checksum IS NULL \
+             AND NOT in_sync AND out_of_sync_since IS NOT NULL"
+            )
+            .await,
+            1
+        );
+        assert_eq!(
+            query_i64(db, "SELECT count(*) FROM replicas WHERE in_sync").await,
+            2,
+            "the other replicas are unchanged"
+        );
+        let now = crate::fileservers::all(db).await.unwrap().remove(0);
+        assert_eq!(
+            (now.root_id.as_deref(), now.empty_since, now.compared_start_id),
+            (Some("new"), None, None)
+        );
     }
 
     async fn undelete_ignores_replicas_on_accepted_empty_root(db) {
@@ -209,13 +292,25 @@ on_each_engine! {
         let gone = repository(db, "gone", 1, &on[..1]).await.id;
         let kept = repository(db, "kept", 2, &on[..2]).await.id;
         for id in [gone, kept] {
-            repositories::remove(db, id).await.expect("removed");
+            repositories::remove(db, id).await.unwrap();
         }
-        execute(db, "UPDATE fileservers SET root_id = 'old', seen_root_id = 'new', empty_since = 5 WHERE id = 1").await;
-        drains::accept_empty(db, on[0]).await.expect("accepted");
-        assert!(repositories::undelete(db, gone, "gone").await.is_err(), "no healthy replica remains");
-        repositories::undelete(db, kept, "kept").await.expect("back");
-        assert_eq!(query_i64(db, "SELECT count(*) FROM replicas WHERE in_sync AND fileserver_id = 1").await, 0);
+        execute(
+            db,
+            "UPDATE fileservers SET root_id = 'old', seen_root_id = 'new', empty_since = 5 \
+             WHERE id = 1",
+        )
+        .await;
+        drains::accept_empty(db, on[0]).await.unwrap();
+        assert!(
+            repositories::undelete(db, gone, "gone").await.is_err(),
+            "no healthy replica remains"
+        );
+        repositories::undelete(db, kept, "kept").await.unwrap();
+        assert_eq!(
+            query_i64(db, "SELECT count(*) FROM replicas WHERE in_sync AND fileserver_id = 1")
+                .await,
+            0
+        );
     }
 }
 
@@ -227,19 +322,26 @@ async fn health_updates_are_not_blocked_by_replica_counts() {
     repository(db, "r", 3, &on[..3]).await;
     let Pools::Postgres(server) = db.pools() else { panic!("expected PostgreSQL") };
     // This lock blocks the counting queries.
-    let mut holder = server.pool().begin().await.expect("a transaction");
-    sqlx::query("LOCK TABLE replicas IN ACCESS EXCLUSIVE MODE").execute(&mut *holder).await.expect("locked");
+    let mut holder = server.pool().begin().await.unwrap();
+    sqlx::query("LOCK TABLE replicas IN ACCESS EXCLUSIVE MODE")
+        .execute(&mut *holder)
+        .await
+        .unwrap();
     let others = async {
-        let waits = "SELECT count(*) FROM pg_locks WHERE NOT granted AND relation = to_regclass('replicas') \
-                        AND database = (SELECT oid FROM pg_database WHERE datname = current_database())";
+        let waits = "SELECT count(*) FROM pg_locks WHERE NOT granted \
+             AND relation = to_regclass('replicas') AND database = (SELECT oid FROM pg_database \
+             WHERE datname = current_database())";
         while query_i64(db, waits).await < 2 {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         let update = goes_offline(db, on[3]);
-        tokio::time::timeout(Duration::from_secs(5), update).await.expect("the health update is not blocked");
-        holder.commit().await.expect("committed");
+        tokio::time::timeout(Duration::from_secs(5), update)
+            .await
+            .expect("the health update is not blocked");
+        holder.commit().await.unwrap();
     };
-    let (leaves, may_stop, ()) = tokio::join!(evacuate_alone(db, on[0]), request_lease(db, &on[..1]), others);
+    let (leaves, may_stop, ()) =
+        tokio::join!(evacuate_alone(db, on[0]), request_lease(db, &on[..1]), others);
     assert!(leaves && may_stop.until.is_some());
     scratch.close().await;
 }
@@ -251,14 +353,16 @@ async fn checking_lost_replicas_takes_no_locks() {
     let on = fileservers(db, 4).await;
     repository(db, "r", 3, &on[..3]).await;
     goes_offline(db, on[0]).await;
-    drains::evacuate(db, &[on[0]], true, true, |_, _| Ok::<_, ()>(())).await.expect("decided").unwrap();
+    drains::evacuate(db, &[on[0]], true, true, |_, _| Ok::<_, ()>(())).await.unwrap().unwrap();
     let Pools::Postgres(server) = db.pools() else { panic!("expected PostgreSQL") };
     // Hold the lock that closing a push takes.
-    let mut holder = server.pool().begin().await.expect("a transaction");
-    sqlx::query("SELECT id FROM repositories FOR UPDATE").execute(&mut *holder).await.expect("locked");
+    let mut holder = server.pool().begin().await.unwrap();
+    sqlx::query("SELECT id FROM repositories FOR UPDATE").execute(&mut *holder).await.unwrap();
     let check = drains::delete_lost_replicas(db, RepositoryId(0));
-    let result = tokio::time::timeout(Duration::from_secs(5), check).await.expect("the check is not blocked");
-    assert_eq!(result.expect("looked"), (0, None));
-    holder.rollback().await.expect("rolled back");
+    let result = tokio::time::timeout(Duration::from_secs(5), check)
+        .await
+        .expect("the check is not blocked");
+    assert_eq!(result.unwrap(), (0, None));
+    holder.rollback().await.unwrap();
     scratch.close().await;
 }

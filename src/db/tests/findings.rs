@@ -1,6 +1,9 @@
 //! Tests of merging evaluations into findings, and of the queries used by dispatch.
 
-use super::{violation, evaluate, merge_target, execute, merge, next_tick, query_i64, on_each_engine, repository_rows};
+use super::{
+    evaluate, execute, merge, merge_target, next_tick, on_each_engine, query_i64, repository_rows,
+    violation,
+};
 use crate::findings::{self, FindingMerge};
 use crate::{Database, DatabaseError, goals};
 use trued_model::finding::{Deferral, Finding, FindingState, PriorityClass, Subject};
@@ -8,12 +11,13 @@ use trued_model::goal::GoalState;
 use trued_model::id::{FileserverId, FindingId, RepositoryId};
 
 async fn head(db: &Database) -> Vec<Finding> {
-    findings::class_head(db, PriorityClass::Common, 1_000, 1_000).await.expect("ready findings")
+    findings::class_head(db, PriorityClass::Common, 1_000, 1_000).await.unwrap()
 }
 
 /// Marks all findings as just repaired.
 async fn mark_repaired(db: &Database) {
-    execute(db, "UPDATE findings SET state = 'waiting', repaired_at = (SELECT now FROM clock)").await;
+    execute(db, "UPDATE findings SET state = 'waiting', repaired_at = (SELECT now FROM clock)")
+        .await;
 }
 
 on_each_engine! {
@@ -22,8 +26,15 @@ on_each_engine! {
         assert_eq!((merged.returned, merged.opened, merged.closed, merged.changed), (3, 3, 0, 0));
         let merged = evaluate(db, "a", &repository_rows(2..=4)).await;
         assert_eq!((merged.returned, merged.opened, merged.closed, merged.changed), (3, 1, 1, 0));
-        assert_eq!(query_i64(db, "SELECT count(*) FROM finding_history WHERE subject = 'repository:1'").await, 1);
-        assert_eq!(query_i64(db, "SELECT count(*) FROM finding_history WHERE closed_at < opened_at").await, 0);
+        assert_eq!(
+            query_i64(db, "SELECT count(*) FROM finding_history WHERE subject = 'repository:1'")
+                .await,
+            1
+        );
+        assert_eq!(
+            query_i64(db, "SELECT count(*) FROM finding_history WHERE closed_at < opened_at").await,
+            0
+        );
         let open = head(db).await;
         assert_eq!(open.len(), 3);
         assert_eq!(open[0].subject, Subject::Repository(RepositoryId(2)));
@@ -37,10 +48,17 @@ on_each_engine! {
         execute(db, "CREATE TABLE written (what TEXT)").await;
         record_writes(db).await;
         let merged = evaluate(db, "a", &rows).await;
-        assert_eq!((merged.returned, merged.opened, merged.closed, merged.changed), (2_500, 0, 0, 0));
+        assert_eq!(
+            (merged.returned, merged.opened, merged.closed, merged.changed),
+            (2_500, 0, 0, 0)
+        );
         assert_eq!(query_i64(db, "SELECT count(*) FROM written").await, 0);
         execute(db, "UPDATE findings SET tries = 1 WHERE subject = 'repository:7'").await;
-        assert_eq!(query_i64(db, "SELECT count(*) FROM written").await, 1, "the trigger must record writes");
+        assert_eq!(
+            query_i64(db, "SELECT count(*) FROM written").await,
+            1,
+            "the trigger must record writes"
+        );
     }
 
     async fn merge_updates_only_changed_findings(db) {
@@ -59,20 +77,23 @@ on_each_engine! {
         let merged = evaluate(db, "b", &[]).await;
         assert_eq!(merged.closed, 1);
         assert_eq!(query_i64(db, "SELECT count(*) FROM findings WHERE goal = 'a'").await, 3);
-        let states = goals::states(db).await.expect("states");
-        let shown: Vec<_> = states.iter().map(|state| (state.goal.as_str(), state.state, state.findings)).collect();
+        let states = goals::states(db).await.unwrap();
+        let shown: Vec<_> =
+            states.iter().map(|state| (state.goal.as_str(), state.state, state.findings)).collect();
         assert_eq!(shown, [("a", GoalState::Unmet, 3), ("b", GoalState::Met, 0)]);
     }
 
     async fn duplicate_subject_is_rejected(db) {
         for batches in [vec![vec![5, 6, 5]], vec![vec![5, 6], vec![7, 6]]] {
-            let now = db.now().await.expect("the clock");
-            let mut merge = FindingMerge::begin(db, merge_target("a", now)).await.expect("a merge");
+            let now = db.now().await.unwrap();
+            let mut merge = FindingMerge::begin(db, merge_target("a", now)).await.unwrap();
             for batch in &batches {
-                merge.add(&repository_rows(batch.iter().copied())).await.expect("rows");
+                merge.add(&repository_rows(batch.iter().copied())).await.unwrap();
             }
             let last = merge.finish(1).await;
-            let Err(DatabaseError::Rejected(message)) = last else { panic!("the duplicate was not rejected") };
+            let Err(DatabaseError::Rejected(message)) = last else {
+                panic!("the duplicate was not rejected")
+            };
             let twice = if batches.len() == 1 { "repository:5 " } else { "repository:6 " };
             assert!(message.starts_with(twice), "{message}");
         }
@@ -82,9 +103,9 @@ on_each_engine! {
 
     async fn dropped_merge_changes_nothing_and_blocks_nothing(db) {
         evaluate(db, "a", &repository_rows(1..=3)).await;
-        let now = db.now().await.expect("the clock");
-        let mut merge = FindingMerge::begin(db, merge_target("a", now)).await.expect("a merge");
-        merge.add(&repository_rows(7..=9)).await.expect("rows");
+        let now = db.now().await.unwrap();
+        let mut merge = FindingMerge::begin(db, merge_target("a", now)).await.unwrap();
+        merge.add(&repository_rows(7..=9)).await.unwrap();
         // Other writers proceed while rows are being collected.
         evaluate(db, "b", &repository_rows(1..=1)).await;
         drop(merge);
@@ -93,40 +114,48 @@ on_each_engine! {
     }
 
     async fn concurrent_merges_do_not_exhaust_pool(db) {
-        let now = db.now().await.expect("the clock");
+        let now = db.now().await.unwrap();
         let mut tasks = tokio::task::JoinSet::new();
         for number in 0..40 {
             let db = db.clone();
             tasks.spawn(async move {
-                let mut merge = FindingMerge::begin(&db, merge_target(&format!("g{number}"), now)).await.expect("a merge");
-                merge.add(&repository_rows(1..=5)).await.expect("rows");
+                let mut merge = FindingMerge::begin(&db, merge_target(&format!("g{number}"), now))
+                    .await
+                    .unwrap();
+                merge.add(&repository_rows(1..=5)).await.unwrap();
                 // Simulate a concurrent dispatcher.
-                findings::ready_classes(&db).await.expect("lanes");
-                merge.add(&repository_rows(6..=9)).await.expect("rows");
-                merge.finish(1).await.expect("merged").opened
+                findings::ready_classes(&db).await.unwrap();
+                merge.add(&repository_rows(6..=9)).await.unwrap();
+                merge.finish(1).await.unwrap().opened
             });
         }
         assert_eq!(tasks.join_all().await.into_iter().sum::<i64>(), 40 * 9);
     }
 
     async fn older_evaluation_is_rejected_after_newer(db) {
-        let early = db.now().await.expect("the clock");
+        let early = db.now().await.unwrap();
         next_tick(db).await;
         evaluate(db, "a", &repository_rows(1..=3)).await;
-        let mut merge = FindingMerge::begin(db, merge_target("a", early)).await.expect("a merge");
-        merge.add(&repository_rows(1..=1)).await.expect("rows");
+        let mut merge = FindingMerge::begin(db, merge_target("a", early)).await.unwrap();
+        merge.add(&repository_rows(1..=1)).await.unwrap();
         assert!(matches!(merge.finish(1).await, Err(DatabaseError::Rejected(_))));
         assert_eq!(query_i64(db, "SELECT count(*) FROM findings").await, 3);
     }
 
     async fn stale_evaluation_does_not_resurrect_removed_goal(db) {
         let (name, digest) = ("a".to_owned(), Some("d".to_owned()));
-        let declared = goals::GoalRegistration { goal: name, digest, definition: None, file_error: None, rolled_back_digest: None };
-        goals::register(db, &[declared]).await.expect("declared");
-        let started_at = db.now().await.expect("the clock");
-        let mut merge = FindingMerge::begin(db, merge_target("a", started_at)).await.expect("a merge");
-        merge.add(&repository_rows(1..=3)).await.expect("rows");
-        goals::register(db, &[]).await.expect("declared");
+        let declared = goals::GoalRegistration {
+            goal: name,
+            digest,
+            definition: None,
+            file_error: None,
+            rolled_back_digest: None,
+        };
+        goals::register(db, &[declared]).await.unwrap();
+        let started_at = db.now().await.unwrap();
+        let mut merge = FindingMerge::begin(db, merge_target("a", started_at)).await.unwrap();
+        merge.add(&repository_rows(1..=3)).await.unwrap();
+        goals::register(db, &[]).await.unwrap();
         assert!(matches!(merge.finish(1).await, Err(DatabaseError::Rejected(_))));
         assert!(goals::record_failure(db, "a", started_at, 7, "it broke off").await.is_err());
         let left = "SELECT (SELECT count(*) FROM goal_states) + (SELECT count(*) FROM findings)";
@@ -143,7 +172,7 @@ on_each_engine! {
         execute(db, "UPDATE findings SET repaired_at = repaired_at + 3600000").await;
         execute(db, "UPDATE goal_states SET finished_at = finished_at + 3600000").await;
         evaluate(db, "a", &rows).await;
-        assert_eq!(findings::for_repository(db, RepositoryId(1)).await.expect("findings")[0].ineffective, 1);
+        assert_eq!(findings::for_repository(db, RepositoryId(1)).await.unwrap()[0].ineffective, 1);
         let ahead = "SELECT count(*) FROM goal_states WHERE finished_at > (SELECT now FROM clock)";
         assert_eq!(query_i64(db, ahead).await, 0, "timestamps are ordered again");
     }
@@ -157,22 +186,29 @@ on_each_engine! {
             mark_repaired(db).await;
             next_tick(db).await;
             evaluate(db, "a", &rows).await;
-            let finding = &findings::for_repository(db, RepositoryId(1)).await.expect("findings")[0];
+            let finding = &findings::for_repository(db, RepositoryId(1)).await.unwrap()[0];
             assert_eq!((finding.ineffective, finding.state), (ineffective, state));
             match (&finding.deferral, ineffective) {
                 (Some(Deferral::CoolingDown { until: Some(until) }), 1 | 2) => {
                     let wait = if ineffective == 1 { 0 } else { 60_000 };
-                    assert!((until - db.now().await.expect("the clock") - wait).abs() < 20_000);
+                    assert!((until - db.now().await.unwrap() - wait).abs() < 20_000);
                     assert_eq!(finding.next_at, *until);
                     let due = u64::from(wait == 0);
-                    assert_eq!(findings::promote_due(db, 10).await.expect("promoted"), due, "the backoff is respected");
+                    assert_eq!(
+                        findings::promote_due(db, 10).await.unwrap(),
+                        due,
+                        "the backoff is respected"
+                    );
                 }
                 (Some(Deferral::Stuck { reason }), 3) => assert!(reason.starts_with("3 attempts")),
                 other => panic!("{other:?}"),
             }
         }
         evaluate(db, "a", &[]).await;
-        assert_eq!(query_i64(db, "SELECT count(*) FROM finding_history WHERE ineffective = 3").await, 1);
+        assert_eq!(
+            query_i64(db, "SELECT count(*) FROM finding_history WHERE ineffective = 3").await,
+            1
+        );
     }
 
     async fn rows_older_than_repair_do_not_mark_it_ineffective(db) {
@@ -180,8 +216,16 @@ on_each_engine! {
         evaluate(db, "a", &rows).await;
         mark_repaired(db).await;
         for (lag_ms, ineffective) in [(3_600_000, 0), (0, 1)] {
-            merge(db, findings::MergeParams { lag_ms, ..merge_target("a", next_tick(db).await) }, &rows).await;
-            assert_eq!(query_i64(db, "SELECT count(*) FROM findings WHERE ineffective = 1").await, ineffective);
+            merge(
+                db,
+                findings::MergeParams { lag_ms, ..merge_target("a", next_tick(db).await) },
+                &rows,
+            )
+            .await;
+            assert_eq!(
+                query_i64(db, "SELECT count(*) FROM findings WHERE ineffective = 1").await,
+                ineffective
+            );
         }
     }
 
@@ -190,7 +234,7 @@ on_each_engine! {
             let mut rows = repository_rows(1..=1);
             rows[0].evidence.insert("countable".to_owned(), countable.into());
             evaluate(db, "a", &rows).await;
-            let finding = findings::for_repository(db, RepositoryId(1)).await.expect("findings").remove(0);
+            let finding = findings::for_repository(db, RepositoryId(1)).await.unwrap().remove(0);
             mark_repaired(db).await;
             next_tick(db).await;
             (finding.ineffective, finding.state)
@@ -211,25 +255,32 @@ on_each_engine! {
         next_tick(db).await;
         mark_repaired(db).await;
         merge(db, merge_target("a", started_at), &rows).await;
-        let finding = &findings::for_repository(db, RepositoryId(1)).await.expect("findings")[0];
+        let finding = &findings::for_repository(db, RepositoryId(1)).await.unwrap()[0];
         assert_eq!((finding.ineffective, finding.state), (0, FindingState::Waiting));
-        assert_eq!(findings::promote_due(db, 10).await.expect("promoted"), 0, "the finding awaits an evaluation");
+        assert_eq!(
+            findings::promote_due(db, 10).await.unwrap(),
+            0,
+            "the finding awaits an evaluation"
+        );
         next_tick(db).await;
         evaluate(db, "a", &rows).await;
-        assert_eq!(findings::for_repository(db, RepositoryId(1)).await.expect("findings")[0].ineffective, 1);
-        assert_eq!(findings::promote_due(db, 10).await.expect("promoted"), 1);
+        assert_eq!(findings::for_repository(db, RepositoryId(1)).await.unwrap()[0].ineffective, 1);
+        assert_eq!(findings::promote_due(db, 10).await.unwrap(), 1);
     }
 
     async fn findings_without_repair_are_never_ready(db) {
-        let now = db.now().await.expect("the clock");
-        let observe = |began_at| crate::findings::MergeParams { repair: None, ..merge_target("a", began_at) };
+        let now = db.now().await.unwrap();
+        let observe = |started_at| crate::findings::MergeParams {
+            repair: None,
+            ..merge_target("a", started_at)
+        };
         merge(db, observe(now), &repository_rows(1..=2)).await;
-        assert_eq!(findings::promote_due(db, 10).await.expect("promoted"), 0);
+        assert_eq!(findings::promote_due(db, 10).await.unwrap(), 0);
         assert!(head(db).await.is_empty());
         let merged = evaluate(db, "a", &repository_rows(1..=2)).await;
         assert_eq!(merged.changed, 2, "the goal now has a repair");
         assert_eq!(head(db).await.len(), 2);
-        let later = db.now().await.expect("the clock");
+        let later = db.now().await.unwrap();
         merge(db, observe(later), &repository_rows(1..=2)).await;
         assert!(head(db).await.is_empty());
     }
@@ -240,23 +291,28 @@ on_each_engine! {
             row.priority = priority;
         }
         evaluate(db, "a", &rows).await;
-        let now = db.now().await.expect("the clock");
+        let now = db.now().await.unwrap();
         let replicas = crate::findings::MergeParams {
             subject: trued_model::goal::SubjectKind::Replica,
             ..merge_target("b", now)
         };
-        let on = |fileserver| violation(Subject::Replica(RepositoryId(1), FileserverId(fileserver)), 5);
+        let on =
+            |fileserver| violation(Subject::Replica(RepositoryId(1), FileserverId(fileserver)), 5);
         merge(db, replicas, &[on(7), on(9)]).await;
         let last = crate::findings::MergeParams { last_replicas: true, ..merge_target("c", now) };
         merge(db, last, &repository_rows(1..=1)).await;
-        let lanes = findings::ready_classes(db).await.expect("lanes");
+        let classes = findings::ready_classes(db).await.unwrap();
         let fileserver = |id| PriorityClass::Fileserver(FileserverId(id));
-        let expected = [PriorityClass::LastReplica, PriorityClass::Common, fileserver(7), fileserver(9)];
-        assert_eq!(lanes, expected.map(|lane| (lane, "re-replicate".to_owned())));
-        let head = findings::class_head(db, PriorityClass::Common, 3, 2).await.expect("a head");
+        let expected =
+            [PriorityClass::LastReplica, PriorityClass::Common, fileserver(7), fileserver(9)];
+        assert_eq!(classes, expected.map(|class| (class, "re-replicate".to_owned())));
+        let head = findings::class_head(db, PriorityClass::Common, 3, 2).await.unwrap();
         let subjects: Vec<_> = head.iter().map(|finding| finding.subject.to_string()).collect();
-        assert_eq!(subjects, ["repository:20", "repository:19", "repository:18", "repository:2", "repository:1"]);
-        let all = findings::class_head(db, PriorityClass::Common, 20, 20).await.expect("a head");
+        assert_eq!(
+            subjects,
+            ["repository:20", "repository:19", "repository:18", "repository:2", "repository:1"]
+        );
+        let all = findings::class_head(db, PriorityClass::Common, 20, 20).await.unwrap();
         assert_eq!(all.len(), 20, "no duplicates");
     }
 
@@ -266,32 +322,43 @@ on_each_engine! {
             row.priority = 600;
         }
         evaluate(db, "flood", &flood).await;
-        let now = db.now().await.expect("the clock");
-        let recovery = findings::MergeParams { repair: Some("settle".to_owned()), ..merge_target("calm", now) };
+        let now = db.now().await.unwrap();
+        let recovery = findings::MergeParams {
+            repair: Some("settle".to_owned()),
+            ..merge_target("calm", now)
+        };
         merge(db, recovery, &repository_rows([7])).await;
-        let lanes = findings::ready_classes(db).await.expect("lanes");
-        assert_eq!(lanes, ["re-replicate", "settle"].map(|repair| (PriorityClass::Common, repair.to_owned())));
-        let heads = findings::class_heads(db, &lanes, 20, 5).await.expect("heads");
+        let classes = findings::ready_classes(db).await.unwrap();
+        assert_eq!(
+            classes,
+            ["re-replicate", "settle"].map(|repair| (PriorityClass::Common, repair.to_owned()))
+        );
+        let heads = findings::class_heads(db, &classes, 20, 5).await.unwrap();
         let calm = heads.iter().filter(|finding| finding.goal == "calm").count();
-        assert_eq!((heads.len() - calm, calm), (20, 1), "the oldest findings are also the most urgent");
+        assert_eq!(
+            (heads.len() - calm, calm),
+            (20, 1),
+            "the oldest findings are also the most urgent"
+        );
     }
 
     async fn unchanged_deferral_is_not_rewritten(db) {
         evaluate(db, "a", &repository_rows(1..=3)).await;
         let ids: Vec<FindingId> = head(db).await.iter().map(|finding| finding.id).collect();
-        let busy = |id| (id, Deferral::NoDestination { causes: vec![("full".to_owned(), 2)] }, None);
+        let busy =
+            |id| (id, Deferral::NoDestination { causes: vec![("full".to_owned(), 2)] }, None);
         let deferred: Vec<_> = ids.iter().copied().map(busy).collect();
-        assert_eq!(findings::defer(db, &deferred).await.expect("deferred"), 3);
-        assert_eq!(findings::defer(db, &deferred).await.expect("deferred"), 0);
+        assert_eq!(findings::defer(db, &deferred).await.unwrap(), 3);
+        assert_eq!(findings::defer(db, &deferred).await.unwrap(), 0);
         assert_eq!(head(db).await[0].deferral, Some(deferred[0].1.clone()));
-        let until = db.now().await.expect("the clock") + 600_000;
+        let until = db.now().await.unwrap() + 600_000;
         let later = [(ids[0], Deferral::CoolingDown { until: Some(until) }, Some(until))];
-        assert_eq!(findings::defer(db, &later).await.expect("deferred"), 1);
+        assert_eq!(findings::defer(db, &later).await.unwrap(), 1);
         assert_eq!(head(db).await.len(), 2);
-        assert_eq!(findings::defer(db, &later).await.expect("deferred"), 0, "the finding is no longer ready");
-        assert_eq!(findings::promote_due(db, 10).await.expect("promoted"), 0);
+        assert_eq!(findings::defer(db, &later).await.unwrap(), 0, "the finding is no longer ready");
+        assert_eq!(findings::promote_due(db, 10).await.unwrap(), 0);
         execute(db, "UPDATE findings SET next_at = 1 WHERE state = 'waiting'").await;
-        assert_eq!(findings::promote_due(db, 10).await.expect("promoted"), 1);
+        assert_eq!(findings::promote_due(db, 10).await.unwrap(), 1);
         assert_eq!(head(db).await[0].deferral, None);
     }
 
@@ -303,30 +370,47 @@ on_each_engine! {
             file_error: None,
             rolled_back_digest: None,
         };
-        goals::register(db, &[declared("a"), declared("b")]).await.expect("declared");
-        let states = goals::states(db).await.expect("states");
-        assert!(states.iter().all(|state| state.state == GoalState::Unknown && state.digest.is_some()));
+        goals::register(db, &[declared("a"), declared("b")]).await.unwrap();
+        let states = goals::states(db).await.unwrap();
+        assert!(
+            states.iter().all(|state| state.state == GoalState::Unknown && state.digest.is_some())
+        );
         evaluate(db, "a", &repository_rows(1..=3)).await;
-        let broken = goals::GoalRegistration { file_error: Some("a.sql:1:1: no".to_owned()), ..declared("a") };
-        goals::register(db, &[broken]).await.expect("declared");
-        let states = goals::states(db).await.expect("states");
+        let broken = goals::GoalRegistration {
+            file_error: Some("a.sql:1:1: no".to_owned()),
+            ..declared("a")
+        };
+        goals::register(db, &[broken]).await.unwrap();
+        let states = goals::states(db).await.unwrap();
         assert_eq!((states.len(), states[0].state), (1, GoalState::Unmet));
         assert_eq!(states[0].file_error.as_deref(), Some("a.sql:1:1: no"));
         // A controller that starts with an invalid file has no active version, so the goal is no
         // longer evaluated.
-        let none = goals::GoalRegistration { digest: None, definition: None, file_error: Some("a.sql:1:1: no".to_owned()), ..declared("a") };
-        goals::register(db, &[none]).await.expect("declared");
-        let states = goals::states(db).await.expect("states");
-        assert_eq!((states[0].state, states[0].error.as_deref()), (GoalState::Unknown, Some("a.sql:1:1: no")));
-        assert_eq!(query_i64(db, "SELECT count(*) FROM findings").await, 3, "the findings stay open");
+        let none = goals::GoalRegistration {
+            digest: None,
+            definition: None,
+            file_error: Some("a.sql:1:1: no".to_owned()),
+            ..declared("a")
+        };
+        goals::register(db, &[none]).await.unwrap();
+        let states = goals::states(db).await.unwrap();
+        assert_eq!(
+            (states[0].state, states[0].error.as_deref()),
+            (GoalState::Unknown, Some("a.sql:1:1: no"))
+        );
+        assert_eq!(
+            query_i64(db, "SELECT count(*) FROM findings").await,
+            3,
+            "the findings stay open"
+        );
         let texts = async |goals: &[&str]| {
             let goals = goals.iter().map(|goal| (*goal).to_owned()).collect();
-            goals::definitions(db, goals).await.expect("texts").into_iter().collect::<Vec<_>>()
+            goals::definitions(db, goals).await.unwrap().into_iter().collect::<Vec<_>>()
         };
         let stored = vec![("a".to_owned(), "the text".to_owned())];
         assert_eq!(texts(&["a", "b"]).await, stored, "the text is kept as a fallback for startup");
         assert_eq!(texts(&[]).await, vec![]);
-        goals::register(db, &[]).await.expect("declared");
+        goals::register(db, &[]).await.unwrap();
         assert_eq!(query_i64(db, "SELECT count(*) FROM findings").await, 0);
         assert_eq!(query_i64(db, "SELECT count(*) FROM finding_history").await, 3);
     }
@@ -340,13 +424,13 @@ on_each_engine! {
             rolled_back_digest: None,
         };
         let all = |names: &[&str]| names.iter().map(declared).collect::<Vec<_>>();
-        goals::register(db, &all(&["a", "b"])).await.expect("declared");
+        goals::register(db, &all(&["a", "b"])).await.unwrap();
         // One controller sees that `b` was removed. Another declares its goals before the first
         // records the removal.
-        goals::register_partial(db, &all(&["a", "new"]), &[]).await.expect("declared");
+        goals::register_partial(db, &all(&["a", "new"]), &[]).await.unwrap();
         evaluate(db, "new", &repository_rows(1..=3)).await;
-        goals::register_partial(db, &all(&["a"]), &["b".to_owned()]).await.expect("declared");
-        let left = goals::states(db).await.expect("states").into_iter().map(|state| state.goal);
+        goals::register_partial(db, &all(&["a"]), &["b".to_owned()]).await.unwrap();
+        let left = goals::states(db).await.unwrap().into_iter().map(|state| state.goal);
         assert_eq!(left.collect::<Vec<_>>(), ["a", "new"]);
         assert_eq!(query_i64(db, "SELECT count(*) FROM findings").await, 3);
     }
@@ -359,34 +443,47 @@ on_each_engine! {
             file_error: rolled_back.map(|_| "a.sql:1:1: timed out".to_owned()),
             rolled_back_digest: rolled_back.map(str::to_owned),
         };
-        let state = async || goals::states(db).await.expect("states").remove(0);
-        goals::register(db, &[declared("d", None)]).await.expect("declared");
+        let state = async || goals::states(db).await.unwrap().remove(0);
+        goals::register(db, &[declared("d", None)]).await.unwrap();
         evaluate(db, "a", &repository_rows(1..=3)).await;
-        assert_eq!((state().await.completed_digest.as_deref(), state().await.rolled_back_at), (Some("d"), None));
-        goals::register(db, &[declared("d", Some("edit"))]).await.expect("declared");
+        assert_eq!(
+            (state().await.completed_digest.as_deref(), state().await.rolled_back_at),
+            (Some("d"), None)
+        );
+        goals::register(db, &[declared("d", Some("edit"))]).await.unwrap();
         let since = state().await.rolled_back_at;
         assert!(since.is_some());
-        execute(db, "UPDATE goal_states SET gave_way_at = 7").await;
-        goals::register(db, &[declared("e", Some("edit"))]).await.expect("declared");
-        assert_eq!((state().await.rolled_back_digest.as_deref(), state().await.rolled_back_at), (Some("edit"), Some(7)));
-        let text = goals::definitions(db, vec![]).await.expect("texts").remove("a");
-        assert_eq!(text.as_deref(), Some("the text of e"), "the text is kept as a fallback for startup");
-        goals::register(db, &[declared("f", None)]).await.expect("declared");
+        execute(db, "UPDATE goal_states SET rolled_back_at = 7").await;
+        goals::register(db, &[declared("e", Some("edit"))]).await.unwrap();
+        assert_eq!(
+            (state().await.rolled_back_digest.as_deref(), state().await.rolled_back_at),
+            (Some("edit"), Some(7))
+        );
+        let text = goals::definitions(db, vec![]).await.unwrap().remove("a");
+        assert_eq!(
+            text.as_deref(),
+            Some("the text of e"),
+            "the text is kept as a fallback for startup"
+        );
+        goals::register(db, &[declared("f", None)]).await.unwrap();
         assert_eq!((state().await.rolled_back_digest, state().await.rolled_back_at), (None, None));
         assert_eq!(state().await.completed_digest.as_deref(), Some("d"));
     }
 
     async fn failed_evaluation_changes_no_findings(db) {
         evaluate(db, "a", &repository_rows(1..=3)).await;
-        let now = db.now().await.expect("the clock");
-        goals::record_failure(db, "a", now, 7, "it took too long").await.expect("recorded");
-        goals::record_failure(db, "a", now, 7, "it took too long").await.expect("recorded");
-        let state = &goals::states(db).await.expect("states")[0];
+        let now = db.now().await.unwrap();
+        goals::record_failure(db, "a", now, 7, "it took too long").await.unwrap();
+        goals::record_failure(db, "a", now, 7, "it took too long").await.unwrap();
+        let state = &goals::states(db).await.unwrap()[0];
         assert_eq!((state.state, state.failures, state.findings), (GoalState::Unknown, 2, 3));
         assert_eq!(head(db).await.len(), 3);
         evaluate(db, "a", &repository_rows(1..=3)).await;
-        let state = &goals::states(db).await.expect("states")[0];
-        assert_eq!((state.state, state.failures, state.error.as_deref()), (GoalState::Unmet, 0, None));
+        let state = &goals::states(db).await.unwrap()[0];
+        assert_eq!(
+            (state.state, state.failures, state.error.as_deref()),
+            (GoalState::Unmet, 0, None)
+        );
     }
 }
 
@@ -395,17 +492,20 @@ async fn record_writes(db: &Database) {
     if db.engine() == crate::Engine::Sqlite {
         execute(
             db,
-            "CREATE TRIGGER w1 AFTER INSERT ON findings BEGIN INSERT INTO written VALUES ('insert'); END",
+            "CREATE TRIGGER w1 AFTER INSERT ON findings BEGIN INSERT INTO written \
+             VALUES ('insert'); END",
         )
         .await;
         execute(
             db,
-            "CREATE TRIGGER w2 AFTER UPDATE ON findings BEGIN INSERT INTO written VALUES ('update'); END",
+            "CREATE TRIGGER w2 AFTER UPDATE ON findings BEGIN INSERT INTO written \
+             VALUES ('update'); END",
         )
         .await;
         execute(
             db,
-            "CREATE TRIGGER w3 AFTER DELETE ON findings BEGIN INSERT INTO written VALUES ('delete'); END",
+            "CREATE TRIGGER w3 AFTER DELETE ON findings BEGIN INSERT INTO written \
+             VALUES ('delete'); END",
         )
         .await;
     } else {

@@ -1,6 +1,6 @@
 //! Tests that on PostgreSQL the most urgent findings of a flood are committed before the rest.
 
-use super::{evaluate, merge_target, execute, merge, query_i64, postgres, repository_rows};
+use super::{evaluate, execute, merge, merge_target, postgres, query_i64, repository_rows};
 use crate::Database;
 use crate::findings::{BreakerCheck, MergeParams};
 use trued_model::circuit_breaker::BreakerThreshold;
@@ -8,7 +8,8 @@ use trued_model::finding::Violation;
 
 const ROWS: i64 = 50_100;
 const FIRST_BATCH: i64 = 100;
-const ESTIMATED_ROWS: &str = "SELECT CAST(reltuples AS BIGINT) FROM pg_class WHERE relname = 'findings'";
+const ESTIMATED_ROWS: &str =
+    "SELECT CAST(reltuples AS BIGINT) FROM pg_class WHERE relname = 'findings'";
 const TRANSACTIONS: &str = "SELECT count(DISTINCT CAST(xmin AS TEXT)) FROM findings";
 
 /// Builds a flood whose urgent rows come last.
@@ -47,7 +48,11 @@ async fn urgent_findings_survive_failure_of_second_transaction() {
     fail_second_transaction(db).await;
     let merged = evaluate(db, "a", &flood()).await;
     assert_eq!((merged.returned, merged.opened), (ROWS, FIRST_BATCH));
-    assert_eq!(query_i64(db, ESTIMATED_ROWS).await, FIRST_BATCH, "statistics are updated before the second transaction");
+    assert_eq!(
+        query_i64(db, ESTIMATED_ROWS).await,
+        FIRST_BATCH,
+        "statistics are updated before the second transaction"
+    );
     assert_eq!(query_i64(db, "SELECT count(*) FROM findings WHERE priority = 900").await, 10);
     assert_eq!(query_i64(db, "SELECT findings FROM goal_states").await, ROWS);
     // Repeat, so that a connection that still has the temporary table is reused.
@@ -63,8 +68,12 @@ async fn urgent_findings_survive_failure_of_second_transaction() {
 async fn held_flood_is_written_in_one_transaction() {
     let Some(scratch) = postgres().await else { return };
     let db = scratch.database();
-    let brake = Some(BreakerCheck { bound: BreakerThreshold { count: Some(10_000), share: None }, population: Some(ROWS) });
-    merge(db, MergeParams { breaker: brake, ..merge_target("a", db.now().await.expect("the clock")) }, &flood()).await;
+    let breaker = Some(BreakerCheck {
+        bound: BreakerThreshold { count: Some(10_000), share: None },
+        population: Some(ROWS),
+    });
+    merge(db, MergeParams { breaker, ..merge_target("a", db.now().await.unwrap()) }, &flood())
+        .await;
     assert_eq!(query_i64(db, "SELECT count(*) FROM findings WHERE state = 'held'").await, ROWS);
     assert_eq!(query_i64(db, TRANSACTIONS).await, 1);
     scratch.close().await;
@@ -80,8 +89,9 @@ async fn rows_keep_their_own_hints_and_evidence() {
         row.evidence.insert("copies".to_owned(), (id / 3).into());
     }
     evaluate(db, "a", &rows).await;
-    let matching = "SELECT count(*) FROM findings WHERE CAST(hints->>'bytes' AS BIGINT) = repository_id / 7 % 2 \
-                    AND CAST(evidence->>'copies' AS BIGINT) = repository_id / 3";
+    let matching = "SELECT count(*) FROM findings \
+         WHERE CAST(hints->>'bytes' AS BIGINT) = repository_id / 7 % 2 \
+         AND CAST(evidence->>'copies' AS BIGINT) = repository_id / 3";
     assert_eq!(query_i64(db, matching).await, 1_200);
     scratch.close().await;
 }

@@ -1,6 +1,9 @@
 //! Tests of operator actions on findings, attempts and limits, and of an attempt's write lock.
 
-use super::{evaluate, fileservers, execute, next_tick, query_i64, on_each_engine, repository, repository_rows};
+use super::{
+    evaluate, execute, fileservers, next_tick, on_each_engine, query_i64, repository,
+    repository_rows,
+};
 use crate::findings::ActionContext;
 use crate::report::backlog::BacklogCursor;
 use crate::report::{self, BacklogFilter, selective};
@@ -11,13 +14,14 @@ use trued_model::finding::{Deferral, Finding, FindingState, PriorityClass};
 use trued_model::id::{FileserverId, FindingId, RepositoryId};
 
 const MINUTE: i64 = 60_000;
-const ACTOR: ActionContext<'_> = ActionContext { who: "ann", reason: "the disks are back", filter: "goal=a" };
+const ACTOR: ActionContext<'_> =
+    ActionContext { name: "ann", reason: "the disks are back", filter: "goal=a" };
 
 async fn matching_ids(db: &Database, state: Option<FindingState>) -> Vec<FindingId> {
     let filter = BacklogFilter { goal: Some("a".to_owned()), fileserver: None, state };
     let (mut ids, mut after) = (Vec::new(), 0);
     loop {
-        let page = report::backlog::ids(db, &filter, after, 2_000).await.expect("a page");
+        let page = report::backlog::ids(db, &filter, after, 2_000).await.unwrap();
         let Some(last) = page.last() else { return ids };
         after = *last;
         ids.extend(page.into_iter().map(FindingId));
@@ -46,25 +50,27 @@ async fn queued(db: &Database, count: u8, write_lock: bool) -> Vec<Finding> {
         ids.push(repository(db, &format!("r{number}"), 3, &fleet[..2]).await.id.0);
     }
     evaluate(db, "a", &repository_rows(ids)).await;
-    let ready = findings::class_head(db, PriorityClass::Common, 1_000, 0).await.expect("a head");
+    let ready = findings::class_head(db, PriorityClass::Common, 1_000, 0).await.unwrap();
     let plans: Vec<_> = ready
         .iter()
-        .map(|one| (one.clone(), plan(one.subject.repository().expect("one"), fleet[2], write_lock)))
+        .map(|finding| {
+            (finding.clone(), plan(finding.subject.repository().unwrap(), fleet[2], write_lock))
+        })
         .collect();
-    assert_eq!(attempts::admit(db, &plans).await.expect("admitted").len(), usize::from(count));
+    assert_eq!(attempts::admit(db, &plans).await.unwrap().len(), usize::from(count));
     ready
 }
 
 async fn claim(db: &Database, lease: i64) -> Attempt {
-    attempts::claim(db, "w", 1, lease, &["replicate"]).await.expect("a claim").remove(0)
+    attempts::claim(db, "w", 1, lease, &["replicate"]).await.unwrap().remove(0)
 }
 
 /// Whether the attempt's repository is write-locked, by the database clock.
 async fn locked(db: &Database, attempt: &Attempt) -> bool {
-    let id = attempt.plan.repository_id.expect("a repository");
-    let row = repositories::by_ids(db, &[id]).await.expect("a repository").remove(0);
+    let id = attempt.plan.repository_id.unwrap();
+    let row = repositories::by_ids(db, &[id]).await.unwrap().remove(0);
     row.write_lock_until.is_some_and(|until| until > 0) && {
-        let now = db.now().await.expect("the clock");
+        let now = db.now().await.unwrap();
         row.write_lock_until > Some(now)
     }
 }
@@ -77,18 +83,34 @@ on_each_engine! {
         let snapshot = matching_ids(db, Some(FindingState::Stuck)).await;
         assert_eq!(snapshot.len(), 5_000);
         evaluate(db, "a", &repository_rows(1..=5_050)).await;
-        execute(db, "UPDATE findings SET state = 'stuck', ineffective = 12, tries = 3 WHERE repository_id > 5000").await;
+        execute(
+            db,
+            "UPDATE findings SET state = 'stuck', ineffective = 12, tries = 3 \
+             WHERE repository_id > 5000",
+        )
+        .await;
         let mut moved = 0;
         for chunk in snapshot.chunks(2_000) {
-            moved += findings::retry(db, chunk, ACTOR).await.expect("retried");
+            moved += findings::retry(db, chunk, ACTOR).await.unwrap();
         }
         assert_eq!(moved, 5_000);
         let left = matching_ids(db, Some(FindingState::Stuck)).await;
         assert_eq!(left.len(), 50, "later failures are still listed");
         assert_eq!(query_i64(db, "SELECT count(*) FROM findings").await, 5_050, "none was deleted");
-        assert_eq!(query_i64(db, "SELECT count(*) FROM findings WHERE tries = 0 AND ineffective = 0").await, 5_000);
-        assert_eq!(query_i64(db, "SELECT count(*) FROM audit WHERE what = 'backlog.retry' AND who = 'ann'").await, 3);
-        assert_eq!(findings::retry(db, &[], ACTOR).await.expect("nothing"), 0);
+        assert_eq!(
+            query_i64(db, "SELECT count(*) FROM findings WHERE tries = 0 AND ineffective = 0")
+                .await,
+            5_000
+        );
+        assert_eq!(
+            query_i64(
+                db,
+                "SELECT count(*) FROM audit_log WHERE action = 'backlog.retry' AND actor = 'ann'"
+            )
+            .await,
+            3
+        );
+        assert_eq!(findings::retry(db, &[], ACTOR).await.unwrap(), 0);
     }
 
     // Regression: "under-replicated" showed 0 while thousands were pending.
@@ -97,25 +119,45 @@ on_each_engine! {
         claim(db, MINUTE).await;
         assert_eq!(matching_ids(db, Some(FindingState::Running)).await.len(), 2);
         evaluate(db, "b", &repository_rows(11..=16)).await;
-        execute(db, "UPDATE findings SET state = CASE repository_id WHEN 11 THEN 'waiting' WHEN 12 THEN 'held' \
-                  WHEN 13 THEN 'stuck' ELSE state END WHERE goal = 'b'").await;
-        let ids = attempted.iter().filter_map(|one| one.subject.repository()).map(|id| id.0);
+        execute(
+            db,
+            "UPDATE findings SET state = CASE repository_id WHEN 11 THEN 'waiting' WHEN 12 THEN \
+             'held' WHEN 13 THEN 'stuck' ELSE state END WHERE goal = 'b'",
+        )
+        .await;
+        let ids =
+            attempted.iter().filter_map(|finding| finding.subject.repository()).map(|id| id.0);
         evaluate(db, "a", &repository_rows(ids)).await;
         evaluate(db, "b", &repository_rows(11..=16)).await;
-        let counts = report::backlog::counts(db).await.expect("counts");
-        let count: Vec<_> = FindingState::ALL.iter().map(|state| (state.as_str(), counts.of(*state))).collect();
-        assert_eq!(count, [("waiting", 1), ("ready", 3), ("running", 2), ("held", 1), ("stuck", 1)]);
+        let counts = report::backlog::counts(db).await.unwrap();
+        let count: Vec<_> =
+            FindingState::ALL.iter().map(|state| (state.as_str(), counts.of(*state))).collect();
+        assert_eq!(
+            count,
+            [("waiting", 1), ("ready", 3), ("running", 2), ("held", 1), ("stuck", 1)]
+        );
         assert_eq!(counts.total(), 8);
-        assert_eq!(query_i64(db, "SELECT findings FROM goal_states WHERE goal = 'a'").await, 2, "queued and running");
+        assert_eq!(
+            query_i64(db, "SELECT findings FROM goal_states WHERE goal = 'a'").await,
+            2,
+            "queued and running"
+        );
         assert_eq!(query_i64(db, "SELECT findings FROM goal_states WHERE goal = 'b'").await, 6);
     }
 
     // Regression: these findings sort last, so listing them scanned the whole backlog.
     async fn selective_filters_use_fast_path(db) {
-        SyntheticBacklog { fileservers: 3, open: selective::SELECTIVE_LIMIT + 10, due: 30 }.fill(db).await.expect("synthetic backlog");
-        SyntheticBacklog::add_rare_findings(db).await.expect("rare findings");
-        execute(db, "UPDATE findings SET state = CASE WHEN repository_id < 4 THEN 'held' ELSE 'ready' END \
-                   WHERE goal = 'copies-suffice' AND repository_id < 6").await;
+        SyntheticBacklog { fileservers: 3, open: selective::SELECTIVE_LIMIT + 10, due: 30 }
+            .fill(db)
+            .await
+            .unwrap();
+        SyntheticBacklog::add_rare_findings(db).await.unwrap();
+        execute(
+            db,
+            "UPDATE findings SET state = CASE WHEN repository_id < 4 THEN 'held' ELSE 'ready' END \
+                   WHERE goal = 'copies-suffice' AND repository_id < 6",
+        )
+        .await;
         let by = |goal: Option<&str>, fileserver: Option<&str>, state| BacklogFilter {
             goal: goal.map(str::to_owned),
             fileserver: fileserver.map(str::to_owned),
@@ -130,31 +172,41 @@ on_each_engine! {
             (by(Some("copies-suffice"), None, Some(FindingState::Ready)), 2),
             (by(Some("replicas-match"), Some("fs-1"), Some(FindingState::Waiting)), 0),
         ] {
-            assert!(selective::candidate_ids(db, &filter).await.expect("numbers").is_some(), "{filter:?}");
-            assert_eq!(report::backlog::ids(db, &filter, 0, 100).await.expect("ids").len(), count, "{filter:?}");
-            let all = report::backlog::list(db, &filter, None, 100).await.expect("a list");
+            assert!(selective::candidate_ids(db, &filter).await.unwrap().is_some(), "{filter:?}");
+            assert_eq!(
+                report::backlog::ids(db, &filter, 0, 100).await.unwrap().len(),
+                count,
+                "{filter:?}"
+            );
+            let all = report::backlog::list(db, &filter, None, 100).await.unwrap();
             assert_eq!(all.len(), count, "{filter:?}");
             let order: Vec<_> = all.iter().map(|row| (-row.priority, row.id)).collect();
             assert!(order.is_sorted(), "{order:?}");
             let Some(second) = all.get(1) else { continue };
             let after = Some(BacklogCursor { priority: second.priority, id: second.id });
-            let rest = report::backlog::list(db, &filter, after, 100).await.expect("a list");
+            let rest = report::backlog::list(db, &filter, after, 100).await.unwrap();
             assert_eq!(rest, all[2..], "{filter:?}");
         }
-        for filter in [by(None, None, None), by(Some("copies-suffice"), None, Some(FindingState::Waiting))] {
-            assert!(selective::candidate_ids(db, &filter).await.expect("numbers").is_none(), "{filter:?}");
-            assert_eq!(report::backlog::list(db, &filter, None, 100).await.expect("a list").len(), 100);
+        for filter in
+            [by(None, None, None), by(Some("copies-suffice"), None, Some(FindingState::Waiting))]
+        {
+            assert!(selective::candidate_ids(db, &filter).await.unwrap().is_none(), "{filter:?}");
+            assert_eq!(report::backlog::list(db, &filter, None, 100).await.unwrap().len(), 100);
         }
     }
 
     async fn retry_resets_backoff_but_not_running_findings(db) {
         let running = queued(db, 2, false).await;
-        execute(db, "UPDATE findings SET state = 'waiting', tries = 9, next_at = next_at + 3600000 WHERE id = \
-                  (SELECT min(id) FROM findings)").await;
-        let ids: Vec<FindingId> = running.iter().map(|one| one.id).collect();
-        assert_eq!(findings::retry(db, &ids, ACTOR).await.expect("retried"), 1);
+        execute(
+            db,
+            "UPDATE findings SET state = 'waiting', tries = 9, next_at = next_at + 3600000 \
+             WHERE id = (SELECT min(id) FROM findings)",
+        )
+        .await;
+        let ids: Vec<FindingId> = running.iter().map(|finding| finding.id).collect();
+        assert_eq!(findings::retry(db, &ids, ACTOR).await.unwrap(), 1);
         next_tick(db).await;
-        findings::promote_due(db, 10).await.expect("promoted");
+        findings::promote_due(db, 10).await.unwrap();
         assert_eq!(query_i64(db, "SELECT count(*) FROM findings WHERE state = 'ready'").await, 1);
         assert_eq!(query_i64(db, "SELECT count(*) FROM findings WHERE state = 'running'").await, 1);
     }
@@ -163,54 +215,87 @@ on_each_engine! {
         let rows = repository_rows(1..=3);
         evaluate(db, "a", &rows).await;
         let first = matching_ids(db, None).await[0];
-        assert_eq!(findings::bump(db, &[first], 999, ACTOR).await.expect("bumped"), 1);
+        assert_eq!(findings::bump(db, &[first], 999, ACTOR).await.unwrap(), 1);
         next_tick(db).await;
         let again = evaluate(db, "a", &rows).await;
         assert_eq!(again.changed, 0, "nothing is written");
-        let head = findings::class_head(db, PriorityClass::Common, 1, 0).await.expect("a head").remove(0);
+        let head = findings::class_head(db, PriorityClass::Common, 1, 0).await.unwrap().remove(0);
         assert_eq!((head.id, head.priority), (first, 999));
-        assert_eq!(query_i64(db, "SELECT count(*) FROM audit WHERE what = 'backlog.bump'").await, 1);
+        assert_eq!(
+            query_i64(db, "SELECT count(*) FROM audit_log WHERE action = 'backlog.bump'").await,
+            1
+        );
     }
 
     async fn cancel_ends_attempts_and_defers_findings(db) {
         let running = queued(db, 2, false).await;
         let claimed = claim(db, MINUTE).await;
-        let ids: Vec<FindingId> = running.iter().map(|one| one.id).collect();
+        let ids: Vec<FindingId> = running.iter().map(|finding| finding.id).collect();
         evaluate(db, "b", &repository_rows(7..=7)).await;
-        assert_eq!(attempts::cancel_and_postpone(db, &ids, 10 * MINUTE, ACTOR).await.expect("cancelled"), 2);
-        assert!(attempts::live(db).await.expect("live").is_empty());
-        let done = AttemptOutcome { event: AttemptEvent::Succeed, message: String::new(), bytes: 0, blame: None };
-        assert!(!attempts::finish(db, claimed.id, claimed.epoch, &done, 0).await.expect("too late"));
-        findings::promote_due(db, 10).await.expect("promoted");
-        let one = findings::by_id(db, running[0].id).await.expect("read").expect("open");
-        let Some(Deferral::Paused { by, reason, until: Some(_) }) = one.deferral else { panic!("{one:?}") };
-        assert_eq!((one.state, by.as_str(), reason.as_str()), (FindingState::Waiting, "ann", "the disks are back"));
-        assert_eq!((one.tries, one.ineffective), (0, 0), "a cancellation does not count as a failure");
-        assert_eq!(query_i64(db, "SELECT count(*) FROM attempt_history WHERE outcome = 'cancelled'").await, 2);
-        assert_eq!(query_i64(db, "SELECT count(*) FROM findings WHERE state = 'ready'").await, 1, "the other goal's finding is unaffected");
+        assert_eq!(attempts::cancel_and_postpone(db, &ids, 10 * MINUTE, ACTOR).await.unwrap(), 2);
+        assert!(attempts::live(db).await.unwrap().is_empty());
+        let done = AttemptOutcome {
+            event: AttemptEvent::Succeed,
+            message: String::new(),
+            bytes: 0,
+            blame: None,
+        };
+        assert!(!attempts::finish(db, claimed.id, claimed.epoch, &done, 0).await.unwrap());
+        findings::promote_due(db, 10).await.unwrap();
+        let finding = findings::by_id(db, running[0].id).await.unwrap().unwrap();
+        let Some(Deferral::Paused { by, reason, until: Some(_) }) = finding.deferral else {
+            panic!("{finding:?}")
+        };
+        assert_eq!(
+            (finding.state, by.as_str(), reason.as_str()),
+            (FindingState::Waiting, "ann", "the disks are back")
+        );
+        assert_eq!(
+            (finding.tries, finding.ineffective),
+            (0, 0),
+            "a cancellation does not count as a failure"
+        );
+        assert_eq!(
+            query_i64(db, "SELECT count(*) FROM attempt_history WHERE outcome = 'cancelled'").await,
+            2
+        );
+        assert_eq!(
+            query_i64(db, "SELECT count(*) FROM findings WHERE state = 'ready'").await,
+            1,
+            "the other goal's finding is unaffected"
+        );
     }
 
     async fn attempt_is_cancelled_once(db) {
         queued(db, 1, false).await;
         let claimed = claim(db, MINUTE).await;
-        assert!(attempts::cancel_one(db, claimed.id, MINUTE, ACTOR).await.expect("cancelled"));
-        assert!(!attempts::cancel_one(db, claimed.id, MINUTE, ACTOR).await.expect("gone"));
-        assert!(!attempts::renew(db, claimed.id, claimed.epoch, MINUTE, None).await.expect("refused"));
-        assert_eq!(query_i64(db, "SELECT count(*) FROM audit WHERE what = 'attempt.cancel'").await, 1);
+        assert!(attempts::cancel_one(db, claimed.id, MINUTE, ACTOR).await.unwrap());
+        assert!(!attempts::cancel_one(db, claimed.id, MINUTE, ACTOR).await.unwrap());
+        assert!(!attempts::renew(db, claimed.id, claimed.epoch, MINUTE, None).await.unwrap());
+        assert_eq!(
+            query_i64(db, "SELECT count(*) FROM audit_log WHERE action = 'attempt.cancel'").await,
+            1
+        );
     }
 
     async fn limit_changes_are_stored_and_audited(db) {
         let set = |value| limits::set(db, "resync.per_rack", value, "ann", "night shift");
-        assert!(set(Some(7)).await.expect("set"));
-        assert!(!set(Some(7)).await.expect("set"), "the value is unchanged");
-        assert!(set(Some(8)).await.expect("set"));
-        let rows = limits::all(db).await.expect("limits");
+        assert!(set(Some(7)).await.unwrap());
+        assert!(!set(Some(7)).await.unwrap(), "the value is unchanged");
+        assert!(set(Some(8)).await.unwrap());
+        let rows = limits::all(db).await.unwrap();
         let [row] = rows.as_slice() else { panic!("{rows:?}") };
-        assert_eq!((row.value, row.actor.as_str(), row.reason.as_deref()), (8, "ann", Some("night shift")));
-        assert!(set(None).await.expect("unset"));
-        assert!(!set(None).await.expect("unset"));
-        assert!(limits::all(db).await.expect("limits").is_empty());
-        assert_eq!(query_i64(db, "SELECT count(*) FROM audit WHERE what = 'limit.set'").await, 3);
+        assert_eq!(
+            (row.value, row.actor.as_str(), row.reason.as_deref()),
+            (8, "ann", Some("night shift"))
+        );
+        assert!(set(None).await.unwrap());
+        assert!(!set(None).await.unwrap());
+        assert!(limits::all(db).await.unwrap().is_empty());
+        assert_eq!(
+            query_i64(db, "SELECT count(*) FROM audit_log WHERE action = 'limit.set'").await,
+            3
+        );
     }
 
     async fn write_lock_is_held_from_claim_to_finish(db) {
@@ -218,38 +303,47 @@ on_each_engine! {
         for event in [AttemptEvent::Succeed, AttemptEvent::Fail] {
             let attempt = claim(db, MINUTE).await;
             assert!(locked(db, &attempt).await);
-            assert!(attempts::renew_write_lock(db, attempt.id, attempt.epoch, MINUTE).await.expect("renewed"));
+            assert!(
+                attempts::renew_write_lock(db, attempt.id, attempt.epoch, MINUTE).await.unwrap()
+            );
             let ending = AttemptOutcome { event, message: String::new(), bytes: 0, blame: None };
-            assert!(attempts::finish(db, attempt.id, attempt.epoch, &ending, 0).await.expect("ended"));
+            assert!(attempts::finish(db, attempt.id, attempt.epoch, &ending, 0).await.unwrap());
             assert!(!locked(db, &attempt).await);
-            assert!(!attempts::renew_write_lock(db, attempt.id, attempt.epoch, MINUTE).await.expect("refused"));
+            assert!(
+                !attempts::renew_write_lock(db, attempt.id, attempt.epoch, MINUTE).await.unwrap()
+            );
         }
         let attempt = claim(db, MINUTE).await;
-        assert!(attempts::requeue(db, attempt.id, attempt.epoch).await.expect("handed back"));
+        assert!(attempts::requeue(db, attempt.id, attempt.epoch).await.unwrap());
         assert!(!locked(db, &attempt).await, "the next claim takes the lock again");
         let again = claim(db, 1).await;
         next_tick(db).await;
         next_tick(db).await;
         assert!(!locked(db, &again).await, "the lock expires");
-        assert!(!attempts::renew_write_lock(db, again.id, again.epoch, MINUTE).await.expect("renewal after expiry"));
-        assert_eq!(attempts::reap_lost(db, 10).await.expect("lost").len(), 1);
+        assert!(
+            !attempts::renew_write_lock(db, again.id, again.epoch, MINUTE)
+                .await
+                .expect("renewal after expiry")
+        );
+        assert_eq!(attempts::reap_lost(db, 10).await.unwrap().len(), 1);
         let held = "SELECT count(*) FROM repositories WHERE write_lock_attempt IS NOT NULL";
         assert_eq!(query_i64(db, held).await, 0);
     }
 
     async fn combined_heads_equal_individual_heads(db) {
-        SyntheticBacklog { fileservers: 9, open: 300, due: 200 }.fill(db).await.expect("synthetic backlog");
-        findings::promote_due(db, 1_000).await.expect("promoted");
-        let lanes = findings::ready_classes(db).await.expect("lanes");
-        assert_eq!(lanes.len(), 9);
-        let (mut per_class, mut all) = (Vec::new(), findings::class_heads(db, &lanes, 5, 2).await.expect("heads"));
-        for (lane, _) in &lanes {
-            per_class.extend(findings::class_head(db, *lane, 5, 2).await.expect("a head"));
+        SyntheticBacklog { fileservers: 9, open: 300, due: 200 }.fill(db).await.unwrap();
+        findings::promote_due(db, 1_000).await.unwrap();
+        let classes = findings::ready_classes(db).await.unwrap();
+        assert_eq!(classes.len(), 9);
+        let (mut per_class, mut all) =
+            (Vec::new(), findings::class_heads(db, &classes, 5, 2).await.unwrap());
+        for (class, _) in &classes {
+            per_class.extend(findings::class_head(db, *class, 5, 2).await.unwrap());
         }
-        per_class.sort_by_key(|one| one.id);
-        all.sort_by_key(|one| one.id);
+        per_class.sort_by_key(|finding| finding.id);
+        all.sort_by_key(|finding| finding.id);
         assert!(all == per_class && per_class.len() > 45, "{} of {}", all.len(), per_class.len());
-        assert!(findings::class_heads(db, &[], 5, 2).await.expect("none").is_empty());
+        assert!(findings::class_heads(db, &[], 5, 2).await.unwrap().is_empty());
     }
 
     async fn attempt_without_write_lock_takes_none(db) {

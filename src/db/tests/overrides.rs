@@ -1,11 +1,11 @@
-//! Tests of goal pauses and overrides, and of out-of-order migrations.
+//! Tests of goal pauses and overrides.
 
-use super::{evaluate, merge_target, merge, next_tick, query_i64, on_each_engine, repository_rows};
+use super::{evaluate, merge, merge_target, next_tick, on_each_engine, query_i64, repository_rows};
 use crate::findings::{self, BreakerCheck, MergeParams};
-use crate::{Database, SchemaState, audit, circuit_breakers, goals, on_writer, pauses, repairs, goal_overrides};
+use crate::{audit, circuit_breakers, goal_overrides, goals, pauses, repairs};
+use std::collections::BTreeMap;
 use trued_model::circuit_breaker::BreakerThreshold;
 use trued_model::finding::Deferral;
-use std::collections::BTreeMap;
 
 const HELD: &str = "SELECT count(*) FROM findings WHERE state = 'held'";
 const READY: &str = "SELECT count(*) FROM findings WHERE state = 'ready'";
@@ -14,51 +14,70 @@ fn paused(by: &str) -> Deferral {
     Deferral::Paused { by: by.to_owned(), until: None, reason: "a rack moves".to_owned() }
 }
 
-async fn run(db: &Database, text: &'static str) {
-    on_writer!(db, p => sqlx::query(text).execute(p).await.map(drop)).expect("written");
-}
-
 on_each_engine! {
     async fn pause_holds_in_batches_and_releases_only_its_findings(db) {
         evaluate(db, "a", &repository_rows(1..=5)).await;
         evaluate(db, "b", &repository_rows(1..=2)).await;
-        assert_eq!(findings::hold_goal(db, "a", &paused("anna"), 3).await.expect("held"), 3);
-        assert_eq!(findings::hold_goal(db, "a", &paused("anna"), 3).await.expect("held"), 2);
-        assert_eq!(findings::hold_goal(db, "a", &paused("anna"), 3).await.expect("held"), 0, "nothing is written twice");
-        assert_eq!(findings::hold_goal(db, "a", &paused("berta"), 9).await.expect("held"), 5, "a different pause updates the reason");
+        assert_eq!(findings::hold_goal(db, "a", &paused("anna"), 3).await.unwrap(), 3);
+        assert_eq!(findings::hold_goal(db, "a", &paused("anna"), 3).await.unwrap(), 2);
+        assert_eq!(
+            findings::hold_goal(db, "a", &paused("anna"), 3).await.unwrap(),
+            0,
+            "nothing is written twice"
+        );
+        assert_eq!(
+            findings::hold_goal(db, "a", &paused("berta"), 9).await.unwrap(),
+            5,
+            "a different pause updates the reason"
+        );
         assert_eq!((query_i64(db, HELD).await, query_i64(db, READY).await), (5, 2));
-        assert_eq!(query_i64(db, "SELECT count(*) FROM findings WHERE held_by IS NOT NULL").await, 0);
-        assert_eq!(findings::release_except(db, &["a".to_owned()], 9).await.expect("released"), 0);
-        assert_eq!(findings::release_except(db, &[], 9).await.expect("released"), 5);
+        assert_eq!(
+            query_i64(db, "SELECT count(*) FROM findings WHERE held_by IS NOT NULL").await,
+            0
+        );
+        assert_eq!(findings::release_except(db, &["a".to_owned()], 9).await.unwrap(), 0);
+        assert_eq!(findings::release_except(db, &[], 9).await.unwrap(), 5);
         assert_eq!(query_i64(db, READY).await, 7);
     }
 
     async fn pauses_and_breakers_release_independently(db) {
         let bound = BreakerThreshold { count: Some(10), share: None };
-        let brake = Some(BreakerCheck { bound, population: Some(20) });
-        merge(db, MergeParams { breaker: brake, ..merge_target("a", next_tick(db).await) }, &repository_rows(1..=11)).await;
+        let breaker = Some(BreakerCheck { bound, population: Some(20) });
+        merge(
+            db,
+            MergeParams { breaker, ..merge_target("a", next_tick(db).await) },
+            &repository_rows(1..=11),
+        )
+        .await;
         evaluate(db, "b", &repository_rows(1..=3)).await;
-        assert_eq!(findings::hold_goal(db, "b", &paused("anna"), 99).await.expect("held"), 3);
-        assert_eq!(findings::hold_goal(db, "a", &paused("anna"), 99).await.expect("held"), 0, "the circuit breaker already holds them");
-        assert_eq!(findings::release_except(db, &["b".to_owned()], 99).await.expect("released"), 0);
-        circuit_breakers::approve(db, &["goal:a".to_owned()], "local", "right").await.expect("approved");
-        assert_eq!(circuit_breakers::release(db, 99).await.expect("released"), 11);
+        assert_eq!(findings::hold_goal(db, "b", &paused("anna"), 99).await.unwrap(), 3);
+        assert_eq!(
+            findings::hold_goal(db, "a", &paused("anna"), 99).await.unwrap(),
+            0,
+            "the circuit breaker already holds them"
+        );
+        assert_eq!(findings::release_except(db, &["b".to_owned()], 99).await.unwrap(), 0);
+        circuit_breakers::approve(db, &["goal:a".to_owned()], "local", "right").await.unwrap();
+        assert_eq!(circuit_breakers::release(db, 99).await.unwrap(), 11);
         assert_eq!(query_i64(db, HELD).await, 3, "the pause still applies");
-        assert_eq!(findings::release_except(db, &[], 99).await.expect("released"), 3);
+        assert_eq!(findings::release_except(db, &[], 99).await.unwrap(), 3);
     }
 
     async fn expired_pause_is_ignored_and_override_is_replaced(db) {
-        let now = db.now().await.expect("now");
-        pauses::put(db, "goal:a", "anna", "night", Some(now - 1)).await.expect("put");
-        assert!(pauses::all(db).await.expect("pauses").is_empty());
-        pauses::put(db, "goal:a", "anna", "night", Some(now + 600_000)).await.expect("put");
-        assert_eq!(pauses::all(db).await.expect("pauses")[0].goal(), Some("a"));
-        goal_overrides::put(db, "a", "mode", "observe", "anna", "look first").await.expect("put");
-        goal_overrides::put(db, "a", "mode", "repair", "berta", "seen").await.expect("put");
-        let all = goal_overrides::all(db).await.expect("settings");
-        assert_eq!((all.len(), all[0].value.as_str(), all[0].actor.as_str()), (1, "repair", "berta"));
-        assert!(goal_overrides::remove(db, "a", "mode").await.expect("removed"));
-        assert!(!goal_overrides::remove(db, "a", "mode").await.expect("removed"));
+        let now = db.now().await.unwrap();
+        pauses::put(db, "goal:a", "anna", "night", Some(now - 1)).await.unwrap();
+        assert!(pauses::all(db).await.unwrap().is_empty());
+        pauses::put(db, "goal:a", "anna", "night", Some(now + 600_000)).await.unwrap();
+        assert_eq!(pauses::all(db).await.unwrap()[0].goal(), Some("a"));
+        goal_overrides::put(db, "a", "mode", "observe", "anna", "look first").await.unwrap();
+        goal_overrides::put(db, "a", "mode", "repair", "berta", "seen").await.unwrap();
+        let all = goal_overrides::all(db).await.unwrap();
+        assert_eq!(
+            (all.len(), all[0].value.as_str(), all[0].actor.as_str()),
+            (1, "repair", "berta")
+        );
+        assert!(goal_overrides::remove(db, "a", "mode").await.unwrap());
+        assert!(!goal_overrides::remove(db, "a", "mode").await.unwrap());
     }
 
     async fn removing_goal_clears_and_audits_overrides_pauses_and_mutes(db) {
@@ -69,30 +88,35 @@ on_each_engine! {
             file_error: file_error.map(str::to_owned),
             rolled_back_digest: None,
         };
-        let until = Some(db.now().await.expect("now") + 600_000);
+        let until = Some(db.now().await.unwrap() + 600_000);
         for goal in ["a", "b"] {
-            goal_overrides::put(db, goal, "param.size", "1B", "anna", "look").await.expect("put");
+            goal_overrides::put(db, goal, "param.size", "1B", "anna", "look").await.unwrap();
             for name in [pauses::goal_key(goal), format!("health:GOAL_UNMET:{goal}")] {
-                pauses::put(db, &name, "anna", "known", until).await.expect("put");
+                pauses::put(db, &name, "anna", "known", until).await.unwrap();
             }
         }
-        pauses::put(db, "health:REDIS_AWAY", "anna", "known", until).await.expect("put");
+        pauses::put(db, "health:REDIS_DOWN", "anna", "known", until).await.unwrap();
         let left = async || {
-            let set = goal_overrides::all(db).await.expect("settings").into_iter().map(|entry| entry.goal);
-            let held = pauses::all(db).await.expect("pauses").into_iter().map(|entry| entry.name);
+            let set = goal_overrides::all(db).await.unwrap().into_iter().map(|entry| entry.goal);
+            let held = pauses::all(db).await.unwrap().into_iter().map(|entry| entry.name);
             set.chain(held).collect::<Vec<_>>().join(" ")
         };
         let all = left().await;
         // A goal whose file is missing keeps running for ten minutes. Nothing is cleared, in case
         // the file returns.
-        goals::register(db, &[declared("a", Some("the file is gone")), declared("b", None)]).await.expect("declared");
+        goals::register(db, &[declared("a", Some("the file is gone")), declared("b", None)])
+            .await
+            .unwrap();
         assert_eq!(left().await, all);
         for _ in 0..2 {
-            goals::register(db, &[declared("b", None)]).await.expect("declared");
-            assert_eq!(left().await, "b goal:b health:GOAL_UNMET:b health:REDIS_AWAY");
+            goals::register(db, &[declared("b", None)]).await.unwrap();
+            assert_eq!(left().await, "b goal:b health:GOAL_UNMET:b health:REDIS_DOWN");
         }
-        let (stored, _) = audit::page(db, &audit::AuditFilter::default(), None, 9).await.expect("audit");
-        let stored: Vec<_> = stored.iter().map(|entry| format!("{} {} {}", entry.actor, entry.action, entry.subject)).collect();
+        let (stored, _) = audit::page(db, &audit::AuditFilter::default(), None, 9).await.unwrap();
+        let stored: Vec<_> = stored
+            .iter()
+            .map(|entry| format!("{} {} {}", entry.actor, entry.action, entry.subject))
+            .collect();
         assert_eq!(stored.len(), 3, "{stored:?}");
         for entry in ["goal.unset a", "goal.resume a", "health.unmute GOAL_UNMET:a"] {
             assert!(stored.contains(&format!("trued {entry}")), "{stored:?}");
@@ -104,19 +128,9 @@ on_each_engine! {
             let text = |name: &&str| ((*name).to_owned(), format!("{name} of {}", names.len()));
             let stored: BTreeMap<String, String> = names.iter().map(text).collect();
             for _ in 0..2 {
-                repairs::store(db, &stored).await.expect("kept");
-                assert_eq!(repairs::definitions(db).await.expect("texts"), stored);
+                repairs::store(db, &stored).await.unwrap();
+                assert_eq!(repairs::definitions(db).await.unwrap(), stored);
             }
         }
-    }
-
-    async fn applies_missing_earlier_migration(db) {
-        run(db, "DROP INDEX IF EXISTS findings_held_by_goal").await;
-        run(db, "DROP TABLE goal_settings").await;
-        run(db, "DELETE FROM _sqlx_migrations WHERE version = 5").await;
-        assert_eq!(db.schema().await.expect("state"), SchemaState::Behind(1));
-        assert_eq!(db.migrate().await.expect("migrated"), 1);
-        assert_eq!(db.schema().await.expect("state"), SchemaState::Current);
-        assert!(goal_overrides::all(db).await.expect("settings").is_empty());
     }
 }

@@ -1,9 +1,9 @@
 //! Tests that pushes are serialized, fenced by an epoch, and closed exactly once.
 
-use super::{fileservers, execute, query_i64, on_each_engine, repository, test_checksum};
+use super::{execute, fileservers, on_each_engine, query_i64, repository, test_checksum};
 use crate::history::{HistoryTable, prune};
-use crate::pushes::{self, Adoption, PushHandle, OpenPush, OpenOutcome, OpenPushRequest};
-use crate::replicas::{WriteOutcome, ReplicaMeasurement, record};
+use crate::pushes::{self, Adoption, OpenOutcome, OpenPush, OpenPushRequest, PushHandle};
+use crate::replicas::{ReplicaMeasurement, WriteOutcome, record};
 use crate::{Database, repositories};
 use trued_model::fleet::Replica;
 use trued_model::id::{FileserverId, RepositoryId};
@@ -15,7 +15,12 @@ fn commands() -> Vec<RefCommand> {
     vec![RefCommand { name: RefName(b"refs/heads/\xff".to_vec()), old: None, new: None }]
 }
 
-async fn try_open(db: &Database, id: RepositoryId, base_version: i64, ready: &[FileserverId]) -> OpenOutcome {
+async fn try_open(
+    db: &Database,
+    id: RepositoryId,
+    base_version: i64,
+    ready: &[FileserverId],
+) -> OpenOutcome {
     let (commands, new) = (commands(), test_checksum(2));
     let opening = OpenPushRequest {
         repository: id,
@@ -27,10 +32,15 @@ async fn try_open(db: &Database, id: RepositoryId, base_version: i64, ready: &[F
         lease_ms: LEASE,
         min_epoch: 0,
     };
-    pushes::open(db, &opening).await.expect("asked")
+    pushes::open(db, &opening).await.unwrap()
 }
 
-async fn opened(db: &Database, id: RepositoryId, base_version: i64, ready: &[FileserverId]) -> OpenPush {
+async fn opened(
+    db: &Database,
+    id: RepositoryId,
+    base_version: i64,
+    ready: &[FileserverId],
+) -> OpenPush {
     match try_open(db, id, base_version, ready).await {
         OpenOutcome::Open(open) => open,
         other => panic!("{other:?}"),
@@ -42,8 +52,8 @@ fn closing(id: RepositoryId, open: &OpenPush) -> PushHandle {
 }
 
 async fn replica(db: &Database, id: RepositoryId, on: FileserverId) -> Replica {
-    let all = repositories::replicas_of(db, &[id]).await.expect("replicas");
-    all.into_iter().find(|replica| replica.fileserver_id == on).expect("a replica")
+    let all = repositories::replicas_of(db, &[id]).await.unwrap();
+    all.into_iter().find(|replica| replica.fileserver_id == on).unwrap()
 }
 
 async fn in_sync(db: &Database, id: RepositoryId, on: &[FileserverId]) -> Vec<bool> {
@@ -55,7 +65,7 @@ async fn in_sync(db: &Database, id: RepositoryId, on: &[FileserverId]) -> Vec<bo
 }
 
 async fn version(db: &Database, id: RepositoryId) -> i64 {
-    repositories::by_ids(db, &[id]).await.expect("asked")[0].version
+    repositories::by_ids(db, &[id]).await.unwrap()[0].version
 }
 
 on_each_engine! {
@@ -64,22 +74,41 @@ on_each_engine! {
         let id = repository(db, "r", 3, &on).await.id;
         let open = opened(db, id, 1, &on).await;
         assert_eq!((open.epoch, open.base, open.voter_count), (1, test_checksum(1), 3));
-        assert_eq!((open.participants.voters.clone(), open.participants.followers.len()), (on.clone(), 0));
-        assert_eq!(pushes::closed_epoch(db, id).await.expect("asked"), Some(0), "the push's epoch is still open");
-        assert!(pushes::renew(db, open.id, 1, LEASE).await.expect("renewed"));
-        assert_eq!(pushes::was_committed(db, open.id).await.expect("asked"), None);
+        assert_eq!(
+            (open.participants.voters.clone(), open.participants.followers.len()),
+            (on.clone(), 0)
+        );
+        assert_eq!(
+            pushes::closed_epoch(db, id).await.unwrap(),
+            Some(0),
+            "the push's epoch is still open"
+        );
+        assert!(pushes::renew(db, open.id, 1, LEASE).await.unwrap());
+        assert_eq!(pushes::was_committed(db, open.id).await.unwrap(), None);
         let done = pushes::commit(db, closing(id, &open), &test_checksum(2), &on[..2], 500).await;
-        assert!(done.expect("closed"));
-        let row = &repositories::by_ids(db, &[id]).await.expect("asked")[0];
-        assert_eq!((row.version, row.checksum, row.bytes, row.push_epoch), (2, Some(test_checksum(2)), 500, 1));
+        assert!(done.unwrap());
+        let row = &repositories::by_ids(db, &[id]).await.unwrap()[0];
+        assert_eq!(
+            (row.version, row.checksum, row.bytes, row.push_epoch),
+            (2, Some(test_checksum(2)), 500, 1)
+        );
         assert_eq!(in_sync(db, id, &on).await, [true, true, false]);
         let healthy = replica(db, id, on[0]).await;
-        assert_eq!((healthy.version, healthy.checksum, healthy.bytes), (Some(2), Some(test_checksum(2)), 500));
+        assert_eq!(
+            (healthy.version, healthy.checksum, healthy.bytes),
+            (Some(2), Some(test_checksum(2)), 500)
+        );
         assert!(replica(db, id, on[2]).await.out_of_sync_since.is_some());
-        assert_eq!(pushes::was_committed(db, open.id).await.expect("asked"), Some(true));
-        assert_eq!(pushes::closed_epoch(db, id).await.expect("asked"), Some(1));
-        assert!(!pushes::renew(db, open.id, 1, LEASE).await.expect("asked"), "a closed push cannot be renewed");
-        assert!(!pushes::abort(db, closing(id, &open), &[]).await.expect("asked"), "a push closes only once");
+        assert_eq!(pushes::was_committed(db, open.id).await.unwrap(), Some(true));
+        assert_eq!(pushes::closed_epoch(db, id).await.unwrap(), Some(1));
+        assert!(
+            !pushes::renew(db, open.id, 1, LEASE).await.unwrap(),
+            "a closed push cannot be renewed"
+        );
+        assert!(
+            !pushes::abort(db, closing(id, &open), &[]).await.unwrap(),
+            "a push closes only once"
+        );
     }
 
     async fn replica_size_is_updated_in_steps(db) {
@@ -87,19 +116,31 @@ on_each_engine! {
         let id = repository(db, "r", 3, &on).await.id;
         let pushed = async |bytes| {
             let open = opened(db, id, version(db, id).await, &on).await;
-            assert!(pushes::commit(db, closing(id, &open), &test_checksum(2), &on, bytes).await.expect("closed"));
-            let row = repositories::by_id(db, id).await.expect("asked").expect("a repository");
+            assert!(
+                pushes::commit(db, closing(id, &open), &test_checksum(2), &on, bytes)
+                    .await
+                    .unwrap()
+            );
+            let row = repositories::by_id(db, id).await.unwrap().unwrap();
             (row.bytes, replica(db, id, on[0]).await.bytes)
         };
         assert_eq!(pushed(3_200_000).await, (3_200_000, 3_200_000));
-        assert_eq!(pushed(3_300_000).await, (3_300_000, 3_200_000), "a difference of up to 1/32 is not written");
+        assert_eq!(
+            pushed(3_300_000).await,
+            (3_300_000, 3_200_000),
+            "a difference of up to 1/32 is not written"
+        );
         assert_eq!(pushed(3_300_001).await, (3_300_001, 3_300_001), "small steps add up");
         assert_eq!(pushed(3_000_000).await, (3_000_000, 3_000_000), "decreases are written too");
         assert_eq!(pushed(0).await, (3_000_000, 3_000_000), "not measured");
         while version(db, id).await < 20 {
             assert_eq!(pushed(3_000_001).await, (3_000_001, 3_000_000));
         }
-        assert_eq!(pushed(3_000_002).await, (3_000_002, 3_000_002), "written together with the pack count");
+        assert_eq!(
+            pushed(3_000_002).await,
+            (3_000_002, 3_000_002),
+            "written together with the pack count"
+        );
     }
 
     async fn only_one_push_is_open_at_current_version(db) {
@@ -107,24 +148,43 @@ on_each_engine! {
         let id = repository(db, "r", 3, &on).await.id;
         assert_eq!(try_open(db, id, 0, &on).await, OpenOutcome::VersionChanged);
         assert_eq!(try_open(db, RepositoryId(99), 1, &on).await, OpenOutcome::Removed);
-        assert!(matches!(try_open(db, id, 1, &on[..1]).await, OpenOutcome::NoQuorum(few) if few.needed == 2));
+        assert!(
+            matches!(try_open(db, id, 1, &on[..1]).await, OpenOutcome::NoQuorum(few) if few.needed == 2)
+        );
         let open = opened(db, id, 1, &on).await;
-        let OpenOutcome::Busy(ahead) = try_open(db, id, 1, &on).await else { panic!("expected another open push") };
+        let OpenOutcome::Busy(ahead) = try_open(db, id, 1, &on).await else {
+            panic!("expected another open push")
+        };
         assert!(ahead.id == open.id && ahead.left_ms > LEASE / 2 && ahead.undecided.is_none());
-        pushes::abort(db, closing(id, &open), &on[2..]).await.expect("closed");
+        pushes::abort(db, closing(id, &open), &on[2..]).await.unwrap();
         assert_eq!(version(db, id).await, 1, "an abort keeps the version");
-        assert_eq!(in_sync(db, id, &on).await, [true, true, false], "a diverged replica is marked immediately");
+        assert_eq!(
+            in_sync(db, id, &on).await,
+            [true, true, false],
+            "a diverged replica is marked immediately"
+        );
         let next = opened(db, id, 1, &on).await;
-        assert_eq!((next.epoch, next.participants.voters.len()), (2, 2), "the diverged replica does not vote");
+        assert_eq!(
+            (next.epoch, next.participants.voters.len()),
+            (2, 2),
+            "the diverged replica does not vote"
+        );
     }
 
     async fn write_lock_rejects_pushes_with_reason(db) {
         let on = fileservers(db, 3).await;
         let id = repository(db, "r", 3, &on).await.id;
-        execute(db, "UPDATE repositories SET write_lock_until = (SELECT now FROM clock) + 9000, write_lock_reason = 'w'").await;
-        let OpenOutcome::Locked(lock) = try_open(db, id, 1, &on).await else { panic!("expected the write lock") };
+        execute(
+            db,
+            "UPDATE repositories SET write_lock_until = (SELECT now \
+             FROM clock) + 9000, write_lock_reason = 'w'",
+        )
+        .await;
+        let OpenOutcome::Locked(lock) = try_open(db, id, 1, &on).await else {
+            panic!("expected the write lock")
+        };
         assert!(lock.reason == "w" && lock.remaining_ms > 5_000);
-        assert_eq!(pushes::blockers(db, id).await.expect("asked").lock.expect("locked").reason, "w");
+        assert_eq!(pushes::blockers(db, id).await.unwrap().lock.unwrap().reason, "w");
         execute(db, "UPDATE repositories SET write_lock_until = (SELECT now FROM clock) - 1").await;
         opened(db, id, 1, &on).await;
     }
@@ -133,7 +193,11 @@ on_each_engine! {
         let on = fileservers(db, 3).await;
         let row = repository(db, "r", 3, &on).await;
         let (id, epoch) = (row.id, row.repair_epoch);
-        assert_eq!(pushes::barrier::raise(db, id, epoch - 1).await.unwrap(), None, "a superseded attempt");
+        assert_eq!(
+            pushes::barrier::raise(db, id, epoch - 1).await.unwrap(),
+            None,
+            "a superseded attempt"
+        );
         let until = pushes::barrier::raise(db, id, epoch).await.unwrap().unwrap();
         pushes::barrier::release(db, id, until - 1).await.unwrap();
         assert_eq!(try_open(db, id, 1, &on).await, OpenOutcome::Paused);
@@ -141,9 +205,14 @@ on_each_engine! {
         assert!(state.paused && state.lock.is_none());
         pushes::barrier::release(db, id, until).await.unwrap();
         assert!(!pushes::blockers(db, id).await.unwrap().paused);
-        execute(db, "UPDATE repositories SET write_barrier_until = (SELECT now FROM clock) + 3600000").await;
+        execute(
+            db,
+            "UPDATE repositories SET write_barrier_until = (SELECT now FROM clock) + 3600000",
+        )
+        .await;
         assert!(!pushes::blockers(db, id).await.unwrap().paused, "the clock stepped back");
-        execute(db, "UPDATE repositories SET write_barrier_until = (SELECT now FROM clock) - 1").await;
+        execute(db, "UPDATE repositories SET write_barrier_until = (SELECT now FROM clock) - 1")
+            .await;
         opened(db, id, 1, &on).await;
     }
 
@@ -151,21 +220,25 @@ on_each_engine! {
         let on = fileservers(db, 3).await;
         let before = repository(db, "r", 3, &on).await;
         let open = opened(db, before.id, 1, &on).await;
-        pushes::commit(db, closing(before.id, &open), &test_checksum(2), &on[..2], 0).await.unwrap();
+        pushes::commit(db, closing(before.id, &open), &test_checksum(2), &on[..2], 0)
+            .await
+            .unwrap();
         assert!(replica(db, before.id, on[0]).await.is_authoritative(&before));
         assert!(!replica(db, before.id, on[2]).await.is_authoritative(&before));
     }
 
     async fn probes_report_only_unseen_changes(db) {
-        use crate::{inventory, triggers};
+        use crate::{change_probes, inventory};
         let on = fileservers(db, 3).await;
         let id = repository(db, "r", 3, &on).await.id;
-        let probe = async |since| [
-            triggers::replica_stale(db, since).await.unwrap(),
-            triggers::replica_flagged(db, since).await.unwrap(),
-            triggers::push_burst(db, since).await.unwrap(),
-        ];
-        let since = triggers::unseen_since(db, "g", 60_000).await.unwrap();
+        let probe = async |since| {
+            [
+                change_probes::any_replica_stale(db, since).await.unwrap(),
+                change_probes::any_replica_flagged(db, since).await.unwrap(),
+                change_probes::any_push_burst(db, since).await.unwrap(),
+            ]
+        };
+        let since = change_probes::unseen_since(db, "g", 60_000).await.unwrap();
         assert_eq!(probe(since).await, [false; 3]);
         for version in 1..=21 {
             let open = opened(db, id, version, &on).await;
@@ -173,8 +246,8 @@ on_each_engine! {
         }
         inventory::request_verification(db, id, on[0]).await.unwrap();
         assert_eq!(probe(since).await, [true; 3]);
-        assert!(!triggers::repaired_under_load(db, "g", since).await.unwrap());
-        assert!(!triggers::repaired_in_small_backlog(db, "g", since).await.unwrap());
+        assert!(!change_probes::any_repaired_under_load(db, "g", since).await.unwrap());
+        assert!(!change_probes::repaired_in_small_backlog(db, "g", since).await.unwrap());
         let later = query_i64(db, "SELECT now FROM clock").await;
         assert_eq!(probe(later).await, [false; 3]);
         execute(db, "UPDATE fileservers SET health_since = (SELECT now FROM clock) + 1").await;
@@ -185,7 +258,8 @@ on_each_engine! {
         let on = fileservers(db, 3).await;
         let id = repository(db, "r", 3, &on).await.id;
         for round in 1..=20 {
-            let (one, two) = tokio::join!(try_open(db, id, round, &on), try_open(db, id, round, &on));
+            let (one, two) =
+                tokio::join!(try_open(db, id, round, &on), try_open(db, id, round, &on));
             let (mut open, mut busy) = (Vec::new(), 0);
             for opened in [one, two] {
                 match opened {
@@ -195,7 +269,9 @@ on_each_engine! {
                 }
             }
             assert_eq!((open.len(), busy), (1, 1));
-            assert!(pushes::commit(db, closing(id, &open[0]), &test_checksum(1), &on, 0).await.expect("closed"));
+            assert!(
+                pushes::commit(db, closing(id, &open[0]), &test_checksum(1), &on, 0).await.unwrap()
+            );
         }
         assert_eq!(version(db, id).await, 21);
     }
@@ -205,33 +281,57 @@ on_each_engine! {
         let id = repository(db, "r", 3, &on).await.id;
         opened(db, id, 1, &on).await;
         execute(db, "UPDATE pushes SET lease_until = lease_until + 86400000").await;
-        let ahead = pushes::blockers(db, id).await.expect("asked").open_push.expect("a push");
+        let ahead = pushes::blockers(db, id).await.unwrap().open_push.unwrap();
         assert!(ahead.left_ms < 0, "the lease counts as expired");
-        assert!(pushes::take_over(db, id, "r2", None, LEASE).await.expect("asked").is_some());
+        assert!(pushes::take_over(db, id, "r2", None, LEASE).await.unwrap().is_some());
     }
 
     async fn original_router_cannot_close_after_takeover(db) {
         let on = fileservers(db, 3).await;
         let id = repository(db, "r", 3, &on).await.id;
         let open = opened(db, id, 1, &on).await;
-        assert!(pushes::take_over(db, id, "r2", None, LEASE).await.expect("asked").is_none(), "the lease is still valid");
-        assert!(pushes::expired(db, 10).await.expect("asked").is_empty());
+        assert!(
+            pushes::take_over(db, id, "r2", None, LEASE).await.unwrap().is_none(),
+            "the lease is still valid"
+        );
+        assert!(pushes::expired(db, 10).await.unwrap().is_empty());
         execute(db, "UPDATE pushes SET lease_until = (SELECT now FROM clock) - 1").await;
-        assert_eq!(pushes::expired(db, 10).await.expect("asked"), [id]);
-        let taken = pushes::take_over(db, id, "r2", None, LEASE).await.expect("asked").expect("taken");
+        assert_eq!(pushes::expired(db, 10).await.unwrap(), [id]);
+        let taken = pushes::take_over(db, id, "r2", None, LEASE).await.unwrap().unwrap();
         assert_eq!((taken.handle.epoch, taken.fence_epoch(), taken.new), (2, 1, test_checksum(2)));
         assert_eq!((taken.voters.clone(), taken.replicas.len()), (on.clone(), 3));
-        assert!(pushes::take_over(db, id, "r3", None, LEASE).await.expect("asked").is_none(), "only one router recovers the push");
-        assert!(!pushes::renew(db, open.id, open.epoch, LEASE).await.expect("asked"));
-        assert!(!pushes::commit(db, closing(id, &open), &test_checksum(2), &on, 0).await.expect("asked"));
-        assert!(!pushes::abort(db, closing(id, &open), &[]).await.expect("asked"));
-        assert_eq!(pushes::closed_epoch(db, id).await.expect("asked"), Some(1), "the original epoch is closed");
-        let recovered = pushes::close_recovered(db, taken.handle, false, &test_checksum(1), &on[..2], "r2").await;
-        assert!(recovered.expect("settled"));
-        assert_eq!(version(db, id).await, 2, "a recovered abort bumps the version, because an unreachable replica may have committed");
+        assert!(
+            pushes::take_over(db, id, "r3", None, LEASE).await.unwrap().is_none(),
+            "only one router recovers the push"
+        );
+        assert!(!pushes::renew(db, open.id, open.epoch, LEASE).await.unwrap());
+        assert!(!pushes::commit(db, closing(id, &open), &test_checksum(2), &on, 0).await.unwrap());
+        assert!(!pushes::abort(db, closing(id, &open), &[]).await.unwrap());
+        assert_eq!(
+            pushes::closed_epoch(db, id).await.unwrap(),
+            Some(1),
+            "the original epoch is closed"
+        );
+        let recovered =
+            pushes::close_recovered(db, taken.handle, false, &test_checksum(1), &on[..2], "r2")
+                .await;
+        assert!(recovered.unwrap());
+        assert_eq!(
+            version(db, id).await,
+            2,
+            "a recovered abort bumps the version, because an unreachable replica may have \
+             committed"
+        );
         assert_eq!(in_sync(db, id, &on).await, [true, true, false]);
         assert_eq!(replica(db, id, on[0]).await.version, Some(2));
-        assert_eq!(query_i64(db, "SELECT count(*) FROM pushes WHERE state = 'aborted' AND settled_by = 'r2'").await, 1);
+        assert_eq!(
+            query_i64(
+                db,
+                "SELECT count(*) FROM pushes WHERE state = 'aborted' AND recovered_by = 'r2'"
+            )
+            .await,
+            1
+        );
         assert!(opened(db, id, 2, &on).await.epoch > taken.handle.epoch);
     }
 
@@ -240,13 +340,17 @@ on_each_engine! {
         let id = repository(db, "r", 3, &on).await.id;
         let open = opened(db, id, 1, &on).await;
         let own = Some((open.id, open.epoch));
-        let taken = pushes::take_over(db, id, "r1", own, LEASE).await.expect("asked").expect("own push");
-        assert!(pushes::take_over(db, id, "r1", own, LEASE).await.expect("asked").is_none(), "the epoch is stale");
-        assert!(pushes::mark_undecided(db, taken.handle, "few fit").await.expect("noted"));
-        let ahead = pushes::blockers(db, id).await.expect("asked").open_push.expect("open push");
+        let taken = pushes::take_over(db, id, "r1", own, LEASE).await.unwrap().unwrap();
+        assert!(
+            pushes::take_over(db, id, "r1", own, LEASE).await.unwrap().is_none(),
+            "the epoch is stale"
+        );
+        assert!(pushes::mark_undecided(db, taken.handle, "few fit").await.unwrap());
+        let ahead = pushes::blockers(db, id).await.unwrap().open_push.unwrap();
         assert_eq!(ahead.undecided.as_deref(), Some("few fit"));
-        let done = pushes::close_recovered(db, taken.handle, true, &test_checksum(2), &on, "r1").await;
-        assert!(done.expect("settled"));
+        let done =
+            pushes::close_recovered(db, taken.handle, true, &test_checksum(2), &on, "r1").await;
+        assert!(done.unwrap());
         assert_eq!(in_sync(db, id, &on).await, [true, true, true]);
     }
 
@@ -261,9 +365,13 @@ on_each_engine! {
             pack_stats: None,
             verified_generation: None,
         };
-        assert_eq!(record(db, id, 1, 0, std::slice::from_ref(&taken)).await.expect("asked"), WriteOutcome::RepositoryChanged);
-        execute(db, "UPDATE replicas SET damage = 'a pack is cut off' WHERE fileserver_id = 2").await;
-        assert!(pushes::commit(db, closing(id, &open), &test_checksum(2), &on, 0).await.expect("closed"));
+        assert_eq!(
+            record(db, id, 1, 0, std::slice::from_ref(&taken)).await.unwrap(),
+            WriteOutcome::RepositoryChanged
+        );
+        execute(db, "UPDATE replicas SET corruption = 'a pack is cut off' WHERE fileserver_id = 2")
+            .await;
+        assert!(pushes::commit(db, closing(id, &open), &test_checksum(2), &on, 0).await.unwrap());
         assert_eq!(in_sync(db, id, &on).await, [true, false, true]);
     }
 
@@ -271,8 +379,11 @@ on_each_engine! {
         let on = fileservers(db, 3).await;
         let id = repository(db, "r", 3, &on).await.id;
         let open = opened(db, id, 1, &on).await;
-        let epoch = pushes::fence_all(db, id).await.expect("fenced").expect("repository exists");
-        assert!(!pushes::commit(db, closing(id, &open), &test_checksum(2), &on, 0).await.expect("asked"), "the push was fenced");
+        let epoch = pushes::fence_all(db, id).await.unwrap().unwrap();
+        assert!(
+            !pushes::commit(db, closing(id, &open), &test_checksum(2), &on, 0).await.unwrap(),
+            "the push was fenced"
+        );
         let adoption = Adoption {
             repository: id,
             epoch,
@@ -284,45 +395,68 @@ on_each_engine! {
             by: "p",
         };
         let stale = Adoption { epoch: epoch - 1, ..adoption.clone() };
-        assert!(!pushes::adopt(db, &stale).await.expect("asked"), "a stale epoch cannot adopt");
-        pushes::request_adoption(db, id, on[0]).await.expect("wished");
-        pushes::request_adoption(db, id, on[1]).await.expect("wished");
-        assert_eq!(pushes::pending_adoption(db, id).await.expect("asked"), Some(on[1]));
+        assert!(!pushes::adopt(db, &stale).await.unwrap(), "a stale epoch cannot adopt");
+        pushes::request_adoption(db, id, on[0]).await.unwrap();
+        pushes::request_adoption(db, id, on[1]).await.unwrap();
+        assert_eq!(pushes::pending_adoption(db, id).await.unwrap(), Some(on[1]));
         // No healthy replica remains, and a backup has replaced the corrupt one.
-        execute(db, "UPDATE replicas SET damage = 'bad', checksum = NULL, checksum_key = NULL, in_sync = FALSE").await;
-        assert!(pushes::adopt(db, &adoption).await.expect("adopted"));
-        assert_eq!(pushes::pending_adoption(db, id).await.expect("asked"), None, "the adoption request is cleared");
-        assert_eq!((version(db, id).await, in_sync(db, id, &on).await), (8, vec![false, true, false]));
+        execute(
+            db,
+            "UPDATE replicas SET corruption = 'bad', checksum = NULL, checksum_key = NULL, \
+             in_sync = FALSE",
+        )
+        .await;
+        assert!(pushes::adopt(db, &adoption).await.unwrap());
+        assert_eq!(
+            pushes::pending_adoption(db, id).await.unwrap(),
+            None,
+            "the adoption request is cleared"
+        );
+        assert_eq!(
+            (version(db, id).await, in_sync(db, id, &on).await),
+            (8, vec![false, true, false])
+        );
         assert_eq!(replica(db, id, on[1]).await.checksum, Some(test_checksum(9)));
-        assert!(pushes::blockers(db, id).await.expect("asked").open_push.is_none());
+        assert!(pushes::blockers(db, id).await.unwrap().open_push.is_none());
     }
 
     async fn stale_replica_is_reported_until_evaluated(db) {
         let on = fileservers(db, 3).await;
         let id = repository(db, "r", 3, &on).await.id;
         let open = opened(db, id, 1, &on).await;
-        assert!(pushes::commit(db, closing(id, &open), &test_checksum(2), &on[..2], 0).await.expect("closed"));
+        assert!(
+            pushes::commit(db, closing(id, &open), &test_checksum(2), &on[..2], 0).await.unwrap()
+        );
         let behind = || pushes::any_left_replica_stale(db, "g", 60_000);
-        assert!(behind().await.expect("asked"), "not evaluated yet");
+        assert!(behind().await.unwrap(), "not evaluated yet");
         // The evaluation started between the push's timestamp and its commit.
-        execute(db, "INSERT INTO goal_states (goal, state, evaluated_at) SELECT 'g', 'met', closed_at + 20 FROM pushes").await;
-        assert!(behind().await.expect("asked"), "the evaluation saw the replica as in sync");
+        execute(
+            db,
+            "INSERT INTO goal_states (goal, state, evaluated_at) \
+             SELECT 'g', 'met', closed_at + 20 FROM pushes",
+        )
+        .await;
+        assert!(behind().await.unwrap(), "the evaluation saw the replica as in sync");
         execute(db, "UPDATE goal_states SET evaluated_at = evaluated_at + 1000").await;
-        assert!(!behind().await.expect("asked"), "evaluated since");
+        assert!(!behind().await.unwrap(), "evaluated since");
     }
 
     async fn recent_pushes_are_counted_with_aborts(db) {
         let on = fileservers(db, 3).await;
         let id = repository(db, "r", 3, &on).await.id;
         let open = opened(db, id, 1, &on).await;
-        assert!(pushes::abort(db, closing(id, &open), &[]).await.expect("closed"));
+        assert!(pushes::abort(db, closing(id, &open), &[]).await.unwrap());
         let open = opened(db, id, 1, &on).await;
-        assert!(pushes::commit(db, closing(id, &open), &test_checksum(1), &on, 0).await.expect("closed"));
+        assert!(pushes::commit(db, closing(id, &open), &test_checksum(1), &on, 0).await.unwrap());
         opened(db, id, 2, &on).await;
-        let all = pushes::recent_counts(db, 0).await.expect("counted");
-        assert_eq!(all, pushes::RecentPushCounts { closed: 2, aborted: 1 }, "open pushes are not counted");
+        let all = pushes::recent_counts(db, 0).await.unwrap();
+        assert_eq!(
+            all,
+            pushes::RecentPushCounts { closed: 2, aborted: 1 },
+            "open pushes are not counted"
+        );
         execute(db, "UPDATE pushes SET closed_at = 100 WHERE state = 'aborted'").await;
-        let later = pushes::recent_counts(db, 100).await.expect("counted");
+        let later = pushes::recent_counts(db, 100).await.unwrap();
         assert_eq!(later, pushes::RecentPushCounts { closed: 1, aborted: 0 });
     }
 
@@ -331,12 +465,12 @@ on_each_engine! {
         let id = repository(db, "r", 3, &on).await.id;
         for version in 1..=4 {
             let open = opened(db, id, version, &on).await;
-            pushes::commit(db, closing(id, &open), &test_checksum(1), &on, 0).await.expect("closed");
+            pushes::commit(db, closing(id, &open), &test_checksum(1), &on, 0).await.unwrap();
         }
         opened(db, id, 5, &on).await;
         execute(db, "UPDATE pushes SET closed_at = id * 100 WHERE state <> 'open'").await;
-        assert_eq!(prune(db, HistoryTable::Pushes, 301, 2).await.expect("pruned"), 2);
-        assert_eq!(prune(db, HistoryTable::Pushes, i64::MAX, 100).await.expect("pruned"), 2);
+        assert_eq!(prune(db, HistoryTable::Pushes, 301, 2).await.unwrap(), 2);
+        assert_eq!(prune(db, HistoryTable::Pushes, i64::MAX, 100).await.unwrap(), 2);
         assert_eq!(query_i64(db, "SELECT count(*) FROM pushes WHERE state = 'open'").await, 1);
     }
 }

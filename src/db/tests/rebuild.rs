@@ -1,8 +1,8 @@
 //! Tests of rebuilding database rows from the replicas on disk.
 
-use super::{fileservers, execute, query_i64, on_each_engine, repository, test_checksum};
+use super::{execute, fileservers, on_each_engine, query_i64, repository, test_checksum};
 use crate::inventory::{InventoryDiff, record};
-use crate::rebuild::{RestoredRepository, RestoredReplica, restore};
+use crate::rebuild::{RestoredReplica, RestoredRepository, restore};
 use crate::{removal_markers, repositories};
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::{FileserverId, RepositoryId};
@@ -33,42 +33,60 @@ fn restored(id: i64, name: &str, on: &[FileserverId]) -> RestoredRepository {
 on_each_engine! {
     async fn removed_repository_is_restored_as_removed(db) {
         let on = fileservers(db, 2).await;
-        let all = [RestoredRepository { removed: true, ..restored(900, "dup", &on) }, restored(901, "dup", &on)];
-        assert!(restore(db, &all, false).await.expect("restored").renamed.is_empty());
-        assert_eq!(query_i64(db, "SELECT id FROM repositories WHERE name = 'dup' AND removed_at IS NULL").await, 901);
-        assert_eq!(query_i64(db, "SELECT count(*) FROM replicas WHERE state = 'removing'").await, 2);
-        let removed = repositories::removed_by_name(db, "dup").await.expect("read");
-        repositories::undelete(db, removed[0].id, "old").await.expect("undeleted");
+        let all = [
+            RestoredRepository { removed: true, ..restored(900, "dup", &on) },
+            restored(901, "dup", &on),
+        ];
+        assert!(restore(db, &all, false).await.unwrap().renamed.is_empty());
+        assert_eq!(
+            query_i64(db, "SELECT id FROM repositories WHERE name = 'dup' AND removed_at IS NULL")
+                .await,
+            901
+        );
+        assert_eq!(
+            query_i64(db, "SELECT count(*) FROM replicas WHERE state = 'removing'").await,
+            2
+        );
+        let removed = repositories::removed_by_name(db, "dup").await.unwrap();
+        repositories::undelete(db, removed[0].id, "old").await.unwrap();
     }
 
     async fn acknowledging_marker_keeps_later_undelete_queued(db) {
         let on = fileservers(db, 2).await;
         let id = repository(db, "a", 2, &on).await.id;
-        repositories::remove(db, id).await.expect("removed");
-        let removals = removal_markers::pending(db, id..=id).await.expect("read");
-        repositories::undelete(db, id, "a").await.expect("undeleted");
-        removal_markers::acknowledge(db, &removals[0]).await.expect("acknowledged");
-        let undeletes = removal_markers::pending(db, id..=id).await.expect("read");
+        repositories::remove(db, id).await.unwrap();
+        let removals = removal_markers::pending(db, id..=id).await.unwrap();
+        repositories::undelete(db, id, "a").await.unwrap();
+        removal_markers::acknowledge(db, &removals[0]).await.unwrap();
+        let undeletes = removal_markers::pending(db, id..=id).await.unwrap();
         assert_eq!(undeletes.len(), 2);
         for pending in &undeletes {
-            assert!(!pending.marker.removed && pending.marker.changed_at > removals[0].marker.changed_at);
-            removal_markers::acknowledge(db, pending).await.expect("acknowledged");
+            assert!(
+                !pending.marker.removed
+                    && pending.marker.changed_at > removals[0].marker.changed_at
+            );
+            removal_markers::acknowledge(db, pending).await.unwrap();
         }
         assert_eq!(query_i64(db, "SELECT count(*) FROM removal_markers").await, 0);
 
-        repositories::remove(db, id).await.expect("removed");
+        repositories::remove(db, id).await.unwrap();
         execute(db, "DELETE FROM replicas WHERE fileserver_id = 1").await;
-        removal_markers::prune(db).await.expect("pruned");
+        removal_markers::prune(db).await.unwrap();
         assert_eq!(query_i64(db, "SELECT count(*) FROM removal_markers").await, 1);
     }
 
     async fn restores_unknown_repositories_with_unique_names(db) {
         let on = fileservers(db, 2).await;
         let existing = repository(db, "there", 2, &on).await;
-        execute(db, "INSERT INTO tombstones (repository_id, name, removed_at) VALUES (902, 'gone', 1)").await;
-        let untracked = InventoryDiff { untracked: vec![(RepositoryId(901), 1)], ..InventoryDiff::default() };
-        record(db, on[0], &untracked).await.expect("recorded");
-        assert_eq!(query_i64(db, "SELECT count(*) FROM inventory").await, 1);
+        execute(
+            db,
+            "INSERT INTO tombstones (repository_id, name, removed_at) VALUES (902, 'gone', 1)",
+        )
+        .await;
+        let untracked =
+            InventoryDiff { untracked: vec![(RepositoryId(901), 1)], ..InventoryDiff::default() };
+        record(db, on[0], &untracked).await.unwrap();
+        assert_eq!(query_i64(db, "SELECT count(*) FROM inventory_drift").await, 1);
         let all = [
             restored(existing.id.0, "other", &on),
             restored(900, "there", &on),
@@ -76,24 +94,47 @@ on_each_engine! {
             restored(902, "gone", &on),
             restored(903, "new", &on),
         ];
-        let dry_run = restore(db, &all, true).await.expect("tried");
-        assert_eq!(query_i64(db, "SELECT count(*) FROM repositories").await, 1, "a dry run writes nothing");
-        let done = restore(db, &all, false).await.expect("restored");
+        let dry_run = restore(db, &all, true).await.unwrap();
+        assert_eq!(
+            query_i64(db, "SELECT count(*) FROM repositories").await,
+            1,
+            "a dry run writes nothing"
+        );
+        let done = restore(db, &all, false).await.unwrap();
         assert_eq!(dry_run, done);
         assert_eq!(done.created, [RepositoryId(900), RepositoryId(901), RepositoryId(903)]);
-        let renamed = [(RepositoryId(900), "there.900".to_owned()), (RepositoryId(903), "new.903".to_owned())];
+        let renamed = [
+            (RepositoryId(900), "there.900".to_owned()),
+            (RepositoryId(903), "new.903".to_owned()),
+        ];
         assert_eq!(done.renamed, renamed);
-        let row = repositories::by_ids(db, &[RepositoryId(901)]).await.expect("rows").remove(0);
-        assert_eq!((row.name.as_str(), row.object_format, row.checksum), ("new", ObjectFormat::Sha256, Some(test_checksum(9))));
+        let row = repositories::by_ids(db, &[RepositoryId(901)]).await.unwrap().remove(0);
+        assert_eq!(
+            (row.name.as_str(), row.object_format, row.checksum),
+            ("new", ObjectFormat::Sha256, Some(test_checksum(9)))
+        );
         assert_eq!((row.replication_factor, row.voter_count, row.version, row.bytes), (2, 2, 7, 5));
         assert_eq!((row.push_epoch, row.repair_epoch), (4, 3));
-        let mut replicas = repositories::replicas_of(db, &[RepositoryId(901)]).await.expect("replicas");
+        let mut replicas = repositories::replicas_of(db, &[RepositoryId(901)]).await.unwrap();
         replicas.sort_by_key(|replica| replica.fileserver_id);
-        assert_eq!((replicas[0].in_sync, replicas[0].checksum, replicas[0].out_of_sync_since), (true, Some(test_checksum(9)), None));
-        assert_eq!((replicas[1].in_sync, replicas[1].checksum, replicas[1].version), (false, None, Some(7)));
+        assert_eq!(
+            (replicas[0].in_sync, replicas[0].checksum, replicas[0].out_of_sync_since),
+            (true, Some(test_checksum(9)), None)
+        );
+        assert_eq!(
+            (replicas[1].in_sync, replicas[1].checksum, replicas[1].version),
+            (false, None, Some(7))
+        );
         assert!(replicas[1].out_of_sync_since.is_some());
-        assert_eq!(query_i64(db, "SELECT count(*) FROM inventory").await, 0, "the replica is no longer untracked");
-        assert_eq!(query_i64(db, "SELECT count(*) FROM repositories WHERE replica_count = 2").await, 4);
-        assert!(restore(db, &all, false).await.expect("again").created.is_empty());
+        assert_eq!(
+            query_i64(db, "SELECT count(*) FROM inventory_drift").await,
+            0,
+            "the replica is no longer untracked"
+        );
+        assert_eq!(
+            query_i64(db, "SELECT count(*) FROM repositories WHERE replica_count = 2").await,
+            4
+        );
+        assert!(restore(db, &all, false).await.unwrap().created.is_empty());
     }
 }

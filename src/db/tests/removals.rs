@@ -1,7 +1,7 @@
 //! Tests of removing, undeleting and renaming repositories, of ID uniqueness, and of quarantine
 //! records.
 
-use super::{fileservers, execute, query_i64, on_each_engine, repository, test_checksum};
+use super::{execute, fileservers, on_each_engine, query_i64, repository, test_checksum};
 use crate::repositories::{self, by_ids, by_name, plan_import, removed_by_name, removed_page};
 use crate::{DatabaseError, inventory, quarantine};
 use trued_model::fleet::{ObjectFormat, ReplicaState};
@@ -17,20 +17,29 @@ on_each_engine! {
     async fn removal_frees_name_and_undelete_restores_replicas(db) {
         let on = fileservers(db, 3).await;
         let repo = repository(db, "a", 3, &on).await;
-        let before = repositories::replicas_of(db, &[repo.id]).await.expect("replicas");
-        repositories::remove(db, repo.id).await.expect("removed");
-        assert!(by_name(db, "a").await.expect("asked").is_none(), "the name is released immediately");
-        let gone = repositories::replicas_of(db, &[repo.id]).await.expect("replicas");
-        assert!(gone.iter().all(|replica| replica.state == ReplicaState::Removing), "no replica serves reads");
+        let before = repositories::replicas_of(db, &[repo.id]).await.unwrap();
+        repositories::remove(db, repo.id).await.unwrap();
+        assert!(by_name(db, "a").await.unwrap().is_none(), "the name is released immediately");
+        let gone = repositories::replicas_of(db, &[repo.id]).await.unwrap();
+        assert!(
+            gone.iter().all(|replica| replica.state == ReplicaState::Removing),
+            "no replica serves reads"
+        );
         rejection(repositories::remove(db, repo.id).await);
         let two = repository(db, "a", 3, &on).await;
         assert_ne!(repo.id, two.id);
-        assert!(rejection(repositories::undelete(db, repo.id, "a").await).contains("exists already"));
-        let restored = repositories::undelete(db, repo.id, "a-again").await.expect("back");
-        assert_eq!((restored.name.as_str(), restored.removed_at, restored.checksum), ("a-again", None, Some(test_checksum(1))));
-        let after = repositories::replicas_of(db, &[repo.id]).await.expect("replicas");
+        assert!(
+            rejection(repositories::undelete(db, repo.id, "a").await).contains("already exists")
+        );
+        let restored = repositories::undelete(db, repo.id, "a-again").await.unwrap();
+        assert_eq!(
+            (restored.name.as_str(), restored.removed_at, restored.checksum),
+            ("a-again", None, Some(test_checksum(1)))
+        );
+        let after = repositories::replicas_of(db, &[repo.id]).await.unwrap();
         assert_eq!(after, before, "all replicas are restored unchanged");
-        let flagged = query_i64(db, "SELECT count(*) FROM inventory WHERE found = 'changed'").await;
+        let flagged =
+            query_i64(db, "SELECT count(*) FROM inventory_drift WHERE found = 'changed'").await;
         assert_eq!(flagged, 3, "every replica is flagged for verification");
         rejection(repositories::undelete(db, repo.id, "b").await);
     }
@@ -38,12 +47,14 @@ on_each_engine! {
     async fn undelete_rejects_name_of_pending_import(db) {
         let on = fileservers(db, 3).await;
         let repo = repository(db, "a", 3, &on).await;
-        repositories::remove(db, repo.id).await.expect("removed");
-        let plan = plan_import(db, "a", ObjectFormat::Sha1, 3, 1, &on).await.expect("a plan");
-        assert!(rejection(repositories::undelete(db, repo.id, "a").await).contains("under way"));
+        repositories::remove(db, repo.id).await.unwrap();
+        let plan = plan_import(db, "a", ObjectFormat::Sha1, 3, 1, &on).await.unwrap();
+        assert!(
+            rejection(repositories::undelete(db, repo.id, "a").await).contains("is in progress")
+        );
         let sizes: Vec<_> = on.iter().map(|id| (*id, 1)).collect();
-        repositories::finish_import(db, plan.id, &test_checksum(1), &sizes).await.expect("import finished");
-        repositories::undelete(db, repo.id, "b").await.expect("back");
+        repositories::finish_import(db, plan.id, &test_checksum(1), &sizes).await.unwrap();
+        repositories::undelete(db, repo.id, "b").await.unwrap();
     }
 
     async fn removed_repositories_with_same_name_have_distinct_ids(db) {
@@ -51,88 +62,142 @@ on_each_engine! {
         let mut ids = Vec::new();
         for _ in 0..2 {
             let repo = repository(db, "a", 3, &on).await;
-            repositories::remove(db, repo.id).await.expect("removed");
+            repositories::remove(db, repo.id).await.unwrap();
             ids.push(repo.id);
         }
-        let found = removed_by_name(db, "a").await.expect("asked");
-        assert_eq!(found.iter().map(|repo| (repo.name.as_str(), repo.removed_at.is_some())).collect::<Vec<_>>(),
-                   [("a", true), ("a", true)]);
-        let page = removed_page(db, RepositoryId(0), 10).await.expect("asked");
+        let found = removed_by_name(db, "a").await.unwrap();
+        assert_eq!(
+            found
+                .iter()
+                .map(|repo| (repo.name.as_str(), repo.removed_at.is_some()))
+                .collect::<Vec<_>>(),
+            [("a", true), ("a", true)]
+        );
+        let page = removed_page(db, RepositoryId(0), 10).await.unwrap();
         assert_eq!(page.iter().map(|repo| repo.id).collect::<Vec<_>>(), ids);
-        assert!(removed_page(db, ids[1], 10).await.expect("asked").is_empty());
+        assert!(removed_page(db, ids[1], 10).await.unwrap().is_empty());
     }
 
     async fn undelete_does_not_trust_incomplete_replicas(db) {
         let on = fileservers(db, 4).await;
         let repo = repository(db, "a", 3, &on[..3]).await;
-        execute(db, "UPDATE replicas SET state = 'removing' WHERE fileserver_id = (SELECT max(fileserver_id) FROM replicas)").await;
-        execute(db, "INSERT INTO replicas (repository_id, fileserver_id, state, state_since) \
-                  SELECT max(r.repository_id), max(f.id), 'creating', 1 FROM replicas r, fileservers f").await;
-        repositories::remove(db, repo.id).await.expect("removed");
-        repositories::undelete(db, repo.id, "a").await.expect("back");
-        let after = repositories::replicas_of(db, &[repo.id]).await.expect("replicas");
+        execute(
+            db,
+            "UPDATE replicas SET state = 'removing' \
+             WHERE fileserver_id = (SELECT max(fileserver_id) FROM replicas)",
+        )
+        .await;
+        execute(
+            db,
+            "INSERT INTO replicas (repository_id, fileserver_id, state, state_since) \
+             SELECT max(r.repository_id), max(f.id), 'creating', 1 FROM replicas r, fileservers f",
+        )
+        .await;
+        repositories::remove(db, repo.id).await.unwrap();
+        repositories::undelete(db, repo.id, "a").await.unwrap();
+        let after = repositories::replicas_of(db, &[repo.id]).await.unwrap();
         let states: Vec<_> = after.iter().map(|replica| (replica.state, replica.in_sync)).collect();
-        assert_eq!(states, [(ReplicaState::Live, true), (ReplicaState::Live, true), (ReplicaState::Live, false)]);
-        execute(db, "UPDATE replicas SET in_sync = FALSE, checksum = NULL, checksum_key = NULL").await;
-        repositories::remove(db, repo.id).await.expect("removed");
-        assert!(rejection(repositories::undelete(db, repo.id, "a").await).contains("no good copy"));
+        assert_eq!(
+            states,
+            [(ReplicaState::Live, true), (ReplicaState::Live, true), (ReplicaState::Live, false)]
+        );
+        execute(db, "UPDATE replicas SET in_sync = FALSE, checksum = NULL, checksum_key = NULL")
+            .await;
+        repositories::remove(db, repo.id).await.unwrap();
+        assert!(
+            rejection(repositories::undelete(db, repo.id, "a").await)
+                .contains("no healthy replica")
+        );
     }
 
     async fn repository_without_replicas_is_deleted_immediately(db) {
         let on = fileservers(db, 3).await;
         let repo = repository(db, "a", 3, &on).await;
         execute(db, "DELETE FROM replicas").await;
-        repositories::remove(db, repo.id).await.expect("removed");
-        assert!(by_ids(db, &[repo.id]).await.expect("asked").is_empty());
+        repositories::remove(db, repo.id).await.unwrap();
+        assert!(by_ids(db, &[repo.id]).await.unwrap().is_empty());
         assert_eq!(query_i64(db, "SELECT count(*) FROM tombstones WHERE name = 'a'").await, 1);
-        assert_eq!(query_i64(db, "SELECT value FROM counters WHERE name = 'repositories'").await, 0);
+        assert_eq!(
+            query_i64(db, "SELECT value FROM counters WHERE name = 'repositories'").await,
+            0
+        );
     }
 
     async fn ids_from_tombstones_or_disks_are_never_reused(db) {
         let on = fileservers(db, 3).await;
         let entry = QuarantineEntry {
-            repository: RepositoryId(70), path: "quarantine/70-1.git".into(), since: 1, reason: "x".into(), bytes: 5,
+            repository: RepositoryId(70),
+            path: "quarantine/70-1.git".into(),
+            since: 1,
+            reason: "x".into(),
+            bytes: 5,
         };
         for (known, next) in [(0, 1), (50, 51), (60, 61), (70, 71)] {
             match known {
-                50 => execute(db, "INSERT INTO tombstones (repository_id, name, removed_at) VALUES (50, 'x', 1)").await,
+                50 => execute(
+                    db,
+                    "INSERT INTO tombstones (repository_id, name, removed_at) VALUES (50, 'x', 1)",
+                )
+                .await,
                 60 => {
                     let untracked = vec![(RepositoryId(60), 1)];
-                    let differences = inventory::InventoryDiff { untracked, ..inventory::InventoryDiff::default() };
-                    inventory::record(db, on[0], &differences).await.expect("recorded");
+                    let differences = inventory::InventoryDiff {
+                        untracked,
+                        ..inventory::InventoryDiff::default()
+                    };
+                    inventory::record(db, on[0], &differences).await.unwrap();
                 }
-                70 => assert_eq!(quarantine::record(db, on[0], std::slice::from_ref(&entry)).await.expect("noted"), 1),
+                70 => assert_eq!(
+                    quarantine::record(db, on[0], std::slice::from_ref(&entry)).await.unwrap(),
+                    1
+                ),
                 _ => {}
             }
-            let plan = plan_import(db, &format!("r{next}"), ObjectFormat::Sha1, 3, 1, &on).await.expect("a plan");
+            let plan =
+                plan_import(db, &format!("r{next}"), ObjectFormat::Sha1, 3, 1, &on).await.unwrap();
             assert_eq!(plan.id, RepositoryId(next));
         }
-        assert_eq!(inventory::count_unknown(db).await.expect("asked"), [("fs1".to_owned(), 1)], "repository 60 is orphaned");
+        assert_eq!(
+            inventory::count_unknown(db).await.unwrap(),
+            [("fs1".to_owned(), 1)],
+            "repository 60 is orphaned"
+        );
     }
 
     async fn recording_quarantine_entry_is_idempotent(db) {
-        let (on, before) = (fileservers(db, 2).await, db.now().await.expect("now"));
+        let (on, before) = (fileservers(db, 2).await, db.now().await.unwrap());
         let repo = repository(db, "a", 2, &on).await;
         let entry = QuarantineEntry {
-            repository: repo.id, path: format!("quarantine/{}-5.git", repo.id), since: 5, reason: "why".into(), bytes: 9,
+            repository: repo.id,
+            path: format!("quarantine/{}-5.git", repo.id),
+            since: 5,
+            reason: "why".into(),
+            bytes: 9,
         };
-        assert_eq!(quarantine::record(db, on[0], std::slice::from_ref(&entry)).await.expect("noted"), 1);
-        assert_eq!(quarantine::record(db, on[0], &[entry]).await.expect("noted"), 0);
-        let known = quarantine::for_repositories(db, &[repo.id]).await.expect("asked");
+        assert_eq!(quarantine::record(db, on[0], std::slice::from_ref(&entry)).await.unwrap(), 1);
+        assert_eq!(quarantine::record(db, on[0], &[entry]).await.unwrap(), 0);
+        let known = quarantine::for_repositories(db, &[repo.id]).await.unwrap();
         assert_eq!((known.len(), known[0].reason.as_str(), known[0].bytes), (1, "why", 9));
-        assert!(known[0].since >= before, "retention starts now, regardless of the fileserver's clock");
+        assert!(
+            known[0].since >= before,
+            "retention starts now, regardless of the fileserver's clock"
+        );
     }
 
     async fn rename_rejects_existing_or_pending_name(db) {
         let on = fileservers(db, 3).await;
         let repo = repository(db, "a", 3, &on).await;
         repository(db, "b", 3, &on).await;
-        plan_import(db, "c", ObjectFormat::Sha1, 3, 1, &on).await.expect("a plan");
-        assert!(rejection(repositories::rename(db, repo.id, "b").await).contains("exists already"));
-        assert!(rejection(repositories::rename(db, repo.id, "c").await).contains("under way"));
-        repositories::rename(db, repo.id, "d").await.expect("renamed");
-        assert_eq!(by_name(db, "d").await.expect("asked").map(|found| found.id), Some(repo.id));
-        assert!(by_name(db, "a").await.expect("asked").is_none());
-        assert_eq!(query_i64(db, "SELECT count(*) FROM inventory WHERE found = 'changed'").await, 3, "every replica is flagged");
+        plan_import(db, "c", ObjectFormat::Sha1, 3, 1, &on).await.unwrap();
+        assert!(rejection(repositories::rename(db, repo.id, "b").await).contains("already exists"));
+        assert!(rejection(repositories::rename(db, repo.id, "c").await).contains("is in progress"));
+        repositories::rename(db, repo.id, "d").await.unwrap();
+        assert_eq!(by_name(db, "d").await.unwrap().map(|found| found.id), Some(repo.id));
+        assert!(by_name(db, "a").await.unwrap().is_none());
+        assert_eq!(
+            query_i64(db, "SELECT count(*) FROM inventory_drift WHERE found = 'changed'").await,
+            3,
+            "every replica is flagged"
+        );
     }
 }

@@ -1,8 +1,8 @@
 //! Tests of resolving names to readable replicas, and of stored observations.
 
-use super::{fileservers, execute, query_i64, on_each_engine, repository};
+use super::{execute, fileservers, on_each_engine, query_i64, repository};
 use crate::repositories;
-use crate::routing::{FileserverObservation, by_name, record_observations, resolve, peer_reports};
+use crate::routing::{FileserverObservation, by_name, peer_reports, record_observations, resolve};
 use trued_model::fleet::{Health, Intent, ReplicaState};
 use trued_model::id::FileserverId;
 
@@ -10,15 +10,29 @@ on_each_engine! {
     async fn name_resolves_to_in_sync_replicas_only(db) {
         let on = fileservers(db, 4).await;
         repository(db, "team/it", 4, &on).await;
-        execute(db, "UPDATE replicas SET in_sync = FALSE, out_of_sync_since = 1 WHERE fileserver_id = 2").await;
+        execute(
+            db,
+            "UPDATE replicas SET in_sync = FALSE, out_of_sync_since = 1 WHERE fileserver_id = 2",
+        )
+        .await;
         execute(db, "UPDATE replicas SET state = 'removing' WHERE fileserver_id = 3").await;
         execute(db, "UPDATE replicas SET state = 'leaving' WHERE fileserver_id = 4").await;
-        execute(db, "UPDATE fileservers SET intent = 'evacuate', load = 1500, empty_since = 1 WHERE id = 4").await;
-        let route = by_name(db, "team/it", "team/it").await.expect("read").expect("found");
+        execute(
+            db,
+            "UPDATE fileservers SET intent = 'evacuate', load = 1500, empty_since = 1 WHERE id = 4",
+        )
+        .await;
+        let route = by_name(db, "team/it", "team/it").await.unwrap().unwrap();
         assert_eq!((route.id.0, route.name.as_str(), route.replicas.len()), (1, "team/it", 2));
         let (first, last) = (&route.replicas[0], &route.replicas[1]);
-        assert_eq!((first.fileserver, first.rack.as_str(), first.root_replaced), (FileserverId(1), "rack1", false));
-        assert_eq!((first.endpoint.name.as_str(), first.endpoint.url.as_str()), ("fs1", "http://127.0.0.1:1"));
+        assert_eq!(
+            (first.fileserver, first.rack.as_str(), first.root_replaced),
+            (FileserverId(1), "rack1", false)
+        );
+        assert_eq!(
+            (first.endpoint.name.as_str(), first.endpoint.url.as_str()),
+            ("fs1", "http://127.0.0.1:1")
+        );
         assert_eq!((last.state, last.intent), (ReplicaState::Leaving, Intent::Evacuate));
         assert_eq!((last.load, last.health, last.root_replaced), (1_500, Health::Online, true));
     }
@@ -27,7 +41,7 @@ on_each_engine! {
         let on = fileservers(db, 1).await;
         let bare = repository(db, "it", 1, &on).await;
         let found = async |name: &str, or: &str| {
-            by_name(db, name, or).await.expect("read").map(|route| (route.id, route.replicas.len()))
+            by_name(db, name, or).await.unwrap().map(|route| (route.id, route.replicas.len()))
         };
         assert_eq!(found("it.git", "it").await, Some((bare.id, 1)));
         let dotted = repository(db, "it.git", 1, &on).await;
@@ -35,42 +49,70 @@ on_each_engine! {
         assert_eq!(found("it", "it").await, Some((bare.id, 1)));
         assert_eq!(found("IT", "IT").await, None, "names are case-sensitive");
         execute(db, "UPDATE replicas SET in_sync = FALSE, out_of_sync_since = 1").await;
-        assert_eq!(found("it", "it").await, Some((bare.id, 0)), "the repository exists but has no readable replica");
-        repositories::remove(db, bare.id).await.expect("removed");
+        assert_eq!(
+            found("it", "it").await,
+            Some((bare.id, 0)),
+            "the repository exists but has no readable replica"
+        );
+        repositories::remove(db, bare.id).await.unwrap();
         assert_eq!(found("it", "it").await, None);
     }
 
     async fn former_name_resolves_to_latest_owner(db) {
         let on = fileservers(db, 1).await;
-        let target = async || resolve(db, "a.git", "a").await.expect("read").map(|route| route.name);
+        let target = async || resolve(db, "a.git", "a").await.unwrap().map(|route| route.name);
         let first = repository(db, "a", 1, &on).await.id;
         let second = repository(db, "x", 1, &on).await.id;
-        for (id, name) in [(first, "b"), (first, "c"), (second, "a"), (second, "y"), (first, "a"), (first, "d"), (second, "a")] {
-            repositories::rename(db, id, name).await.expect("renamed");
+        for (id, name) in [
+            (first, "b"),
+            (first, "c"),
+            (second, "a"),
+            (second, "y"),
+            (first, "a"),
+            (first, "d"),
+            (second, "a"),
+        ] {
+            repositories::rename(db, id, name).await.unwrap();
             assert_eq!(target().await.as_deref(), Some(name));
         }
-        repositories::remove(db, second).await.expect("removed");
-        assert_eq!(target().await, None, "clients of a removed repository must not reach another one");
-        repositories::undelete(db, second, "z").await.expect("restored");
+        repositories::remove(db, second).await.unwrap();
+        assert_eq!(
+            target().await,
+            None,
+            "clients of a removed repository must not reach another one"
+        );
+        repositories::undelete(db, second, "z").await.unwrap();
         assert_eq!(target().await.as_deref(), Some("z"));
     }
 
     async fn observations_are_upserted_and_old_ones_ignored(db) {
         let on = fileservers(db, 2).await;
-        let observations = |first, second| [
-            FileserverObservation { fileserver: on[0], online: first },
-            FileserverObservation { fileserver: on[1], online: second },
-            FileserverObservation { fileserver: FileserverId(99), online: false },
-        ];
-        assert_eq!(record_observations(db, "rt-1", "rack2", &observations(true, false)).await.expect("written"), 2);
-        assert_eq!(record_observations(db, "rt-1", "rack2", &observations(false, false)).await.expect("written"), 2);
-        record_observations(db, "rt-2", "nowhere", &observations(true, true)[..1]).await.expect("written");
-        let reports = peer_reports(db, 30_000).await.expect("read");
-        let shown: Vec<_> =
-            reports.iter().map(|report| (report.observer.as_str(), report.rack, report.fileserver.0, report.online)).collect();
+        let observations = |first, second| {
+            [
+                FileserverObservation { fileserver: on[0], online: first },
+                FileserverObservation { fileserver: on[1], online: second },
+                FileserverObservation { fileserver: FileserverId(99), online: false },
+            ]
+        };
+        assert_eq!(
+            record_observations(db, "rt-1", "rack2", &observations(true, false)).await.unwrap(),
+            2
+        );
+        assert_eq!(
+            record_observations(db, "rt-1", "rack2", &observations(false, false)).await.unwrap(),
+            2
+        );
+        record_observations(db, "rt-2", "nowhere", &observations(true, true)[..1]).await.unwrap();
+        let reports = peer_reports(db, 30_000).await.unwrap();
+        let shown: Vec<_> = reports
+            .iter()
+            .map(|report| {
+                (report.observer.as_str(), report.rack, report.fileserver.0, report.online)
+            })
+            .collect();
         assert_eq!(shown, [("rt-1", 2, 1, false), ("rt-1", 2, 2, false), ("rt-2", 0, 1, true)]);
         execute(db, "UPDATE observations SET at = at - 31000 WHERE observer = 'rt-1'").await;
-        assert_eq!(peer_reports(db, 30_000).await.expect("read").len(), 1);
+        assert_eq!(peer_reports(db, 30_000).await.unwrap().len(), 1);
         assert_eq!(query_i64(db, "SELECT count(*) FROM observations").await, 3);
     }
 }

@@ -1,6 +1,8 @@
 //! Tests of rows beyond a goal's limit, counts that are lower bounds, and interrupted evaluations.
 
-use super::{evaluate, merge_target, execute, next_tick, query_i64, on_each_engine, repository_rows};
+use super::{
+    evaluate, execute, merge_target, next_tick, on_each_engine, query_i64, repository_rows,
+};
 use crate::Database;
 use crate::findings::{FindingMerge, MergeParams, MergeSummary};
 use crate::goals;
@@ -10,20 +12,20 @@ use trued_model::goal::GoalStatus;
 
 /// Merges an evaluation of a goal that stores at most three findings.
 async fn merge_limited(db: &Database, rows: &[Violation], more: bool) -> MergeSummary {
-    let now = db.now().await.expect("the clock");
+    let now = db.now().await.unwrap();
     let into = MergeParams { max_findings: 3, ..merge_target("a", now) };
-    let mut merge = FindingMerge::begin(db, into).await.expect("a merge");
+    let mut merge = FindingMerge::begin(db, into).await.unwrap();
     for chunk in rows.chunks(2) {
-        merge.add(chunk).await.expect("rows");
+        merge.add(chunk).await.unwrap();
     }
     if more {
         merge.mark_truncated();
     }
-    merge.finish(1).await.expect("merged")
+    merge.finish(1).await.unwrap()
 }
 
 async fn status(db: &Database) -> GoalStatus {
-    goals::states(db).await.expect("states").remove(0)
+    goals::states(db).await.unwrap().remove(0)
 }
 
 async fn stored(db: &Database) -> (i64, i64) {
@@ -55,18 +57,26 @@ on_each_engine! {
     async fn truncated_result_closes_nothing_and_is_lower_bound(db) {
         merge_limited(db, &repository_rows(1..=2), false).await;
         let merged = merge_limited(db, &repository_rows(5..=8), true).await;
-        assert_eq!((merged.returned, merged.truncated, merged.opened, merged.closed), (4, true, 1, 0));
+        assert_eq!(
+            (merged.returned, merged.truncated, merged.opened, merged.closed),
+            (4, true, 1, 0)
+        );
         assert_eq!(stored(db).await, (3, 1 + 2 + 5));
         let state = status(db).await;
         assert_eq!((state.findings, state.is_lower_bound), (4, true));
         let merged = merge_limited(db, &repository_rows(5..=5), false).await;
-        assert_eq!((merged.closed, merged.truncated), (2, false), "a complete result closes findings");
+        assert_eq!(
+            (merged.closed, merged.truncated),
+            (2, false),
+            "a complete result closes findings"
+        );
         assert!(!status(db).await.is_lower_bound);
     }
 
     async fn unread_rows_are_not_marked_ineffective(db) {
         merge_limited(db, &repository_rows(1..=2), false).await;
-        execute(db, "UPDATE findings SET state = 'waiting', repaired_at = (SELECT now FROM clock)").await;
+        execute(db, "UPDATE findings SET state = 'waiting', repaired_at = (SELECT now FROM clock)")
+            .await;
         next_tick(db).await;
         merge_limited(db, &repository_rows(2..=2), true).await;
         let ineffective = "SELECT repository_id FROM findings WHERE ineffective = 1";
@@ -76,7 +86,12 @@ on_each_engine! {
 
     async fn repaired_findings_are_replaced_in_truncated_results(db) {
         merge_limited(db, &repository_rows(1..=9), true).await;
-        execute(db, "UPDATE findings SET state = 'waiting', repaired_at = (SELECT now FROM clock) WHERE repository_id < 3").await;
+        execute(
+            db,
+            "UPDATE findings SET state = 'waiting', repaired_at = (SELECT now FROM clock) \
+             WHERE repository_id < 3",
+        )
+        .await;
         next_tick(db).await;
         let merged = merge_limited(db, &repository_rows(4..=9), true).await;
         assert_eq!((merged.opened, merged.closed), (2, 2));
@@ -90,8 +105,8 @@ on_each_engine! {
         let before = (stored(db).await, status(db).await);
         let rows = repository_rows(1..=1_000);
         let now = next_tick(db).await;
-        let mut merge = FindingMerge::begin(db, merge_target("a", now)).await.expect("a merge");
-        merge.add(&rows[..500]).await.expect("rows");
+        let mut merge = FindingMerge::begin(db, merge_target("a", now)).await.unwrap();
+        merge.add(&rows[..500]).await.unwrap();
         terminate_merge_session(db).await;
         if db.engine() == crate::Engine::Postgres {
             assert!(merge.add(&rows[500..]).await.is_err(), "the connection was terminated");
@@ -109,16 +124,16 @@ on_each_engine! {
 /// Reads the idle-in-transaction timeout.
 async fn idle_timeout(tx: &mut Tx) -> String {
     let text = "SELECT current_setting('idle_in_transaction_session_timeout')";
-    within!(tx, c => sqlx::query_scalar(text).fetch_one(c).await).expect("a setting")
+    within!(tx, c => sqlx::query_scalar(text).fetch_one(c).await).unwrap()
 }
 
 // This limits how long a controller that dies during a merge can block dispatch and workers.
 #[tokio::test]
 async fn writing_merge_has_short_idle_timeout() {
     let Some(scratch) = crate::testing::postgres().await else { return };
-    let mut tx = Tx::begin_staging(scratch.database()).await.expect("begun");
+    let mut tx = Tx::begin_staging(scratch.database()).await.unwrap();
     assert_eq!(idle_timeout(&mut tx).await, "15min");
-    tx.start_writing().await.expect("write lock");
+    tx.start_writing().await.unwrap();
     assert_eq!(idle_timeout(&mut tx).await, "15s");
     drop(tx);
     scratch.close().await;
@@ -129,7 +144,8 @@ async fn writing_merge_has_short_idle_timeout() {
 async fn terminate_merge_session(db: &Database) {
     let crate::Pools::Postgres(server) = db.pools() else { return };
     let text = "SELECT count(pg_terminate_backend(pid, 5000)) FROM pg_stat_activity \
-                 WHERE datname = current_database() AND state = 'idle in transaction' AND query LIKE '/* findings::add%'";
-    let terminated: i64 = sqlx::query_scalar(text).fetch_one(&server.pool()).await.expect("ended");
+         WHERE datname = current_database() AND state = 'idle in transaction' \
+         AND query LIKE '/* findings::add%'";
+    let terminated: i64 = sqlx::query_scalar(text).fetch_one(&server.pool()).await.unwrap();
     assert_eq!(terminated, 1);
 }

@@ -2,14 +2,15 @@
 
 use crate::Engine;
 use crate::scratch::ScratchDatabase;
+use crate::testing::statements::{Statement, statements};
 use sqlx::{Connection, Executor, PgConnection, SqliteConnection};
 use std::collections::BTreeSet;
-use crate::testing::statements::{Statement, statements};
 
 #[test]
 fn statement_labels_are_unique() {
     let statements = statements();
-    let names: BTreeSet<&str> = statements.iter().map(|statement| statement.label.as_str()).collect();
+    let names: BTreeSet<&str> =
+        statements.iter().map(|statement| statement.label.as_str()).collect();
     assert_eq!(names.len(), statements.len(), "two statements have the same label");
     for name in names {
         let plain = name.trim_end_matches(", sqlite").trim_end_matches(", postgres");
@@ -19,27 +20,34 @@ fn statement_labels_are_unique() {
 
 #[test]
 fn sqlite_statements_have_postgres_counterparts() {
-    let labels: BTreeSet<String> = statements().into_iter().map(|statement| statement.label).collect();
+    let labels: BTreeSet<String> =
+        statements().into_iter().map(|statement| statement.label).collect();
     for label in labels.iter().filter(|label| label.ends_with(", sqlite")) {
-        assert!(labels.contains(&label.replace(", sqlite", ", postgres")), "{label} has no PostgreSQL counterpart");
+        assert!(
+            labels.contains(&label.replace(", sqlite", ", postgres")),
+            "{label} has no PostgreSQL counterpart"
+        );
     }
 }
 
 #[tokio::test]
 #[allow(clippy::disallowed_types, reason = "statements are extracted from this module's source")]
 async fn every_statement_is_prepared_on_sqlite() {
-    let scratch = ScratchDatabase::sqlite().await.expect("a scratch database");
+    let scratch = ScratchDatabase::sqlite().await.unwrap();
     let path = scratch.url().replace("sqlite:", "sqlite://");
-    let mut connection = SqliteConnection::connect(&path).await.expect("a connection");
-    for Statement { label, text } in statements().into_iter().filter(|statement| statement.is_for(Engine::Sqlite)) {
+    let mut connection = SqliteConnection::connect(&path).await.unwrap();
+    for Statement { label, text } in
+        statements().into_iter().filter(|statement| statement.is_for(Engine::Sqlite))
+    {
         if text.contains("CREATE TEMP TABLE") {
             connection
                 .execute(sqlx::AssertSqlSafe(text))
                 .await
                 .unwrap_or_else(|error| panic!("{label}: {error}"));
         } else {
-            let prepared =
-                (&mut connection).prepare(sqlx::SqlSafeStr::into_sql_str(sqlx::AssertSqlSafe(text))).await;
+            let prepared = (&mut connection)
+                .prepare(sqlx::SqlSafeStr::into_sql_str(sqlx::AssertSqlSafe(text)))
+                .await;
             prepared.unwrap_or_else(|error| panic!("{label}: {error}"));
         }
     }
@@ -49,16 +57,19 @@ async fn every_statement_is_prepared_on_sqlite() {
 #[allow(clippy::disallowed_types, reason = "statements are extracted from this module's source")]
 async fn every_statement_is_prepared_on_postgres() {
     let Some(scratch) = crate::testing::postgres().await else { return };
-    let mut connection = PgConnection::connect(scratch.url()).await.expect("a connection");
-    for Statement { label, text } in statements().into_iter().filter(|statement| statement.is_for(Engine::Postgres)) {
+    let mut connection = PgConnection::connect(scratch.url()).await.unwrap();
+    for Statement { label, text } in
+        statements().into_iter().filter(|statement| statement.is_for(Engine::Postgres))
+    {
         if text.contains("CREATE TEMP TABLE") {
             connection
                 .execute(sqlx::AssertSqlSafe(text))
                 .await
                 .unwrap_or_else(|error| panic!("{label}: {error}"));
         } else {
-            let prepared =
-                (&mut connection).prepare(sqlx::SqlSafeStr::into_sql_str(sqlx::AssertSqlSafe(text))).await;
+            let prepared = (&mut connection)
+                .prepare(sqlx::SqlSafeStr::into_sql_str(sqlx::AssertSqlSafe(text)))
+                .await;
             prepared.unwrap_or_else(|error| panic!("{label}: {error}"));
         }
     }

@@ -1,16 +1,23 @@
 //! Tests of synthetic fleets.
 
-use super::{execute, query_i64, on_each_engine};
-use crate::synthetic_fleet::{SyntheticFleet, reference_time, insert_ready_findings, restore};
+use super::{execute, on_each_engine, query_i64};
+use crate::synthetic_fleet::{SyntheticFleet, insert_ready_findings, reference_time, restore};
 
 on_each_engine! {
     async fn restore_resets_synthetic_fleet(db) {
-        let fleet = SyntheticFleet { repositories: 40, fileservers: 6, racks: 3, replication_factor: 2, stale_per_million: 0, seed: 1 };
-        fleet.create(db, |_| {}).await.expect("synthetic fleet");
+        let fleet = SyntheticFleet {
+            repositories: 40,
+            fileservers: 6,
+            racks: 3,
+            replication_factor: 2,
+            stale_per_million: 0,
+            seed: 1,
+        };
+        fleet.create(db, |_| {}).await.unwrap();
         // Simulate a fleet that took two hours to generate.
         execute(db, "UPDATE fleet SET created_at = created_at - 7200000").await;
-        let created_at = reference_time(db).await.expect("reference time");
-        insert_ready_findings(db, 0, 40).await.expect("findings");
+        let created_at = reference_time(db).await.unwrap();
+        insert_ready_findings(db, 0, 40).await.unwrap();
         execute(
             db,
             "INSERT INTO replicas (repository_id, fileserver_id, state, state_since) \
@@ -20,11 +27,14 @@ on_each_engine! {
         .await;
         assert_eq!(query_i64(db, "SELECT count(*) FROM replicas").await, 81);
         for _ in 0..2 {
-            restore(db).await.expect("restored");
+            restore(db).await.unwrap();
             assert_eq!(query_i64(db, "SELECT count(*) FROM findings").await, 0);
             assert_eq!(query_i64(db, "SELECT count(*) FROM replicas").await, 80);
-            assert_eq!(query_i64(db, "SELECT value FROM counters WHERE name = 'replicas'").await, 80);
-            let since = db.now().await.expect("a clock") - created_at;
+            assert_eq!(
+                query_i64(db, "SELECT value FROM counters WHERE name = 'replicas'").await,
+                80
+            );
+            let since = db.now().await.unwrap() - created_at;
             assert!((0..3_600_000).contains(&since), "{since} ms after the reference time");
         }
         execute(db, "DELETE FROM replicas WHERE repository_id = 7").await;

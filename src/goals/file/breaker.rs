@@ -34,7 +34,8 @@ impl BreakerSetting {
         let (mut count, mut share) = (None, None);
         let parts = text.split(|c: char| c.is_whitespace() || c == ',');
         for part in parts.filter(|part| !part.is_empty() && *part != "and") {
-            let percent = part.strip_suffix('%').and_then(percentage).map(|percent| percent / 100.0);
+            let percent =
+                part.strip_suffix('%').and_then(percentage).map(|percent| percent / 100.0);
             match (percent, part.parse::<u64>()) {
                 (Some(percent), _) if share.is_none() => share = Some(percent),
                 (_, Ok(number)) if count.is_none() => count = Some(number),

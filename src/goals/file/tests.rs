@@ -1,5 +1,10 @@
-use super::*;
+use std::path::Path;
+
 use proptest::prelude::*;
+
+use super::*;
+use crate::SqlEngine;
+use crate::overrides::apply_override;
 
 const VALID: &str = "-- goal:       replicas-verified
 -- summary:    Every replica was compared.
@@ -10,15 +15,15 @@ const VALID: &str = "-- goal:       replicas-verified
 -- max-rows:   1,000
 -- mode:       observe
 -- for:        3
--- brake:      50 10%
+-- breaker:    50 10%
 -- population: replicas
 -- recheck:    SELECT 1 FROM replicas WHERE repository_id = :repository_id AND verified_at < :now - :age
 -- param:      age = 7d
 -- param:      share = 20%
 -- severity:   high
--- scope:      suspects
+-- scope:      candidates
 -- database:   other
--- lane:       last-copies
+-- class:      last-copies
 --
 -- Prose: with a colon, and goals: too.
 SELECT repository_id, fileserver_id FROM replicas WHERE verified_at < :now - :age
@@ -65,7 +70,10 @@ fn applies_documented_defaults() {
     assert_eq!((goal.repair, goal.schedule, goal.timeout), (None, None, 30_000));
     assert_eq!((goal.max_rows, goal.mode, goal.min_consecutive), (500_000, GoalMode::Repair, 1));
     assert_eq!((goal.circuit_breaker, goal.population), (BreakerSetting::Never, None));
-    assert_eq!((goal.severity, goal.candidates_only, goal.last_replicas), (Severity::Normal, false, false));
+    assert_eq!(
+        (goal.severity, goal.candidates_only, goal.last_replicas),
+        (Severity::Normal, false, false)
+    );
     assert_eq!(goal.database, "fleet");
     let repaired = text.replace("key\n\n", "key\n-- repair: verify\n\n");
     assert_eq!(parse_named("a.sql", &repaired).unwrap().circuit_breaker, BreakerSetting::DEFAULT);
@@ -74,10 +82,18 @@ fn applies_documented_defaults() {
 /// Test cases: the text to replace in a valid file, its replacement and the expected error.
 const MISTAKES: &[(&str, &str, &str)] = &[
     ("-- timeout:", "-- timout:", ":6:4: unknown key \"timout\"; did you mean \"timeout\"?"),
-    ("-- summary:", "-- description:", ":2:4: unknown key \"description\"; did you mean \"summary\"?"),
+    (
+        "-- summary:",
+        "-- description:",
+        ":2:4: unknown key \"description\"; did you mean \"summary\"?",
+    ),
     ("-- goal:", "-- name:", ":1:4: unknown key \"name\"; did you mean \"goal\"?"),
     ("-- schedule:", "-- cron:", ":5:4: unknown key \"cron\"; did you mean \"schedule\"?"),
-    ("-- param:      age = 7d", "-- age: 7d", "\"age\"; a parameter is written `-- param: age = 7d` (keys"),
+    (
+        "-- param:      age = 7d",
+        "-- age: 7d",
+        "\"age\"; a parameter is written `-- param: age = 7d` (keys",
+    ),
     ("45s", "45", ":6:16: key timeout: \"45\" is not a duration such as 500ms"),
     ("45s", "0s", "above 0"),
     (
@@ -90,8 +106,8 @@ const MISTAKES: &[(&str, &str, &str)] = &[
         "replicas\n",
         ":3:16: key subject: \"replicas\" is not one of repository, replica, fileserver, key",
     ),
-    ("0 */5 * * * *", "0 0 3 * * 1", "; weekdays are written SUN to SAT: in numbers they mean other days"),
-    ("0 */5 * * * *", "*/5 * * * *", "five fields lack the seconds"),
+    ("0 */5 * * * *", "0 0 3 * * 1", "; weekdays must be names, SUN to SAT"),
+    ("0 */5 * * * *", "*/5 * * * *", "; the fields are second (0-59), minute"),
     ("-- severity:   high", "-- mode: repair", "duplicate key mode"),
     (
         "-- summary:    Every replica was compared.\n",
@@ -101,18 +117,31 @@ const MISTAKES: &[(&str, &str, &str)] = &[
     (
         "-- goal:       replicas-verified\n",
         "",
-        ":1:4: the header has no goal: begin the file with `-- goal: replicas-verified`",
+        ":1:4: the header has no goal: add a line `-- goal: …`, with the name of its file",
     ),
     ("-- timeout:    45s", "-- timeout 45s", ":6:4: a header line is `-- key: value`"),
-    ("--\n-- Prose", "--\n-- scope: all\n-- Prose", "key scope appears after the end of the header"),
-    ("--\n-- Prose", "--\n-- scope: all\n-- Prose", "; the header ends at the empty `--` on line 19"),
+    (
+        "--\n-- Prose",
+        "--\n-- scope: all\n-- Prose",
+        "key scope appears after the end of the header",
+    ),
+    (
+        "--\n-- Prose",
+        "--\n-- scope: all\n-- Prose",
+        "; the header ends at the empty `--` on line 19",
+    ),
     ("-- mode:", "\n-- mode:", "; the header ends at empty line 8: remove that line"),
     ("-- goal: ", "goal: ", ":1:1: this line is missing `--`: write `-- goal:"),
     ("-- goal: ", "# goal: ", ":1:1: comments begin with `--`, not #: write `-- goal: "),
     ("-- mode:  ", "# mode:  ", ":8:1: comments begin with `--`, not #: write `-- mode: "),
     ("-- mode:  ", "mode:  ", ":8:1: this line is missing `--`: write `-- mode:"),
-    ("WHERE verified_at < :now - :age\n", "\n-- severity: hihg\n", "key severity appears after the end of the header"),
-    ("0 */5 * * * *", "0 15 25 * * *", "; hours are 0 to 23, and \"25\" was given"),
+    (
+        "WHERE verified_at < :now - :age\n",
+        "\n-- severity: hihg\n",
+        "key severity appears after the end of the header",
+    ),
+    ("0 */5 * * * *", "0 15 25 * * *", "hour (0-23)"),
+    ("replicas-verified", "Replicas_Verified", ":1:16: invalid goal name \"Replicas_Verified\""),
     ("replicas-verified", "replicas-verifed", "must have the name of its file"),
     ("50 10%", "lots", "is not a count, a percentage such as 20%, both, or none"),
     ("population: replicas", "population: replica", "did you mean \"replicas\"?"),
@@ -121,7 +150,11 @@ const MISTAKES: &[(&str, &str, &str)] = &[
         "-- subject:\n",
         "key subject has no value: write repository, replica, fileserver or key",
     ),
-    ("recheck:    SELECT", "recheck:    DELETE", ":12:16: recheck: a goal must be one read-only SELECT"),
+    (
+        "recheck:    SELECT",
+        "recheck:    DELETE",
+        ":12:16: recheck: a goal must be one read-only SELECT",
+    ),
     (
         "verified_at < :now - :age\n",
         "verified_at < :now - :aeg\n",
@@ -132,8 +165,16 @@ const MISTAKES: &[(&str, &str, &str)] = &[
         "WHERE verified_at < :now - :age",
         ":12:16: recheck: the query does not use a subject parameter (42P02); compare with one of",
     ),
-    ("-- goal: ", "-- Every replica\n-- goal: ", ":1:4: the file must begin with its header, `-- goal: NAME`"),
-    ("-- goal: ", "Every replica\n-- goal: ", ":1:1: this line is not a comment: the file must begin with its header"),
+    (
+        "-- goal: ",
+        "-- Every replica\n-- goal: ",
+        ":1:4: the file must begin with its header, `-- goal: NAME`",
+    ),
+    (
+        "-- goal: ",
+        "Every replica\n-- goal: ",
+        ":1:1: this line is not a comment: the file must begin with its header",
+    ),
     (
         "-- param:      age",
         "- param:      age",
@@ -144,38 +185,46 @@ const MISTAKES: &[(&str, &str, &str)] = &[
         "lint: ignore x y\n-- mode:  ",
         ":8:1: this line is missing `--`: write `-- lint: ignore x y`",
     ),
-    (
-        "\nSELECT repository_id,",
-        "\nSELECT 5000 AS priority, repository_id,",
-        ":21:8: column \"priority\" is 5000",
-    ),
-    ("0 */5 * * * *", "\"0 */5 * * * *\"", "; it is written without quotes"),
-    ("suspects", "suspect", "did you mean \"suspects\"?"),
+    ("candidates", "candidate", "did you mean \"candidates\"?"),
 ];
 
 #[test]
 fn errors_include_position_and_allowed_values() {
     for (from, to, expected) in MISTAKES {
         let error = error(from, to);
-        assert!(error.starts_with("goals/replicas-verified.sql:") && error.contains(expected), "{error}");
+        assert!(
+            error.starts_with("goals/replicas-verified.sql:") && error.contains(expected),
+            "{error}"
+        );
     }
 }
 
 #[test]
-fn malformed_parameter_suggests_fix() {
+fn rejects_malformed_parameters() {
     for (from, to, expected) in [
-        ("age = 7d", "age = 7d # a week", ":13:16: param age: a comment cannot follow a value"),
-        ("age = 7d", "age = 7d, least = 2", ":13:16: param age: each parameter needs its own `-- param:` line"),
+        (
+            "age = 7d",
+            "age = 7d # a week",
+            ":13:16: param age: \"7d # a week\" is not a valid value",
+        ),
+        (
+            "age = 7d",
+            "age = 7d, least = 2",
+            ":13:16: param age: \"7d, least = 2\" is not a valid value",
+        ),
         ("age = 7d", "age = 7 days", ":13:16: param age: \"7 days\" is not a valid value"),
-        ("age = 7d", "age: 7d", "lower case, digits and _; write `-- param: age = 7d`"),
-        ("age = 7d", "age : 7d", "; write `-- param: age = 7d`"),
-        ("age = 7d", "age 7d", "; write `-- param: age = 7d`"),
-        ("age = 7d", ":age = 7d", "; write `-- param: age = 7d`"),
-        ("age = 7d", "Max-Age = 7d", "; write `-- param: max_age = 7d`"),
+        ("age = 7d", "age: 7d", ":13:16: key param: \"age: 7d\" is not name = value"),
+        ("age = 7d", "age : 7d", ":13:16: key param: \"age : 7d\" is not name = value"),
+        ("age = 7d", "age 7d", ":13:16: key param: \"age 7d\" is not name = value"),
+        ("age = 7d", ":age = 7d", ":13:16: key param: \":age = 7d\" is not name = value"),
+        ("age = 7d", "Max-Age = 7d", ":13:16: key param: \"Max-Age = 7d\" is not name = value"),
         ("age = 7d", "now = 7d", "param now: this name is already in use"),
     ] {
         let error = error(from, to);
-        assert!(error.starts_with("goals/replicas-verified.sql:") && error.contains(expected), "{error}");
+        assert!(
+            error.starts_with("goals/replicas-verified.sql:") && error.contains(expected),
+            "{error}"
+        );
     }
 }
 
@@ -210,7 +259,8 @@ fn file_name_gives_goal_and_engine() {
 
 #[test]
 fn breaker_uses_larger_of_count_and_share() {
-    let limit = |population| BreakerSetting::DEFAULT.limit().map(|bound| bound.most(population));
+    let limit =
+        |population| BreakerSetting::DEFAULT.limit().map(|bound| bound.max_findings(population));
     assert_eq!((limit(10), limit(10_000)), (Some(100), Some(2_000)));
     assert_eq!(BreakerSetting::Never.limit(), None);
 }
@@ -233,4 +283,19 @@ proptest! {
     fn arbitrary_header_line_never_panics(key in "[a-z-]{0,10}", value in ".{0,30}") {
         let _ = parse(&format!("-- {key}: {value}\n{VALID}"));
     }
+}
+
+#[test]
+fn summary_shows_effective_values() {
+    let text = "-- goal: x\n-- summary: Of :size, :size or :age; 3:4, a:size and :other stay.\n\
+         -- subject: key\n-- param: size = 1GiB\n-- param: age = 7d\n--\nSELECT 'a' AS key \
+         WHERE :size > :age;\n";
+    let mut goal = Goal::parse(Path::new("x.sql"), text, SqlEngine::Sqlite).unwrap();
+    assert_eq!(goal.rendered_summary(), "Of 1 GiB, 1 GiB or 7 days; 3:4, a:size and :other stay.");
+    apply_override(&mut goal, "param.size", "1536MiB").unwrap();
+    apply_override(&mut goal, "param.age", "1d").unwrap();
+    assert_eq!(
+        goal.rendered_summary(),
+        "Of 1536 MiB, 1536 MiB or 1 day; 3:4, a:size and :other stay."
+    );
 }

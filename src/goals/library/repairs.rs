@@ -4,7 +4,7 @@ use super::{GoalLibrary, RepairSubjects};
 use trued_model::goal::SubjectKind;
 
 impl GoalLibrary {
-    /// Updates the known repairs. The next [`Self::reload_interval`] revalidates goals whose repair
+    /// Updates the known repairs. The next [`Self::reload`] revalidates goals whose repair
     /// changed, as well as invalid goals, which the change may have fixed.
     pub fn set_repairs(&mut self, repairs: RepairSubjects) {
         if self.repairs == repairs {
@@ -23,7 +23,8 @@ impl GoalLibrary {
 
 /// Returns a hint that lists the repairs for a subject kind.
 pub(super) fn repair_hint(repairs: &RepairSubjects, subject: SubjectKind) -> String {
-    let applicable = repairs.iter().filter(|(_, takes)| **takes == subject).map(|(name, _)| name.as_str());
+    let applicable =
+        repairs.iter().filter(|(_, takes)| **takes == subject).map(|(name, _)| name.as_str());
     let applicable = applicable.collect::<Vec<_>>().join(", ");
     if applicable.is_empty() {
         "; no repair applies to it: remove the line".to_owned()
@@ -39,8 +40,15 @@ mod tests {
     #[test]
     fn hint_lists_repairs_for_subject() {
         let repairs = [("trim", SubjectKind::Replica), ("mend", SubjectKind::Repository)];
-        let repairs: RepairSubjects = repairs.map(|(name, subject)| (name.to_owned(), subject)).into();
-        assert_eq!(repair_hint(&repairs, SubjectKind::Repository), "; use one of mend, or remove the line");
-        assert_eq!(repair_hint(&repairs, SubjectKind::Key), "; no repair applies to it: remove the line");
+        let repairs: RepairSubjects =
+            repairs.map(|(name, subject)| (name.to_owned(), subject)).into();
+        assert_eq!(
+            repair_hint(&repairs, SubjectKind::Repository),
+            "; use one of mend, or remove the line"
+        );
+        assert_eq!(
+            repair_hint(&repairs, SubjectKind::Key),
+            "; no repair applies to it: remove the line"
+        );
     }
 }

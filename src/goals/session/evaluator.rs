@@ -1,16 +1,16 @@
 //! The databases that goals run on: the fleet's own and any external ones in the configuration.
 
 use super::{GoalError, postgres, sqlite};
-use crate::file::{self, FLEET_DATABASE};
 use crate::diagnostic::did_you_mean;
-use crate::{SqlEngine, Goal};
-use trued_model::id::RepositoryId;
+use crate::file::{self, FLEET_DATABASE};
+use crate::{Goal, SqlEngine};
 use futures::future::BoxFuture;
 use sqlx::postgres::PgConnectOptions;
 use sqlx::sqlite::SqliteConnectOptions;
 use std::collections::BTreeMap;
 use std::str::FromStr;
 use std::sync::Arc;
+use trued_model::id::RepositoryId;
 
 /// Maps between repository names and IDs, for goals on databases that know only names.
 pub trait RepositoryResolver: Send + Sync {
@@ -30,8 +30,8 @@ pub type AddressProvider = dyn Fn() -> Option<(String, u16)> + Send + Sync;
 /// Provides the current role and password. `None` means that no newer credentials are known.
 pub type LoginProvider = dyn Fn() -> BoxFuture<'static, Option<(String, String)>> + Send + Sync;
 
-/// Runs goal queries on the configured databases. Never shares a connection with the `database`
-/// module.
+/// Runs goal queries on the configured databases. Never shares a connection with the `db`
+/// crate.
 #[derive(Clone)]
 pub struct GoalEvaluator {
     fleet: GoalDatabase,
@@ -51,7 +51,7 @@ pub(super) enum GoalDatabase {
 impl std::fmt::Debug for GoalEvaluator {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let others: Vec<_> = self.others.keys().collect();
-        f.debug_struct("Source")
+        f.debug_struct("GoalEvaluator")
             .field("engine", &self.engine())
             .field("others", &others)
             .finish_non_exhaustive()
@@ -60,8 +60,9 @@ impl std::fmt::Debug for GoalEvaluator {
 
 impl GoalDatabase {
     fn new(url: &str, fleet: bool) -> Result<Self, GoalError> {
-        let invalid =
-            |error: sqlx::Error| GoalError::unavailable(format!("invalid database URL for goals: {error}"));
+        let invalid = |error: sqlx::Error| {
+            GoalError::unavailable(format!("invalid database URL for goals: {error}"))
+        };
         if url.starts_with("sqlite:") {
             let options = SqliteConnectOptions::from_str(url).map_err(invalid)?;
             Ok(Self::Sqlite(Box::new(sqlite::SqliteConnector::new(options, fleet))))
@@ -69,7 +70,9 @@ impl GoalDatabase {
             let options = PgConnectOptions::from_str(url).map_err(invalid)?;
             Ok(Self::Postgres(Box::new(postgres::PgConnector::new(options, fleet))))
         } else {
-            Err(GoalError::unavailable("a database URL must begin with sqlite: or postgres:".to_owned()))
+            Err(GoalError::unavailable(
+                "a database URL must begin with sqlite: or postgres:".to_owned(),
+            ))
         }
     }
 
@@ -83,13 +86,18 @@ impl GoalDatabase {
 
 impl GoalEvaluator {
     /// Creates an evaluator for the fleet database at `url` (`sqlite:PATH` or `postgres://…`).
-    /// Goals use the URL's role unless [`with_login`](Self::with_login) or [`at`](Self::at) changes
-    /// it.
+    /// Goals use the URL's role unless [`with_login`](Self::with_login) or [`Self::with_url`]
+    /// changes it.
     ///
     /// # Errors
     /// Fails if the URL is invalid or has another scheme.
     pub fn new(url: &str) -> Result<Self, GoalError> {
-        Ok(Self { fleet: GoalDatabase::new(url, true)?, others: Arc::default(), names: None, note: None })
+        Ok(Self {
+            fleet: GoalDatabase::new(url, true)?,
+            others: Arc::default(),
+            names: None,
+            note: None,
+        })
     }
 
     /// Runs goals under a dedicated role. The URL's role is still used to terminate runaway
@@ -97,7 +105,7 @@ impl GoalEvaluator {
     #[must_use]
     pub fn with_login(mut self, role: &str, password: &str) -> Self {
         if let GoalDatabase::Postgres(connector) = &mut self.fleet {
-            connector.login(|options| options.username(role).password(password));
+            connector.update_login(|options| options.username(role).password(password));
         }
         self
     }
@@ -125,10 +133,14 @@ impl GoalEvaluator {
     /// # Errors
     /// Fails if the URL or the fleet database is not PostgreSQL.
     pub fn with_url(mut self, url: &str) -> Result<Self, GoalError> {
-        let invalid = |error: sqlx::Error| GoalError::unavailable(format!("invalid URL for goal sessions: {error}"));
+        let invalid = |error: sqlx::Error| {
+            GoalError::unavailable(format!("invalid URL for goal sessions: {error}"))
+        };
         let options = PgConnectOptions::from_str(url).map_err(invalid)?;
         match &mut self.fleet {
-            GoalDatabase::Postgres(connector) => connector.login(|_| postgres::options(options)),
+            GoalDatabase::Postgres(connector) => {
+                connector.update_login(|_| postgres::session_options(options));
+            }
             GoalDatabase::Sqlite(_) => {
                 return Err(GoalError::unavailable(
                     "SQLite has no roles, so goals cannot use a separate URL".to_owned(),
@@ -142,7 +154,7 @@ impl GoalEvaluator {
     #[must_use]
     pub fn with_host(mut self, host: Arc<AddressProvider>) -> Self {
         if let GoalDatabase::Postgres(connector) = &mut self.fleet {
-            connector.follow(host);
+            connector.set_address_provider(host);
         }
         self
     }
@@ -151,7 +163,7 @@ impl GoalEvaluator {
     #[must_use]
     pub fn with_session_reuse(mut self) -> Self {
         if let GoalDatabase::Postgres(connector) = &mut self.fleet {
-            connector.reuse();
+            connector.enable_reuse();
         }
         self
     }
@@ -162,7 +174,9 @@ impl GoalEvaluator {
     /// Fails if the name is reserved or the URL is invalid.
     pub fn with_database(mut self, name: &str, url: &str) -> Result<Self, GoalError> {
         if name == FLEET_DATABASE {
-            return Err(GoalError::unavailable(format!("the database name {FLEET_DATABASE} is reserved")));
+            return Err(GoalError::unavailable(format!(
+                "the database name {FLEET_DATABASE} is reserved"
+            )));
         }
         let database = GoalDatabase::new(url, false)?;
         Arc::make_mut(&mut self.others).insert(name.to_owned(), database);
@@ -206,14 +220,18 @@ impl GoalEvaluator {
             return Ok(&self.fleet);
         }
         self.others.get(&goal.database).ok_or_else(|| {
-            let known = || std::iter::once(FLEET_DATABASE).chain(self.others.keys().map(String::as_str));
+            let known =
+                || std::iter::once(FLEET_DATABASE).chain(self.others.keys().map(String::as_str));
             let near = did_you_mean(&goal.database, known());
             let all = known().collect::<Vec<_>>().join(", ");
             let message = format!(
-                "unknown database \"{}\"{near} (databases: {all}); add [databases.{}] with a url to the configuration",
+                "unknown database \"{}\"{near} (databases: {all}); add [databases.{}] with a url \
+                 to the configuration",
                 goal.database, goal.database
             );
-            GoalError::definition(goal.format_error(goal.text.find("database:").unwrap_or(0), message))
+            GoalError::definition(
+                goal.format_error(goal.text.find("database:").unwrap_or(0), message),
+            )
         })
     }
 }

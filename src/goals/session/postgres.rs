@@ -4,38 +4,46 @@
 //! The timestamp, population and rows come from one snapshot. Statements are not cached, because a
 //! cached plan would fail forever after a schema change. The server enforces the timeout too,
 //! because a dropped connection leaves its query running until `statement_timeout`.
+//!
+//! Credentials are reloaded after an authentication failure, because `trued migrate` may have
+//! changed the role's password.
+//!
+//! Sessions are reused between evaluations, because starting a server backend costs more than most
+//! goals. A session is reused only after a successful evaluation, and is reset as connection
+//! poolers do, so that no settings or locks carry over.
 
-use super::explain::{self, Known, Names, Said};
-use super::evaluator::{AddressProvider, LoginProvider};
-use super::{
-    EvaluationSummary, CONNECT_TIMEOUT, GoalError, RowBatcher, RowSink, bindings, duration, invalid_population, numbered_placeholder, queries, recheck_text,
-    recheck_values, dynamic_sql, dummy_subject,
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::TryStreamExt as _;
+use parking_lot::Mutex;
+use serde_json::Value as Json;
+use sqlx::postgres::{
+    PgArguments, PgConnectOptions, PgDatabaseError, PgErrorPosition, PgRow, PgTypeInfo, PgValueRef,
 };
-use crate::contract::{Column, ColumnType};
+use sqlx::{
+    Column as _, ConnectOptions as _, Connection as _, Decode, Executor as _, PgConnection,
+    Postgres, Row as _, Statement as _, TypeInfo as _, ValueRef as _,
+};
+use trued_model::finding::Subject;
+use trued_model::{DurationMs, Timestamp};
+
+use super::evaluator::{AddressProvider, LoginProvider};
+use super::explain::{self, EngineError, KnownColumn};
+use super::{
+    CONNECT_TIMEOUT, EvaluationSummary, GoalError, RowBatcher, RowSink, bindings, dummy_subject,
+    dynamic_sql, invalid_population_error, numbered_placeholder, queries, recheck_text,
+    recheck_values, to_duration,
+};
+use crate::Goal;
+use crate::contract::{Cells, Column, ColumnType};
 use crate::file::Population;
 use crate::sql::GoalQuery;
-use crate::sqlstate::CANCELLED;
+use crate::sqlstate::{self, CANCELLED, LIMIT};
 use crate::value::ParamValue;
-use crate::{SqlEngine, Goal};
-use trued_model::Millis;
-use trued_model::finding::Subject;
-use futures::TryStreamExt as _;
-use sqlx::postgres::{PgArguments, PgConnectOptions, PgDatabaseError, PgErrorPosition, PgTypeInfo};
-use sqlx::{
-    Column as _, ConnectOptions as _, Connection as _, Executor as _, PgConnection, Postgres, Statement as _,
-    TypeInfo as _,
-};
-use std::sync::{Arc, Mutex, PoisonError};
 
-mod login;
-mod idle;
 pub mod batch_recheck;
 pub mod plan;
-mod layout;
-
-use login::{PgLogin, is_auth_error};
-use idle::SessionPool;
-use layout::RowLayout;
 
 /// SQLSTATE classes that blame the goal's definition: bad cardinality or data, unsupported
 /// features, writes in a read-only transaction, syntax or name errors, and exceeded limits.
@@ -61,23 +69,23 @@ pub struct BackendHandle(Mutex<Option<(i32, String)>>);
 
 impl BackendHandle {
     fn set(&self, session: (i32, String)) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(session);
+        *self.0.lock() = Some(session);
     }
 
     fn take(&self) -> Option<(i32, String)> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.0.lock().take()
     }
 }
 
 impl PgConnector {
     pub fn new(options: PgConnectOptions, is_fleet: bool) -> Self {
-        let options = self::options(options);
-        let admin = PgLogin::new(options.clone().application_name("trued goal keeper"));
+        let options = session_options(options);
+        let admin = PgLogin::new(options.clone().application_name("trued goal admin"));
         Self { goals: PgLogin::new(options), admin, is_fleet, host: None, idle: None }
     }
 
     /// Changes the connection options of goal sessions. The admin login is unaffected.
-    pub fn login(&mut self, change: impl FnOnce(PgConnectOptions) -> PgConnectOptions) {
+    pub fn update_login(&mut self, change: impl FnOnce(PgConnectOptions) -> PgConnectOptions) {
         self.goals = PgLogin::new(change(self.goals.options()));
     }
 
@@ -92,12 +100,12 @@ impl PgConnector {
     }
 
     /// Makes sessions connect to the database's current address.
-    pub fn follow(&mut self, host: Arc<AddressProvider>) {
+    pub fn set_address_provider(&mut self, host: Arc<AddressProvider>) {
         self.host = Some(host);
     }
 
     /// Enables session reuse between evaluations.
-    pub fn reuse(&mut self) {
+    pub fn enable_reuse(&mut self) {
         self.idle = Some(SessionPool::default());
     }
 
@@ -108,12 +116,12 @@ impl PgConnector {
     /// Terminates a session that exceeded its deadline. It is identified by PID and start time, so
     /// that a reused PID is not affected.
     pub async fn terminate(&self, backend: &BackendHandle) {
-        let Some((number, start)) = backend.take() else { return };
+        let Some((pid, start)) = backend.take() else { return };
         let terminating = async {
             let mut connection = self.admin.connect(self.address()).await?;
             let text = "/* goal.end */ SELECT pg_terminate_backend(pid) FROM pg_stat_activity
                          WHERE pid = $1 AND backend_start::text = $2";
-            let statement = sqlx::query(text).bind(number).bind(start).persistent(false);
+            let statement = sqlx::query(text).bind(pid).bind(start).persistent(false);
             statement.execute(&mut connection).await?;
             connection.close().await
         };
@@ -123,10 +131,13 @@ impl PgConnector {
     }
 }
 
-pub fn options(options: PgConnectOptions) -> PgConnectOptions {
+/// Applies the connection settings that all goal sessions use.
+pub fn session_options(options: PgConnectOptions) -> PgConnectOptions {
     options.statement_cache_capacity(0).application_name("trued goal").disable_statement_logging()
 }
 
+/// A failure inside a session: a finished goal error, or a SQL error that [`explain_error`] has yet
+/// to convert.
 enum SessionError {
     Problem(GoalError),
     /// A SQL error and the length of the prefix before the goal's text, or `None` if another
@@ -147,21 +158,29 @@ impl From<GoalError> for SessionError {
 }
 
 /// Opens a connection and begins a read-only transaction with server-side timeouts.
-async fn open(connector: &PgConnector, timeout: Millis, backend: &BackendHandle) -> Result<PgConnection, GoalError> {
+async fn open(
+    connector: &PgConnector,
+    timeout: DurationMs,
+    backend: &BackendHandle,
+) -> Result<PgConnection, GoalError> {
     let opening = async {
         let mut connection = connector.goals.connect(connector.address()).await?;
         begin(&mut connection, connector.is_fleet, timeout).await?;
         // Avoid the `pg_stat_activity` view: planning its joins costs more than most goals.
-        let text =
-            "/* goal.session */ SELECT pid, backend_start::text FROM pg_stat_get_activity(pg_backend_pid())";
+        let text = "/* goal.session */ SELECT pid, backend_start::text \
+             FROM pg_stat_get_activity(pg_backend_pid())";
         backend.set(sqlx::query_as(text).fetch_one(&mut connection).await?);
         Ok(connection)
     };
-    let opened = tokio::time::timeout(duration(timeout).min(CONNECT_TIMEOUT), opening).await;
-    opened.unwrap_or(Err(sqlx::Error::PoolTimedOut)).map_err(|error| unavailable(&error))
+    let opened = tokio::time::timeout(to_duration(timeout).min(CONNECT_TIMEOUT), opening).await;
+    opened.unwrap_or(Err(sqlx::Error::PoolTimedOut)).map_err(|error| unavailable_error(&error))
 }
 
-async fn begin(connection: &mut PgConnection, is_fleet: bool, timeout: Millis) -> Result<(), sqlx::Error> {
+async fn begin(
+    connection: &mut PgConnection,
+    is_fleet: bool,
+    timeout: DurationMs,
+) -> Result<(), sqlx::Error> {
     let text = if is_fleet {
         // End the query early if the client has disconnected.
         "/* goal.begin */ BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; \
@@ -173,29 +192,31 @@ async fn begin(connection: &mut PgConnection, is_fleet: bool, timeout: Millis) -
     set_limits(connection, timeout).await
 }
 
-fn unavailable(error: &sqlx::Error) -> GoalError {
+fn unavailable_error(error: &sqlx::Error) -> GoalError {
     let message = match error {
         sqlx::Error::PoolTimedOut => "the database did not respond".to_owned(),
         error => error.to_string(),
     };
     // The role is missing or has another password, for example after a restore on another server.
-    let hint = if is_auth_error(error) { "; run `trued migrate` to repair the goal role" } else { "" };
+    let hint =
+        if is_auth_error(error) { "; run `trued migrate` to repair the goal role" } else { "" };
     GoalError::unavailable(format!("cannot run goal queries: {message}{hint}"))
 }
 
 /// Sets the limits before each query, so that a query that disables them affects only itself. Uses
 /// `SET` so that the role does not need permission to call `set_config`.
-async fn set_limits(connection: &mut PgConnection, timeout: Millis) -> Result<(), sqlx::Error> {
+async fn set_limits(connection: &mut PgConnection, timeout: DurationMs) -> Result<(), sqlx::Error> {
     let text = format!(
         "/* goal.bounds */ SET TRANSACTION READ ONLY; SET LOCAL statement_timeout = {timeout}; \
-         SET LOCAL lock_timeout = {timeout}; SET LOCAL idle_in_transaction_session_timeout = {timeout}; \
+         SET LOCAL lock_timeout = {timeout}; \
+         SET LOCAL idle_in_transaction_session_timeout = {timeout}; \
          SET LOCAL standard_conforming_strings = on; SET LOCAL jit = off"
     );
     sqlx::raw_sql(dynamic_sql(text)).execute(connection).await.map(drop)
 }
 
-/// Tunes the planner. Goals on the fleet's database use no parallel workers, which compete with
-/// pushes and cost more than they save on a few thousand rows.
+/// Tunes the query planner. Goals on the fleet's database use no parallel workers, which compete
+/// with pushes and cost more than they save on a few thousand rows.
 ///
 /// Goals over candidates are steered towards index lookups. The default costs assume spinning disks
 /// and switch to a full scan once one repository in a few hundred is a candidate. A merge join also
@@ -219,7 +240,12 @@ async fn close(connection: PgConnection) {
     }
 }
 
-pub async fn check(connector: &PgConnector, goal: &Goal, backend: &BackendHandle) -> Result<Vec<Column>, GoalError> {
+/// Prepares each of the goal's queries and returns the columns of the main one.
+pub async fn check(
+    connector: &PgConnector,
+    goal: &Goal,
+    backend: &BackendHandle,
+) -> Result<Vec<Column>, GoalError> {
     let mut connection = open(connector, super::CHECK_TIMEOUT, backend).await?;
     let mut columns = None;
     for query in queries(goal) {
@@ -227,11 +253,15 @@ pub async fn check(connector: &PgConnector, goal: &Goal, backend: &BackendHandle
         let types: Vec<PgTypeInfo> = values.iter().map(type_of).collect();
         match (&mut connection).prepare_with(dynamic_sql(query.text.clone()), &types).await {
             Ok(prepared) => {
-                columns.get_or_insert_with(|| prepared.columns().iter().map(column).collect());
+                columns.get_or_insert_with(|| {
+                    prepared.columns().iter().map(describe_column).collect()
+                });
             }
             Err(error) => {
                 let failed = SessionError::Sql(error, Some(0));
-                return Err(explain_error(connection, goal, query, failed, super::CHECK_TIMEOUT).await);
+                return Err(
+                    explain_error(connection, goal, query, failed, super::CHECK_TIMEOUT).await
+                );
             }
         }
     }
@@ -239,7 +269,7 @@ pub async fn check(connector: &PgConnector, goal: &Goal, backend: &BackendHandle
     Ok(columns.unwrap_or_default())
 }
 
-fn column(column: &sqlx::postgres::PgColumn) -> Column {
+fn describe_column(column: &sqlx::postgres::PgColumn) -> Column {
     let kind = match column.type_info().name() {
         "INT2" | "INT4" | "INT8" | "NUMERIC" | "FLOAT4" | "FLOAT8" => ColumnType::Number,
         "TEXT" | "VARCHAR" | "CHAR" | "NAME" => ColumnType::Text,
@@ -257,64 +287,71 @@ fn type_of(value: &ParamValue) -> PgTypeInfo {
     }
 }
 
+/// Runs the goal's query and sends its rows to `rows`. A `now` of `None` uses the database's clock.
 pub async fn evaluate(
     connector: &PgConnector,
     goal: &Goal,
-    now: Option<Millis>,
+    now: Option<Timestamp>,
     rows: RowSink,
     backend: &BackendHandle,
 ) -> Result<EvaluationSummary, GoalError> {
-    let mut session = idle::take(connector, goal.timeout, backend).await?;
-    match stream(&mut session.connection, connector.is_fleet, goal, now, rows).await {
+    let mut session = acquire(connector, goal.timeout, backend).await?;
+    match stream_rows(&mut session.connection, connector.is_fleet, goal, now, rows).await {
         Ok(evaluated) => {
             // With unread rows, drop the connection so that the server stops sending.
             if !evaluated.truncated {
-                idle::release(connector, session, backend).await;
+                release(connector, session, backend).await;
             }
             Ok(evaluated)
         }
-        Err(failed) => Err(explain_error(session.connection, goal, &goal.query, failed, goal.timeout).await),
+        Err(failed) => {
+            Err(explain_error(session.connection, goal, &goal.query, failed, goal.timeout).await)
+        }
     }
 }
 
-async fn stream(
+async fn stream_rows(
     connection: &mut PgConnection,
     is_fleet: bool,
     goal: &Goal,
-    now: Option<Millis>,
+    now: Option<Timestamp>,
     rows: RowSink,
 ) -> Result<EvaluationSummary, SessionError> {
     let now = match now {
         Some(now) => now,
-        None => clock(connection, is_fleet).await?,
+        None => query_now(connection, is_fleet).await?,
     };
-    let population = population(connection, goal, now).await?;
+    let population = query_population(connection, goal, now).await?;
     set_limits(connection, goal.timeout).await?;
     tune_planner(connection, goal).await?;
     let values = bindings(goal, &goal.query, now, Some(&dummy_subject(goal)))?;
-    let shape = RowLayout::of(connection, &goal.query.text, &values).await;
-    let shape = shape.map_err(|error| SessionError::Sql(error, Some(layout::DESCRIBE_PREFIX.len())))?;
-    let (text, head) = shape.statement(&format!("goal.evaluate {}", goal.name), &goal.query.text);
+    let layout = RowLayout::of(connection, &goal.query.text, &values).await;
+    let layout = layout.map_err(|error| SessionError::Sql(error, Some(DESCRIBE_PREFIX.len())))?;
+    let (text, head) = layout.statement(&format!("goal.evaluate {}", goal.name), &goal.query.text);
     let query = sqlx::query_with(dynamic_sql(text), arguments(&values)?).persistent(false);
-    let mut sending = RowBatcher::new(goal, rows);
+    let mut batcher = RowBatcher::new(goal, rows);
     let mut truncated = false;
     {
         let mut stream = query.fetch(connection);
         let in_goal = |error| SessionError::Sql(error, Some(head));
         while let Some(row) = stream.try_next().await.map_err(in_goal)? {
-            if sending.is_full() {
+            if batcher.is_full() {
                 truncated = true;
                 break;
             }
-            let cells = shape.cells(&row).map_err(|reason| row_error(goal, sending.rows + 1, &reason))?;
-            sending.row(cells).await?;
+            let cells =
+                layout.cells(&row).map_err(|reason| row_error(goal, batcher.rows + 1, &reason))?;
+            batcher.push_row(cells).await?;
         }
     }
-    sending.flush().await?;
-    Ok(EvaluationSummary { now, rows: sending.rows, truncated, population })
+    batcher.flush().await?;
+    Ok(EvaluationSummary { now, rows: batcher.rows, truncated, population })
 }
 
-async fn clock(connection: &mut PgConnection, is_fleet: bool) -> Result<Millis, sqlx::Error> {
+async fn query_now(
+    connection: &mut PgConnection,
+    is_fleet: bool,
+) -> Result<Timestamp, sqlx::Error> {
     let text = if is_fleet {
         "/* goal.now */ SELECT now FROM clock"
     } else {
@@ -324,36 +361,47 @@ async fn clock(connection: &mut PgConnection, is_fleet: bool) -> Result<Millis, 
 }
 
 fn row_error(goal: &Goal, row: u64, reason: &str) -> GoalError {
-    GoalError::definition(goal.format_error(goal.query.file_offset(0), format!("row {row}: {reason}")))
+    GoalError::definition(
+        goal.format_error(goal.query.file_offset(0), format!("row {row}: {reason}")),
+    )
 }
 
-async fn population(connection: &mut PgConnection, goal: &Goal, now: Millis) -> Result<Option<i64>, SessionError> {
+async fn query_population(
+    connection: &mut PgConnection,
+    goal: &Goal,
+    now: Timestamp,
+) -> Result<Option<i64>, SessionError> {
     match &goal.population {
         None => Ok(None),
         Some(Population::Counter(name)) => {
-            let query =
-                sqlx::query_scalar("/* goal.population */ SELECT value FROM counters WHERE name = $1");
+            let query = sqlx::query_scalar(
+                "/* goal.population */ SELECT value FROM counters WHERE name = $1",
+            );
             Ok(query.bind(*name).fetch_optional(connection).await?)
         }
         Some(Population::Query(query)) => {
             let values = bindings(goal, query, now, Some(&dummy_subject(goal)))?;
-            let shape = RowLayout::of(connection, &query.text, &values).await?;
-            let (text, _) = shape.statement("goal.population", &query.text);
-            let statement = sqlx::query_with(dynamic_sql(text), arguments(&values)?).persistent(false);
+            let layout = RowLayout::of(connection, &query.text, &values).await?;
+            let (text, _) = layout.statement("goal.population", &query.text);
+            let statement =
+                sqlx::query_with(dynamic_sql(text), arguments(&values)?).persistent(false);
             let Some(row) = statement.fetch_optional(connection).await? else { return Ok(None) };
-            let cells = shape.cells(&row).map_err(|reason| row_error(goal, 1, &reason))?;
+            let cells = layout.cells(&row).map_err(|reason| row_error(goal, 1, &reason))?;
             let number = cells.first().map(|(_, value)| value).filter(|value| !value.is_null());
-            Ok(number.map(|number| number.as_i64().ok_or_else(|| invalid_population(goal, query))).transpose()?)
+            Ok(number
+                .map(|number| number.as_i64().ok_or_else(|| invalid_population_error(goal, query)))
+                .transpose()?)
         }
     }
 }
 
+/// Returns whether the goal reports `subject`.
 pub async fn recheck(
     connector: &PgConnector,
     goal: &Goal,
     subject: &Subject,
-    now: Option<Millis>,
-    timeout: Millis,
+    now: Option<Timestamp>,
+    timeout: DurationMs,
     backend: &BackendHandle,
 ) -> Result<bool, GoalError> {
     let mut connection = open(connector, timeout, backend).await?;
@@ -361,9 +409,10 @@ pub async fn recheck(
     let found = async {
         let now = match now {
             Some(now) => now,
-            None => clock(&mut connection, connector.is_fleet).await?,
+            None => query_now(&mut connection, connector.is_fleet).await?,
         };
-        let ((text, head), values) = (recheck_text(goal, numbered_placeholder), recheck_values(goal, subject, now)?);
+        let ((text, head), values) =
+            (recheck_text(goal, numbered_placeholder), recheck_values(goal, subject, now)?);
         let statement = sqlx::query_with(dynamic_sql(text), arguments(&values)?).persistent(false);
         let row = statement.fetch_optional(&mut connection).await;
         Ok::<_, SessionError>(row.map_err(|error| SessionError::Sql(error, Some(head)))?.is_some())
@@ -380,11 +429,11 @@ pub async fn recheck(
 
 fn arguments(values: &[ParamValue]) -> Result<PgArguments, sqlx::Error> {
     let mut arguments = PgArguments::default();
-    values.iter().try_for_each(|value| add(&mut arguments, value))?;
+    values.iter().try_for_each(|value| add_argument(&mut arguments, value))?;
     Ok(arguments)
 }
 
-fn add(arguments: &mut PgArguments, value: &ParamValue) -> Result<(), sqlx::Error> {
+fn add_argument(arguments: &mut PgArguments, value: &ParamValue) -> Result<(), sqlx::Error> {
     use sqlx::Arguments as _;
     match value {
         ParamValue::Integer(number) => arguments.add(*number),
@@ -394,18 +443,20 @@ fn add(arguments: &mut PgArguments, value: &ParamValue) -> Result<(), sqlx::Erro
     .map_err(sqlx::Error::Encode)
 }
 
+/// Classifies a failure as a timeout, an unavailable database or an error in the goal file.
 async fn explain_error(
     mut connection: PgConnection,
     goal: &Goal,
     query: &GoalQuery,
     failed: SessionError,
-    timeout: Millis,
+    timeout: DurationMs,
 ) -> GoalError {
     let (error, head) = match failed {
         SessionError::Problem(problem) => return problem,
         SessionError::Sql(error, head) => (error, head),
     };
-    let database = error.as_database_error().and_then(|error| error.try_downcast_ref::<PgDatabaseError>());
+    let database =
+        error.as_database_error().and_then(|error| error.try_downcast_ref::<PgDatabaseError>());
     let Some(database) = database else {
         return GoalError::unavailable(format!("{}: {error}", goal.path.display()));
     };
@@ -423,16 +474,23 @@ async fn explain_error(
         _ => None,
     };
     let hint = database.hint().map(str::to_owned);
-    let columns = if explain::is_about_a_name(&message) { known_columns(&mut connection).await } else { Vec::new() };
+    let columns = if explain::is_unknown_name(&message) {
+        known_columns(&mut connection).await
+    } else {
+        Vec::new()
+    };
     close(connection).await;
-    let names = Names { columns, functions: Vec::new() };
-    let engine_error = Said { engine: SqlEngine::Postgres, message, code, offset, hint };
-    explain::problem(goal, query, &engine_error, &names)
+    explain::goal_error(
+        goal,
+        query,
+        &EngineError { message, code: Some(code), offset, hint },
+        &columns,
+    )
 }
 
 /// Fetches column names for suggestions. The error aborted the transaction, so this rolls back
 /// first.
-async fn known_columns(connection: &mut PgConnection) -> Vec<Known> {
+async fn known_columns(connection: &mut PgConnection) -> Vec<KnownColumn> {
     if sqlx::query("/* goal.rollback */ ROLLBACK").execute(&mut *connection).await.is_err() {
         return Vec::new();
     }
@@ -440,4 +498,243 @@ async fn known_columns(connection: &mut PgConnection) -> Vec<Known> {
                  WHERE table_schema NOT IN ('pg_catalog', 'information_schema')
                  ORDER BY table_name, ordinal_position LIMIT 5000";
     sqlx::query_as(text).fetch_all(connection).await.unwrap_or_default()
+}
+
+/// Connection options with refreshable credentials. Clones share the latest credentials.
+#[derive(Clone)]
+pub struct PgLogin {
+    options: Arc<Mutex<PgConnectOptions>>,
+    login: Option<Arc<LoginProvider>>,
+}
+
+impl PgLogin {
+    pub fn new(options: PgConnectOptions) -> Self {
+        Self { options: Arc::new(Mutex::new(options)), login: None }
+    }
+
+    pub fn options(&self) -> PgConnectOptions {
+        self.options.lock().clone()
+    }
+
+    /// Sets the provider of the current role and password.
+    pub fn set_provider(&mut self, login: Arc<LoginProvider>) {
+        self.login = Some(login);
+    }
+
+    /// Connects to the database, using `address` instead of the configured host and port if given.
+    pub async fn connect(
+        &self,
+        address: Option<(String, u16)>,
+    ) -> Result<PgConnection, sqlx::Error> {
+        let with_address = |options: PgConnectOptions| match &address {
+            Some((host, port)) => options.host(host).port(*port),
+            None => options,
+        };
+        let auth_error = match Box::pin(with_address(self.options()).connect()).await {
+            Err(error) if is_auth_error(&error) => error,
+            result => return result,
+        };
+        let Some(login) = &self.login else { return Err(auth_error) };
+        let Some((role, password)) = login().await else { return Err(auth_error) };
+        let options = self.options().username(&role).password(&password);
+        let connection = Box::pin(with_address(options.clone()).connect()).await?;
+        *self.options.lock() = options;
+        Ok(connection)
+    }
+}
+
+/// Whether the server rejected the role or its password.
+pub fn is_auth_error(error: &sqlx::Error) -> bool {
+    let code = error.as_database_error().and_then(sqlx::error::DatabaseError::code);
+    code.is_some_and(|code| code.starts_with("28"))
+}
+
+/// Maximum age for reuse. The host name may resolve to another server by then, or the role may be
+/// gone.
+const MAX_AGE: Duration = Duration::from_mins(1);
+/// Timeout for reusing or resetting a session. On expiry the session is discarded.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Makes the server close sessions that are never reused.
+const SET_IDLE_TIMEOUT: &str = "/* goal.rest */ SET idle_session_timeout = '70s'";
+
+/// The connection of one evaluation.
+pub struct PooledSession {
+    pub connection: PgConnection,
+    /// Database address at the time of connecting.
+    address: Option<(String, u16)>,
+    opened: Instant,
+}
+
+/// Idle sessions with their backend IDs. The pool never exceeds peak concurrency. Clones share it.
+#[derive(Clone, Default)]
+pub struct SessionPool(Arc<Mutex<Vec<IdleSession>>>);
+
+/// A session with its backend's PID and start time.
+type IdleSession = (PooledSession, (i32, String));
+
+impl SessionPool {
+    /// Takes the most recently used session that is still valid.
+    fn take(&self, address: Option<&(String, u16)>) -> Option<IdleSession> {
+        let mut sessions = self.0.lock();
+        sessions.retain(|(session, _)| {
+            session.address.as_ref() == address && session.opened.elapsed() < MAX_AGE
+        });
+        sessions.pop()
+    }
+}
+
+/// Returns a pooled or new session with an open transaction.
+pub async fn acquire(
+    connector: &PgConnector,
+    timeout: DurationMs,
+    backend: &BackendHandle,
+) -> Result<PooledSession, GoalError> {
+    let address = connector.address();
+    if let Some((mut session, backend_id)) =
+        connector.idle.as_ref().and_then(|idle| idle.take(address.as_ref()))
+    {
+        let begun = tokio::time::timeout(
+            RESPONSE_TIMEOUT,
+            begin(&mut session.connection, connector.is_fleet, timeout),
+        )
+        .await;
+        if matches!(begun, Ok(Ok(()))) {
+            backend.set(backend_id);
+            return Ok(session);
+        }
+    }
+    Ok(PooledSession {
+        connection: open(connector, timeout, backend).await?,
+        address,
+        opened: Instant::now(),
+    })
+}
+
+/// Returns a session to the pool, or closes it.
+pub async fn release(connector: &PgConnector, mut session: PooledSession, backend: &BackendHandle) {
+    let Some(idle) = &connector.idle else { return close(session.connection).await };
+    let reset = tokio::time::timeout(RESPONSE_TIMEOUT, reset(&mut session.connection)).await;
+    // Clear the handle, so that this evaluation cannot terminate a session that another one is
+    // using.
+    if let (Ok(Ok(())), Some(backend_id)) = (reset, backend.take()) {
+        idle.0.lock().push((session, backend_id));
+    }
+}
+
+async fn reset(connection: &mut PgConnection) -> Result<(), sqlx::Error> {
+    // Run separately: the server would combine them into one transaction, in which `DISCARD ALL` is
+    // not allowed.
+    for text in ["/* goal.rollback */ ROLLBACK", "/* goal.reset */ DISCARD ALL", SET_IDLE_TIMEOUT] {
+        sqlx::raw_sql(text).execute(&mut *connection).await?;
+    }
+    Ok(())
+}
+
+/// Maximum size of one row's values in bytes. A row is meant to be a readable summary.
+const MAX_ROW_BYTES: usize = 64 * 1024;
+/// Prefix of the statement that describes a query's columns.
+pub const DESCRIBE_PREFIX: &str = "/* goal.columns */ SELECT * FROM (";
+
+/// How a column's values are transferred from the server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Encoding {
+    Integer,
+    Text,
+    Json,
+}
+
+impl Encoding {
+    fn of(kind: &PgTypeInfo) -> Self {
+        match kind.name() {
+            "INT2" | "INT4" | "INT8" => Self::Integer,
+            "TEXT" | "VARCHAR" => Self::Text,
+            _ => Self::Json,
+        }
+    }
+
+    fn select_expression(self, column: &str) -> String {
+        match self {
+            Self::Integer => format!("CAST({column} AS BIGINT)"),
+            Self::Text => format!("CAST({column} AS TEXT)"),
+            Self::Json => format!("CAST(to_json({column}) AS TEXT)"),
+        }
+    }
+
+    fn read(self, value: PgValueRef<'_>) -> Result<Json, sqlx::error::BoxDynError> {
+        Ok(match self {
+            _ if value.is_null() => Json::Null,
+            Self::Integer => <i64 as Decode<Postgres>>::decode(value)?.into(),
+            Self::Text => value.as_str()?.into(),
+            Self::Json => serde_json::from_str(value.as_str()?)?,
+        })
+    }
+}
+
+/// Names and encodings of a query's columns. They stay valid until the transaction ends, because it
+/// locks the tables against schema changes.
+///
+/// Integers and text, which cover nearly all columns, are transferred natively. Other types are
+/// converted to JSON by the server so that they can be used as evidence. Converting whole rows to
+/// JSON made evaluations a third slower.
+pub struct RowLayout(Vec<(String, Encoding)>);
+
+impl RowLayout {
+    /// Has the server parse the query, wrapped in [`DESCRIBE_PREFIX`], without planning or running
+    /// it.
+    pub async fn of(
+        connection: &mut PgConnection,
+        query: &str,
+        values: &[ParamValue],
+    ) -> sqlx::Result<Self> {
+        let types: Vec<PgTypeInfo> = values.iter().map(type_of).collect();
+        let prepared = connection
+            .prepare_with(dynamic_sql(format!("{DESCRIBE_PREFIX}{query}\n) AS g")), &types)
+            .await?;
+        let columns = prepared.columns().iter();
+        Ok(Self(
+            columns
+                .map(|column| (column.name().to_owned(), Encoding::of(column.type_info())))
+                .collect(),
+        ))
+    }
+
+    /// Builds the statement that returns the query's rows in this layout. Also returns the length
+    /// of its prefix. Columns are selected by position, because their names are untrusted.
+    pub fn statement(&self, label: &str, query: &str) -> (String, usize) {
+        let aliases: Vec<String> = (1..=self.0.len()).map(|alias| format!("c{alias}")).collect();
+        let select_expression: Vec<String> = self
+            .0
+            .iter()
+            .zip(&aliases)
+            .map(|((_, encoding), alias)| encoding.select_expression(alias))
+            .collect();
+        let head = format!("/* {label} */ SELECT {} FROM (", select_expression.join(", "));
+        (format!("{head}{query}\n) AS g ({})", aliases.join(", ")), head.len())
+    }
+
+    /// Decodes a row of that statement, or returns an error message.
+    pub fn cells(&self, row: &PgRow) -> Result<Cells<'_>, String> {
+        let given = |index| row.try_get_raw(index).ok().filter(|value| !value.is_null());
+        let lengths =
+            (0..row.len()).filter_map(given).map(|value| value.as_bytes().map_or(0, <[u8]>::len));
+        let bytes: usize = lengths.sum();
+        if bytes > MAX_ROW_BYTES {
+            let message = format!("{bytes} bytes exceed the limit of {MAX_ROW_BYTES}");
+            return Err(sqlstate::message(
+                &message,
+                LIMIT,
+                "return only the columns that operators need",
+            ));
+        }
+        let mut cells = Vec::with_capacity(self.0.len());
+        for (index, (name, encoding)) in self.0.iter().enumerate() {
+            let value =
+                row.try_get_raw(index).map_err(Into::into).and_then(|value| encoding.read(value));
+            cells.push((
+                name.as_str(),
+                value.map_err(|error| format!("column \"{name}\": {error}"))?,
+            ));
+        }
+        Ok(cells)
+    }
 }

@@ -9,18 +9,19 @@ use super::postgres::BackendHandle;
 use super::postgres::batch_recheck::{self, RecheckSession};
 use super::{GoalDatabase, GoalError, GoalEvaluator, sqlite, with_timeout};
 use crate::Goal;
-use trued_model::Millis;
-use trued_model::finding::Subject;
-use std::sync::{Arc, Mutex, PoisonError};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use tokio_util::task::TaskTracker;
+use trued_model::DurationMs;
+use trued_model::finding::Subject;
 
 /// Maximum number of subjects per batch.
 const MAX_BATCH: usize = 256;
 /// Timeout for a batch. With index lookups it takes milliseconds.
-const BATCH_TIMEOUT: Millis = 1_000;
+const BATCH_TIMEOUT: DurationMs = 1_000;
 /// Time for which batching is disabled after a timeout, so that rechecks do not wait for another
 /// slow batch.
 const BATCH_COOLDOWN: Duration = Duration::from_secs(10);
@@ -33,7 +34,7 @@ type RecheckRequest = (Subject, oneshot::Sender<bool>);
 /// Rechecks goals in batches, with one session per goal version in use.
 #[derive(Debug)]
 pub struct RecheckBatcher {
-    source: GoalEvaluator,
+    evaluator: GoalEvaluator,
     queues: Mutex<Vec<RecheckQueue>>,
     /// One task per queue, which ends when its queue closes.
     tasks: TaskTracker,
@@ -49,18 +50,22 @@ struct RecheckQueue {
 impl RecheckBatcher {
     /// Creates a batcher without opening any session.
     #[must_use]
-    pub fn new(source: GoalEvaluator) -> Self {
-        Self { source, queues: Mutex::default(), tasks: TaskTracker::new() }
+    pub fn new(evaluator: GoalEvaluator) -> Self {
+        Self { evaluator, queues: Mutex::default(), tasks: TaskTracker::new() }
     }
 
     /// Returns whether the goal currently reports the subject.
     ///
     /// # Errors
     /// Fails if the query fails.
-    pub async fn is_violated(&self, goal: &Arc<Goal>, subject: &Subject) -> Result<bool, GoalError> {
+    pub async fn is_violated(
+        &self,
+        goal: &Arc<Goal>,
+        subject: &Subject,
+    ) -> Result<bool, GoalError> {
         match self.recheck_batched(goal, subject).await {
             Some(is_violated) => Ok(is_violated),
-            None => self.source.recheck(goal, subject).await,
+            None => self.evaluator.recheck(goal, subject).await,
         }
     }
 
@@ -76,13 +81,15 @@ impl RecheckBatcher {
     }
 
     fn queue(&self, goal: &Arc<Goal>) -> mpsc::Sender<RecheckRequest> {
-        let mut queues = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut queues = self.queues.lock();
         queues.retain(|queue| !queue.requests.is_closed());
-        if let Some(queue) = queues.iter().find(|queue| Arc::ptr_eq(&queue.goal, goal) || queue.goal == *goal) {
+        if let Some(queue) =
+            queues.iter().find(|queue| Arc::ptr_eq(&queue.goal, goal) || queue.goal == *goal)
+        {
             return queue.requests.clone();
         }
         let (requests, pending) = mpsc::channel(MAX_BATCH);
-        self.tasks.spawn(serve_batches(self.source.clone(), Arc::clone(goal), pending));
+        self.tasks.spawn(serve_batches(self.evaluator.clone(), Arc::clone(goal), pending));
         queues.push(RecheckQueue { goal: Arc::clone(goal), requests: requests.clone() });
         requests
     }
@@ -90,14 +97,19 @@ impl RecheckBatcher {
 
 /// Serves batches until the queue is idle or a batch fails. Pending callers then fall back to
 /// individual rechecks.
-async fn serve_batches(source: GoalEvaluator, goal: Arc<Goal>, mut pending: mpsc::Receiver<RecheckRequest>) {
+async fn serve_batches(
+    evaluator: GoalEvaluator,
+    goal: Arc<Goal>,
+    mut pending: mpsc::Receiver<RecheckRequest>,
+) {
     let (mut session, backend) = (None, BackendHandle::default());
     while let Ok(Some(first)) = timeout(IDLE_TIMEOUT, pending.recv()).await {
         // Attempts from one claim start together. Let the others enqueue before the batch is built.
         tokio::task::yield_now().await;
         let others = std::iter::from_fn(|| pending.try_recv().ok());
-        let (subjects, callers): (Vec<_>, Vec<_>) = std::iter::once(first).chain(others).take(MAX_BATCH).unzip();
-        let found = match run_batch(&source, &goal, &subjects, &mut session, &backend).await {
+        let (subjects, callers): (Vec<_>, Vec<_>) =
+            std::iter::once(first).chain(others).take(MAX_BATCH).unzip();
+        let found = match run_batch(&evaluator, &goal, &subjects, &mut session, &backend).await {
             Ok(found) => found,
             Err(error) => {
                 tracing::debug!(goal.name, %error, "batch recheck failed; rechecking subjects individually");
@@ -127,17 +139,21 @@ async fn drop_requests(pending: &mut mpsc::Receiver<RecheckRequest>) {
 }
 
 async fn run_batch(
-    source: &GoalEvaluator,
+    evaluator: &GoalEvaluator,
     goal: &Goal,
     subjects: &[Subject],
     session: &mut Option<RecheckSession>,
     backend: &BackendHandle,
 ) -> Result<Vec<bool>, GoalError> {
-    let (database, limit) = (source.database(goal)?, goal.timeout.min(BATCH_TIMEOUT));
+    let (database, limit) = (evaluator.database(goal)?, goal.timeout.min(BATCH_TIMEOUT));
     let query = async {
         match database {
-            GoalDatabase::Sqlite(connector) => sqlite::recheck(connector, goal, subjects, None, limit).await,
-            GoalDatabase::Postgres(connector) => batch_recheck::recheck(connector, goal, subjects, session, limit, backend).await,
+            GoalDatabase::Sqlite(connector) => {
+                sqlite::recheck(connector, goal, subjects, None, limit).await
+            }
+            GoalDatabase::Postgres(connector) => {
+                batch_recheck::recheck(connector, goal, subjects, session, limit, backend).await
+            }
         }
     };
     with_timeout(goal, database, limit, backend, Box::pin(query)).await

@@ -4,21 +4,18 @@
 //! Read-only mode does not block `ATTACH`, and SQLite would run a second statement.
 //! [`crate::sql`] has therefore already checked that the text is a single `SELECT`.
 
-use super::explain::{self, Known, Names, Said, words_at};
+use super::explain::{self, EngineError, KnownColumn};
 use super::{
-    EvaluationSummary, CONNECT_TIMEOUT, GoalError, RowBatcher, RowSink, bindings, duration, invalid_population, numbered_placeholder, queries, recheck_text,
-    recheck_values, dynamic_sql, dummy_subject,
+    CONNECT_TIMEOUT, EvaluationSummary, GoalError, RowBatcher, RowSink, bindings, dummy_subject,
+    dynamic_sql, invalid_population_error, numbered_placeholder, queries, recheck_text,
+    recheck_values, to_duration,
 };
+use crate::Goal;
 use crate::contract::{Cells, Column, ColumnType};
 use crate::file::Population;
-use crate::functions;
 use crate::sql::GoalQuery;
 use crate::sqlstate;
 use crate::value::ParamValue;
-use crate::{SqlEngine, Goal};
-use trued_model::Millis;
-use trued_model::finding::Subject;
-use trued_model::published::PUBLISHED;
 use futures::TryStreamExt as _;
 use serde_json::Value as Json;
 use sqlx::sqlite::{SqliteArguments, SqliteConnectOptions, SqliteRow};
@@ -29,6 +26,9 @@ use sqlx::{
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
+use trued_model::finding::Subject;
+use trued_model::published::PUBLISHED;
+use trued_model::{DurationMs, Timestamp};
 
 mod sandbox;
 
@@ -39,6 +39,8 @@ const PROGRESS_STEPS: i32 = 2_000;
 /// Maximum number of occurrences of a word to try when locating a syntax error.
 const MAX_OCCURRENCES: usize = 200;
 const SQLITE_INTERRUPT: i32 = 9;
+/// Result codes that blame the goal's definition: `SQLITE_ERROR`, `TOOBIG`, `MISMATCH`, `MISUSE`,
+/// `AUTH` and `RANGE`.
 const DEFINITION_ERROR_CODES: [i32; 6] = [1, 18, 20, 21, 23, 25];
 
 /// Opens goal sessions on a SQLite file.
@@ -51,11 +53,12 @@ pub struct SqliteConnector {
 
 impl SqliteConnector {
     pub fn new(options: SqliteConnectOptions, is_fleet: bool) -> Self {
-        Self { options: self::options(options), is_fleet }
+        Self { options: session_options(options), is_fleet }
     }
 }
 
-fn options(options: SqliteConnectOptions) -> SqliteConnectOptions {
+/// Applies the connection settings that all goal sessions use.
+fn session_options(options: SqliteConnectOptions) -> SqliteConnectOptions {
     options
         .read_only(true)
         .create_if_missing(false)
@@ -79,19 +82,26 @@ impl Drop for Session {
 }
 
 impl Session {
-    async fn open(connector: &SqliteConnector, timeout: Millis) -> Result<Self, GoalError> {
-        let deadline = Instant::now() + duration(timeout);
-        let unavailable = |error: sqlx::Error| GoalError::unavailable(format!("cannot run goal queries: {error}"));
+    async fn open(connector: &SqliteConnector, timeout: DurationMs) -> Result<Self, GoalError> {
+        let deadline = Instant::now() + to_duration(timeout);
+        let unavailable = |error: sqlx::Error| {
+            GoalError::unavailable(format!("cannot run goal queries: {error}"))
+        };
         let opening = tokio::time::timeout(CONNECT_TIMEOUT, connector.options.connect()).await;
-        let mut connection = opening.unwrap_or(Err(sqlx::Error::PoolTimedOut)).map_err(unavailable)?;
+        let mut connection =
+            opening.unwrap_or(Err(sqlx::Error::PoolTimedOut)).map_err(unavailable)?;
         let abandoned = Arc::new(AtomicBool::new(false));
         let flag = Arc::clone(&abandoned);
         let should_continue = move || !flag.load(Ordering::Relaxed) && Instant::now() < deadline;
-        connection.lock_handle().await.map_err(unavailable)?.set_progress_handler(PROGRESS_STEPS, should_continue);
+        connection
+            .lock_handle()
+            .await
+            .map_err(unavailable)?
+            .set_progress_handler(PROGRESS_STEPS, should_continue);
         Ok(Self { connection, is_fleet: connector.is_fleet, abandoned })
     }
 
-    async fn now(&mut self) -> Result<Millis, sqlx::Error> {
+    async fn now(&mut self) -> Result<Timestamp, sqlx::Error> {
         let text = if self.is_fleet {
             "/* goal.now */ SELECT now FROM clock"
         } else {
@@ -101,6 +111,7 @@ impl Session {
     }
 }
 
+/// Prepares each of the goal's queries and returns the columns of the main one.
 pub async fn check(connector: &SqliteConnector, goal: &Goal) -> Result<Vec<Column>, GoalError> {
     let mut session = Session::open(connector, super::CHECK_TIMEOUT).await?;
     let mut columns = None;
@@ -108,11 +119,17 @@ pub async fn check(connector: &SqliteConnector, goal: &Goal) -> Result<Vec<Colum
         bindings(goal, query, 0, Some(&dummy_subject(goal)))?;
         match (&mut session.connection).prepare(dynamic_sql(query.text.clone())).await {
             Ok(prepared) => {
-                let found: Vec<_> = prepared.columns().iter().map(column).collect();
+                let found: Vec<_> = prepared.columns().iter().map(describe_column).collect();
                 columns.get_or_insert(found);
-                check_sandbox(&mut session, goal, query, &query.text).await.map_err(into_goal_error)?;
+                check_sandbox(&mut session, goal, query, &query.text)
+                    .await
+                    .map_err(into_goal_error)?;
             }
-            Err(error) => return Err(explain_error(&mut session, goal, query, error, super::CHECK_TIMEOUT).await),
+            Err(error) => {
+                return Err(
+                    explain_error(&mut session, goal, query, error, super::CHECK_TIMEOUT).await
+                );
+            }
         }
     }
     Ok(columns.unwrap_or_default())
@@ -122,20 +139,35 @@ pub async fn check(connector: &SqliteConnector, goal: &Goal) -> Result<Vec<Colum
 fn into_goal_error(failed: SessionError) -> GoalError {
     match failed {
         SessionError::Problem(problem) => problem,
-        SessionError::Sql(error) => GoalError::unavailable(format!("cannot run goal queries: {error}")),
+        SessionError::Sql(error) => {
+            GoalError::unavailable(format!("cannot run goal queries: {error}"))
+        }
     }
 }
 
 /// Checks from SQLite's bytecode that a query only reads, and only from published tables.
-async fn check_sandbox(session: &mut Session, goal: &Goal, query: &GoalQuery, text: &str) -> Result<(), SessionError> {
+async fn check_sandbox(
+    session: &mut Session,
+    goal: &Goal,
+    query: &GoalQuery,
+    text: &str,
+) -> Result<(), SessionError> {
     let published = session.is_fleet.then_some(PUBLISHED.as_slice());
-    let Some(violation) = sandbox::find_violation(&mut session.connection, text, published).await? else { return Ok(()) };
-    let offset = violation.table.as_ref().and_then(|table| explain::find_word(&query.text, table)).unwrap_or(0);
-    Err(GoalError::definition(goal.format_error(query.file_offset(offset), violation.message)).into())
+    let Some(violation) = sandbox::find_violation(&mut session.connection, text, published).await?
+    else {
+        return Ok(());
+    };
+    let offset = violation
+        .table
+        .as_ref()
+        .and_then(|table| explain::find_word(&query.text, table))
+        .unwrap_or(0);
+    Err(GoalError::definition(goal.format_error(query.file_offset(offset), violation.message))
+        .into())
 }
 
 /// Converts a column description. Declared types are available only for plain table columns.
-fn column(column: &sqlx::sqlite::SqliteColumn) -> Column {
+fn describe_column(column: &sqlx::sqlite::SqliteColumn) -> Column {
     let kind = match column.type_info().name() {
         "INTEGER" | "REAL" => ColumnType::Number,
         "TEXT" => ColumnType::Text,
@@ -146,20 +178,25 @@ fn column(column: &sqlx::sqlite::SqliteColumn) -> Column {
     Column { name: column.name().to_owned(), kind }
 }
 
+/// Runs the goal's query and sends its rows to `rows`. A `now` of `None` uses the database's clock.
 pub async fn evaluate(
     connector: &SqliteConnector,
     goal: &Goal,
-    now: Option<Millis>,
+    now: Option<Timestamp>,
     rows: RowSink,
 ) -> Result<EvaluationSummary, GoalError> {
     let mut session = Session::open(connector, goal.timeout).await?;
-    match stream(&mut session, goal, now, rows).await {
+    match stream_rows(&mut session, goal, now, rows).await {
         Ok(evaluated) => Ok(evaluated),
         Err(SessionError::Problem(problem)) => Err(problem),
-        Err(SessionError::Sql(error)) => Err(explain_error(&mut session, goal, &goal.query, error, goal.timeout).await),
+        Err(SessionError::Sql(error)) => {
+            Err(explain_error(&mut session, goal, &goal.query, error, goal.timeout).await)
+        }
     }
 }
 
+/// A failure inside a session: a finished goal error, or a SQL error that [`explain_error`] has yet
+/// to convert.
 enum SessionError {
     Problem(GoalError),
     Sql(sqlx::Error),
@@ -178,10 +215,10 @@ impl From<GoalError> for SessionError {
 }
 
 /// Runs in one read transaction, so that the population and the rows come from the same snapshot.
-async fn stream(
+async fn stream_rows(
     session: &mut Session,
     goal: &Goal,
-    now: Option<Millis>,
+    now: Option<Timestamp>,
     rows: RowSink,
 ) -> Result<EvaluationSummary, SessionError> {
     sqlx::query("/* goal.begin */ BEGIN").execute(&mut session.connection).await?;
@@ -189,42 +226,53 @@ async fn stream(
         Some(now) => now,
         None => session.now().await?,
     };
-    let population = population(session, goal, now).await?;
+    let population = query_population(session, goal, now).await?;
     check_sandbox(session, goal, &goal.query, &goal.query.text).await?;
     let arguments = arguments(&bindings(goal, &goal.query, now, Some(&dummy_subject(goal)))?)?;
-    let mut sending = RowBatcher::new(goal, rows);
+    let mut batcher = RowBatcher::new(goal, rows);
     let mut truncated = false;
     {
-        let query = sqlx::query_with(dynamic_sql(goal.query.text.clone()), arguments).persistent(false);
+        let query =
+            sqlx::query_with(dynamic_sql(goal.query.text.clone()), arguments).persistent(false);
         let mut stream = query.fetch(&mut session.connection);
         while let Some(row) = stream.try_next().await? {
-            if sending.is_full() {
+            if batcher.is_full() {
                 truncated = true;
                 break;
             }
-            sending.row(cells(&row)?).await?;
+            batcher.push_row(decode_row(&row)?).await?;
         }
     }
-    sending.flush().await?;
-    Ok(EvaluationSummary { now, rows: sending.rows, truncated, population })
+    batcher.flush().await?;
+    Ok(EvaluationSummary { now, rows: batcher.rows, truncated, population })
 }
 
-async fn population(session: &mut Session, goal: &Goal, now: Millis) -> Result<Option<i64>, SessionError> {
+async fn query_population(
+    session: &mut Session,
+    goal: &Goal,
+    now: Timestamp,
+) -> Result<Option<i64>, SessionError> {
     match &goal.population {
         None => Ok(None),
         Some(Population::Counter(name)) => {
-            let query =
-                sqlx::query_scalar("/* goal.population */ SELECT value FROM counters WHERE name = $1");
+            let query = sqlx::query_scalar(
+                "/* goal.population */ SELECT value FROM counters WHERE name = $1",
+            );
             Ok(query.bind(*name).fetch_optional(&mut session.connection).await?)
         }
         Some(Population::Query(query)) => {
             check_sandbox(session, goal, query, &query.text).await?;
             let arguments = arguments(&bindings(goal, query, now, Some(&dummy_subject(goal)))?)?;
-            let scalar = sqlx::query_scalar_with(dynamic_sql(query.text.clone()), arguments).persistent(false);
+            let scalar = sqlx::query_scalar_with(dynamic_sql(query.text.clone()), arguments)
+                .persistent(false);
             match scalar.fetch_optional(&mut session.connection).await {
                 Ok(number) => Ok(number.flatten()),
-                Err(sqlx::Error::ColumnDecode { .. }) => Err(invalid_population(goal, query).into()),
-                Err(error) => Err(explain_error(session, goal, query, error, goal.timeout).await.into()),
+                Err(sqlx::Error::ColumnDecode { .. }) => {
+                    Err(invalid_population_error(goal, query).into())
+                }
+                Err(error) => {
+                    Err(explain_error(session, goal, query, error, goal.timeout).await.into())
+                }
             }
         }
     }
@@ -235,8 +283,8 @@ pub async fn recheck(
     connector: &SqliteConnector,
     goal: &Goal,
     subjects: &[Subject],
-    now: Option<Millis>,
-    timeout: Millis,
+    now: Option<Timestamp>,
+    timeout: DurationMs,
 ) -> Result<Vec<bool>, GoalError> {
     let mut session = Session::open(connector, timeout).await?;
     let query = goal.recheck.as_ref().unwrap_or(&goal.query);
@@ -259,7 +307,9 @@ pub async fn recheck(
     match found {
         Ok(found) => Ok(found),
         Err(SessionError::Problem(problem)) => Err(problem),
-        Err(SessionError::Sql(error)) => Err(explain_error(&mut session, goal, query, error, timeout).await),
+        Err(SessionError::Sql(error)) => {
+            Err(explain_error(&mut session, goal, query, error, timeout).await)
+        }
     }
 }
 
@@ -277,16 +327,20 @@ fn arguments(values: &[ParamValue]) -> Result<SqliteArguments, sqlx::Error> {
     Ok(arguments)
 }
 
-fn cells(row: &SqliteRow) -> Result<Cells<'_>, sqlx::Error> {
+fn decode_row(row: &SqliteRow) -> Result<Cells<'_>, sqlx::Error> {
     row.columns()
         .iter()
         .enumerate()
-        .map(|(index, column)| Ok((column.name(), value(row, index, column)?)))
+        .map(|(index, column)| Ok((column.name(), decode_value(row, index, column)?)))
         .collect()
 }
 
 /// Converts a value by its dynamic type. 0 and 1 in a boolean column become booleans.
-fn value(row: &SqliteRow, index: usize, column: &sqlx::sqlite::SqliteColumn) -> Result<Json, sqlx::Error> {
+fn decode_value(
+    row: &SqliteRow,
+    index: usize,
+    column: &sqlx::sqlite::SqliteColumn,
+) -> Result<Json, sqlx::Error> {
     let raw = row.try_get_raw(index)?;
     if raw.is_null() {
         return Ok(Json::Null);
@@ -299,24 +353,27 @@ fn value(row: &SqliteRow, index: usize, column: &sqlx::sqlite::SqliteColumn) -> 
             number => Json::from(number),
         },
         "REAL" => Json::from(row.try_get_unchecked::<f64, _>(index)?),
-        "BLOB" => Json::String(hex(&row.try_get_unchecked::<Vec<u8>, _>(index)?)),
-        _ => Json::String(String::from_utf8_lossy(&row.try_get_unchecked::<Vec<u8>, _>(index)?).into_owned()),
+        "BLOB" => Json::String(format_hex(&row.try_get_unchecked::<Vec<u8>, _>(index)?)),
+        _ => Json::String(
+            String::from_utf8_lossy(&row.try_get_unchecked::<Vec<u8>, _>(index)?).into_owned(),
+        ),
     })
 }
 
 /// Formats bytes in PostgreSQL's hex format.
-fn hex(bytes: &[u8]) -> String {
+fn format_hex(bytes: &[u8]) -> String {
     let digits = bytes.iter().take(1_000).flat_map(|byte| [byte >> 4, byte & 15]);
     let digits = digits.filter_map(|digit| char::from_digit(digit.into(), 16));
     std::iter::once('\\').chain(std::iter::once('x')).chain(digits).collect()
 }
 
+/// Classifies a failure as a timeout, an unavailable database or an error in the goal file.
 async fn explain_error(
     session: &mut Session,
     goal: &Goal,
     query: &GoalQuery,
     error: sqlx::Error,
-    timeout: Millis,
+    timeout: DurationMs,
 ) -> GoalError {
     let Some(database) = error.as_database_error() else {
         return GoalError::unavailable(format!("{}: {error}", goal.path.display()));
@@ -326,49 +383,45 @@ async fn explain_error(
     if number == SQLITE_INTERRUPT {
         return GoalError::timeout(goal, timeout);
     }
-    let code = sqlstate::of_sqlite(&message, number).to_owned();
+    let code = sqlstate::from_sqlite(&message).map(str::to_owned);
     if !DEFINITION_ERROR_CODES.contains(&number) {
+        let code = code.unwrap_or_else(|| format!("SQLite error {number}"));
         return GoalError::unavailable(format!("{}: {message} ({code})", goal.path.display()));
     }
-    let offset = syntax_error(session, query, &message).await;
-    let names = if explain::is_about_a_name(&message) { names(session).await } else { Names::default() };
-    let engine_error = Said { engine: SqlEngine::Sqlite, message, code, offset, hint: None };
-    explain::problem(goal, query, &engine_error, &names)
+    let offset = locate_syntax_error(session, query, &message).await;
+    let known =
+        if explain::is_unknown_name(&message) { known_columns(session).await } else { Vec::new() };
+    explain::goal_error(goal, query, &EngineError { message, code, offset, hint: None }, &known)
 }
 
 /// Locates a syntax error. SQLite only reports `near "x"`, which may occur many times. Its parser
 /// stops at the first bad word, so the shortest prefix that gives the same error identifies the
 /// position.
-async fn syntax_error(session: &mut Session, query: &GoalQuery, message: &str) -> Option<usize> {
+async fn locate_syntax_error(
+    session: &mut Session,
+    query: &GoalQuery,
+    message: &str,
+) -> Option<usize> {
     if message == "incomplete input" {
         return Some(query.file_offset(query.text.len()));
     }
     let word = message.strip_prefix("near \"")?.strip_suffix("\": syntax error")?;
-    for at in words_at(&query.text, word).take(MAX_OCCURRENCES) {
+    for at in explain::word_offsets(&query.text, word).into_iter().take(MAX_OCCURRENCES) {
         let until = query.text.get(..at + word.len())?.to_owned();
         let prepared = (&mut session.connection).prepare(dynamic_sql(until)).await;
-        if prepared
-            .is_err_and(|error| error.as_database_error().is_some_and(|error| error.message() == message))
-        {
+        if prepared.is_err_and(|error| {
+            error.as_database_error().is_some_and(|error| error.message() == message)
+        }) {
             return Some(query.file_offset(at));
         }
     }
     None
 }
 
-/// Fetches names for suggestions. Uses `table_xinfo`, because `table_info` omits generated columns.
-async fn names(session: &mut Session) -> Names {
+/// Fetches column names for suggestions. Uses `table_xinfo`, because `table_info` omits generated
+/// columns.
+async fn known_columns(session: &mut Session) -> Vec<KnownColumn> {
     let text = "/* goal.known */ SELECT lower(t.name), lower(c.name) FROM sqlite_schema t, pragma_table_xinfo(t.name) c
                  WHERE t.type IN ('table', 'view') AND c.hidden <> 1 ORDER BY t.name, c.cid LIMIT 5000";
-    let columns: Vec<Known> =
-        sqlx::query_as(text).fetch_all(&mut session.connection).await.unwrap_or_default();
-    let text = "/* goal.functions */ SELECT DISTINCT name FROM pragma_function_list ORDER BY name";
-    let functions: Vec<String> =
-        sqlx::query_scalar(text).fetch_all(&mut session.connection).await.unwrap_or_default();
-    let functions = functions.into_iter().filter(|name| is_allowed(name)).collect();
-    Names { columns, functions }
-}
-
-fn is_allowed(function: &str) -> bool {
-    functions::deny_reason(function).is_none() && !functions::is_engine_internal(function)
+    sqlx::query_as(text).fetch_all(&mut session.connection).await.unwrap_or_default()
 }

@@ -37,7 +37,8 @@ fn ignores_parameters_in_strings_comments_and_casts() {
     assert_eq!(parse_on(SqlEngine::Postgres, text).unwrap().text, text);
     // SQLite would treat an unknown double-quoted name as a string.
     assert_eq!(parse_on(SqlEngine::Sqlite, text).unwrap().text, text.replace('"', "`"));
-    let text = "SELECT $$:now$$, $a$ $$ :age $a$, E'\\':now', x::text, /* /* :now */ :age */ 1 FROM t";
+    let text =
+        "SELECT $$:now$$, $a$ $$ :age $a$, E'\\':now', x::text, /* /* :now */ :age */ 1 FROM t";
     assert_eq!(parse_on(SqlEngine::Postgres, text).unwrap().text, text);
     let text = "SELECT [:now], `:age` FROM t";
     assert_eq!(parse_on(SqlEngine::Sqlite, text).unwrap().text, text);
@@ -58,7 +59,10 @@ fn positions_map_back_to_file() {
 #[test]
 fn unknown_parameter_reports_position() {
     let message = rejection("SELECT key\n FROM t WHERE a < :agee");
-    assert!(message.starts_with("2:19: unknown parameter :agee (42P02); did you mean :age?"), "{message}");
+    assert!(
+        message.starts_with("2:19: unknown parameter :agee (42P02); did you mean :age?"),
+        "{message}"
+    );
 }
 
 #[test]
@@ -111,7 +115,9 @@ fn errors_have_sqlstate_and_hint() {
         ("SELECT :agee", "42P02"),
     ] {
         let message = rejection(sql);
-        let (_, hint) = message.split_once(&format!(" ({code}); ")).unwrap_or_else(|| panic!("{sql}: {message}"));
+        let (_, hint) = message
+            .split_once(&format!(" ({code}); "))
+            .unwrap_or_else(|| panic!("{sql}: {message}"));
         assert!(!hint.is_empty(), "{sql}: {message}");
     }
 }
@@ -121,7 +127,8 @@ fn accepts_read_only_statements() {
     for sql in [
         "SELECT 1;  -- the end",
         "WITH RECURSIVE a(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM a) SELECT n FROM a",
-        "with a as (select 1 as \"insert\"), b AS (SELECT replace(x, 'a', 'b') FROM a) select * from b",
+        "with a as (select 1 as \"insert\"), b AS (SELECT replace(x, 'a', 'b') \
+         FROM a) select * from b",
         "SELECT substring(name FROM 1 FOR 3) FROM t",
         "SELECT 'today is fine' AS a, 'today' FROM t",
         "SELECT date(x), strftime('%s', y) FROM t",
@@ -178,7 +185,9 @@ fn engine_differences_cannot_hide_statements() {
 
 #[test]
 fn unterminated_token_reports_its_start() {
-    for (sql, at) in [("SELECT 'a", "1:8"), ("SELECT \"a", "1:8"), ("SELECT 1 /* x", "1:10"), ("", "1:1")] {
+    for (sql, at) in
+        [("SELECT 'a", "1:8"), ("SELECT \"a", "1:8"), ("SELECT 1 /* x", "1:10"), ("", "1:1")]
+    {
         assert!(rejection(sql).starts_with(at), "{sql}");
     }
     assert_eq!(parse_on(SqlEngine::Postgres, "SELECT $a$ $b$").unwrap_err().offset, 7);
@@ -217,7 +226,10 @@ proptest! {
 #[test]
 fn stray_semicolon_suggests_removal() {
     let message = rejection("SELECT id FROM racks;\n WHERE id > 3;");
-    assert!(message.starts_with("2:2: the semicolon before WHERE ends the query (42601); remove it"), "{message}");
+    assert!(
+        message.starts_with("2:2: the semicolon before WHERE ends the query (42601); remove it"),
+        "{message}"
+    );
     assert!(rejection("SELECT 1; SELECT 2").contains("a second statement begins here"));
 }
 
@@ -234,7 +246,11 @@ fn non_select_reports_first_word_and_hint() {
         ),
         ("PRAGMA x", "PRAGMA", "(42601); write a SELECT that returns the violations"),
         ("Racks that differ", "Racks", "(42601); if this is a comment, begin the line with `--`"),
-        ("Racks that don't\nSELECT 1", "Racks", "(42601); if this is a comment, begin the line with `--`"),
+        (
+            "Racks that don't\nSELECT 1",
+            "Racks",
+            "(42601); if this is a comment, begin the line with `--`",
+        ),
     ] {
         let begins = format!("but it begins with \"{word}\" {hint}");
         assert!(message(text).ends_with(&begins), "{}", message(text));

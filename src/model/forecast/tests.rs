@@ -3,8 +3,8 @@
 use super::*;
 use crate::rng::Rng;
 
-const MINUTE: Millis = 60_000;
-const PERIOD: Millis = 2 * MINUTE;
+const MINUTE: DurationMs = 60_000;
+const PERIOD: DurationMs = 2 * MINUTE;
 
 /// Parameters of a simulated backlog.
 #[derive(Debug, Clone, Copy)]
@@ -13,7 +13,7 @@ struct Scenario {
     /// Concurrent attempts.
     concurrency: usize,
     /// Mean attempt duration. Each attempt takes 0.1 to 1.9 times as long.
-    mean_duration: Millis,
+    mean_duration: DurationMs,
     /// Maximum arrivals per period.
     added: i64,
     /// One in this many attempts fails and is retried.
@@ -23,8 +23,10 @@ struct Scenario {
 /// Simulates a backlog until it is empty, sampling every two minutes.
 fn simulate(scenario: Scenario, seed: u64) -> Vec<BacklogSample> {
     let rng = Rng::new(seed);
-    let attempt = |from: Millis| from + scenario.mean_duration / 10 + rng.up_to(scenario.mean_duration * 9 / 5);
-    let mut slots: Vec<Millis> = (0..scenario.concurrency).map(|_| attempt(0)).collect();
+    let attempt = |from: Timestamp| {
+        from + scenario.mean_duration / 10 + rng.up_to(scenario.mean_duration * 9 / 5)
+    };
+    let mut slots: Vec<Timestamp> = (0..scenario.concurrency).map(|_| attempt(0)).collect();
     let (mut remaining, mut at) = (scenario.open, 0);
     let mut samples = vec![BacklogSample { at, left: remaining, completed: 0, added: remaining }];
     while remaining > 0 {
@@ -56,15 +58,21 @@ fn measure_accuracy(scenario: Scenario) -> (usize, usize, Vec<i64>) {
             let now = observed.last().unwrap().at + MINUTE;
             let ahead = end - now;
             let Some(estimate) = forecast(observed, now, PERIOD) else {
-                assert!(observed.iter().all(|sample| sample.completed == 0), "no forecast despite progress: {observed:?}");
+                assert!(
+                    observed.iter().all(|sample| sample.completed == 0),
+                    "no forecast despite progress: {observed:?}"
+                );
                 continue;
             };
             assert!(
-                estimate.earliest <= estimate.likely && estimate.most.is_none_or(|most| estimate.likely <= most),
+                estimate.earliest <= estimate.likely
+                    && estimate.latest.is_none_or(|latest| estimate.likely <= latest),
                 "{estimate:?}"
             );
             total += 1;
-            within += usize::from(estimate.earliest <= ahead && estimate.most.is_none_or(|most| ahead <= most));
+            within += usize::from(
+                estimate.earliest <= ahead && estimate.latest.is_none_or(|latest| ahead <= latest),
+            );
             errors.push((estimate.likely - ahead).abs() * 100 / ahead.max(PERIOD));
         }
     }
@@ -74,45 +82,81 @@ fn measure_accuracy(scenario: Scenario) -> (usize, usize, Vec<i64>) {
 
 #[test]
 fn forecasts_match_simulation() {
-    let baseline = Scenario { open: 4_000, concurrency: 32, mean_duration: 30_000, added: 0, fail_one_in: 20 };
+    let baseline =
+        Scenario { open: 4_000, concurrency: 32, mean_duration: 30_000, added: 0, fail_one_in: 20 };
     for scenario in [
         baseline,
         Scenario { open: 300, concurrency: 4, mean_duration: 60_000, ..baseline },
         Scenario { added: 40, ..baseline },
-        Scenario { open: 20_000, concurrency: 200, mean_duration: 90_000, fail_one_in: 3, ..baseline },
+        Scenario {
+            open: 20_000,
+            concurrency: 200,
+            mean_duration: 90_000,
+            fail_one_in: 3,
+            ..baseline
+        },
         Scenario { open: 60, concurrency: 2, mean_duration: 5 * MINUTE, ..baseline },
     ] {
         let (total, within, errors) = measure_accuracy(scenario);
-        assert!(within * 100 >= total * 90, "{within} of {total} ended within the forecast interval: {scenario:?}");
-        assert!(errors[errors.len() / 2] <= 20, "median error is {} %: {scenario:?}", errors[errors.len() / 2]);
+        assert!(
+            within * 100 >= total * 90,
+            "{within} of {total} ended within the forecast interval: {scenario:?}"
+        );
+        assert!(
+            errors[errors.len() / 2] <= 20,
+            "median error is {} %: {scenario:?}",
+            errors[errors.len() / 2]
+        );
     }
 }
 
 #[test]
 fn interval_narrows_with_more_samples() {
-    let samples = simulate(Scenario { open: 9_000, concurrency: 32, mean_duration: 30_000, added: 0, fail_one_in: 50 }, 1);
+    let samples = simulate(
+        Scenario { open: 9_000, concurrency: 32, mean_duration: 30_000, added: 0, fail_one_in: 50 },
+        1,
+    );
     let width = |observed: usize| {
         let estimate = forecast(&samples[..observed], samples[observed - 1].at, PERIOD).unwrap();
-        (estimate.most.unwrap() - estimate.earliest) * 100 / estimate.likely
+        (estimate.latest.unwrap() - estimate.earliest) * 100 / estimate.likely
     };
     assert!(width(2) > 2 * width(20), "{} %, {} %", width(2), width(20));
 }
 
 #[test]
 fn no_forecast_without_net_progress() {
-    let sample = |minute: Millis, remaining, completed, added| BacklogSample { at: minute * MINUTE, left: remaining, completed, added };
+    let sample = |minute: Timestamp, remaining, completed, added| BacklogSample {
+        at: minute * MINUTE,
+        left: remaining,
+        completed,
+        added,
+    };
     assert_eq!(forecast(&[], 0, PERIOD), None);
     assert_eq!(forecast(&[sample(0, 9, 0, 9)], MINUTE, PERIOD), None, "single sample");
     assert_eq!(forecast(&[sample(0, 9, 0, 9), sample(2, 9, 0, 0)], 0, PERIOD), None, "no progress");
-    assert_eq!(forecast(&[sample(0, 9, 0, 9), sample(2, 0, 9, 0)], 0, PERIOD), None, "empty backlog");
+    assert_eq!(
+        forecast(&[sample(0, 9, 0, 9), sample(2, 0, 9, 0)], 0, PERIOD),
+        None,
+        "empty backlog"
+    );
     let even = [sample(0, 9, 0, 9), sample(2, 9, 3, 3), sample(4, 9, 3, 3)];
     assert_eq!(forecast(&even, 0, PERIOD), None, "arrivals equal completions");
 }
 
 #[test]
 fn burst_does_not_change_rate() {
-    let sample = |minute: Millis, remaining, completed, added| BacklogSample { at: minute * MINUTE, left: remaining, completed, added };
-    let samples = [sample(0, 100, 0, 100), sample(2, 80, 20, 0), sample(4, 1_060, 20, 1_000), sample(6, 1_040, 20, 0)];
+    let sample = |minute: Timestamp, remaining, completed, added| BacklogSample {
+        at: minute * MINUTE,
+        left: remaining,
+        completed,
+        added,
+    };
+    let samples = [
+        sample(0, 100, 0, 100),
+        sample(2, 80, 20, 0),
+        sample(4, 1_060, 20, 1_000),
+        sample(6, 1_040, 20, 0),
+    ];
     let estimate = forecast(&samples, 6 * MINUTE, PERIOD).unwrap();
     assert!((100..=110).contains(&(estimate.likely / MINUTE)), "{estimate:?}");
     assert_eq!(estimate.per_hour, 600);

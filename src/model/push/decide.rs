@@ -1,8 +1,18 @@
-//! Accepts or rejects each command of a push by comparing its old value with the refs at one
+//! The two decisions of a push: which commands to accept, and whether the votes commit them.
+//! [`decide`] accepts or rejects each command by comparing its old value with the refs at one
 //! version. The decision is made once for all replicas.
 //!
 //! Results match git's `receive-pack` on a bare repository, as do the messages where git has one.
 //! As in git, a client's command for a symbolic ref applies to its target.
+//!
+//! [`tally`] counts a vote only if the replica had the authoritative checksum and will have the
+//! expected new one.
+//!
+//! Two replicas restored from a snapshot therefore cannot outvote a healthy one. Their `before`
+//! checksum differs, and they are immediately marked out of sync.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
 use super::super::checksum::RefTarget;
 use super::super::fleet::ObjectFormat;
@@ -10,8 +20,10 @@ use super::super::refname;
 use super::super::wire::push::{RefCommand, RefName};
 use super::listing::{RefListing, is_object_id};
 use super::{HEAD, has_path_conflict};
-use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
+use crate::checksum::Checksum;
+use crate::fleet::quorum;
+use crate::id::FileserverId;
+use crate::wire::push::Vote;
 
 /// Maximum length of one path component: the file name limit minus `.lock`.
 const MAX_COMPONENT_LEN: usize = 250;
@@ -108,7 +120,8 @@ pub struct PushDecisions {
 /// Validates every command against the current refs.
 #[must_use]
 pub fn decide(commands: &[RefCommand], current: &RefListing, rules: CommandRules) -> PushDecisions {
-    let mut checked: Vec<CheckedCommand> = commands.iter().map(|command| check_command(command, current, rules)).collect();
+    let mut checked: Vec<CheckedCommand> =
+        commands.iter().map(|command| check_command(command, current, rules)).collect();
     check_aliases(commands, &mut checked);
     check_duplicates(&mut checked);
     check_conflicts(&mut checked, current, rules.atomic);
@@ -122,9 +135,14 @@ pub fn decide(commands: &[RefCommand], current: &RefListing, rules: CommandRules
             entry.rejected.get_or_insert(RejectReason::Atomic);
         }
     }
-    let decisions = checked.iter().map(|entry| entry.rejected.map_or(CommandDecision::Accept, CommandDecision::Reject));
+    let decisions = checked
+        .iter()
+        .map(|entry| entry.rejected.map_or(CommandDecision::Accept, CommandDecision::Reject));
     let decisions = decisions.collect();
-    let updates = checked.into_iter().filter(|entry| entry.rejected.is_none() && !entry.is_noop).map(|entry| entry.effect);
+    let updates = checked
+        .into_iter()
+        .filter(|entry| entry.rejected.is_none() && !entry.is_noop)
+        .map(|entry| entry.effect);
     PushDecisions { decisions, commands: updates.collect() }
 }
 
@@ -141,17 +159,25 @@ struct CheckedCommand {
     rejected: Option<RejectReason>,
 }
 
-fn check_command(command: &RefCommand, current: &RefListing, rules: CommandRules) -> CheckedCommand {
-    let validity = check_name(command, rules).and_then(|()| check_value(command, rules));
+/// Validates one command on its own, without regard to the other commands of the push.
+fn check_command(
+    command: &RefCommand,
+    current: &RefListing,
+    rules: CommandRules,
+) -> CheckedCommand {
+    let validity = check_name(command, rules).and_then(|()| check_new_value(command, rules));
     let target = match &validity {
-        Ok(()) if !rules.by_server => current.resolve(&command.name).ok_or(RejectReason::BrokenSymbolic),
+        Ok(()) if !rules.by_server => {
+            current.resolve(&command.name).ok_or(RejectReason::BrokenSymbolic)
+        }
         _ => Ok(command.name.clone()),
     };
     let rejected = validity.err().or(target.as_ref().err().copied());
     let name = target.unwrap_or_else(|_| command.name.clone());
     let value = current.get(&name).cloned();
-    let rejected =
-        rejected.or_else(|| check_current(command, &name, current)).or_else(|| check_old(command, value.as_ref()));
+    let rejected = rejected
+        .or_else(|| check_current_branch_deletion(command, &name, current))
+        .or_else(|| check_old_value(command, value.as_ref()));
     CheckedCommand {
         via_symref: name != command.name,
         is_noop: value == command.new,
@@ -170,13 +196,15 @@ fn check_name(command: &RefCommand, rules: CommandRules) -> Result<(), RejectRea
     // them, so that a populated repository gets `refs/stash` just as an imported one does.
     let rest = name.strip_prefix(b"refs/").unwrap_or_default();
     let depth_allowed = rest.contains(&b'/') || command.new.is_none() || rules.by_server;
-    if name.len() > MAX_REF_NAME_LEN || name.split(|byte| *byte == b'/').any(|component| component.len() > MAX_COMPONENT_LEN) {
+    if name.len() > MAX_REF_NAME_LEN
+        || name.split(|byte| *byte == b'/').any(|component| component.len() > MAX_COMPONENT_LEN)
+    {
         return Err(RejectReason::TooLong);
     }
     if depth_allowed && refname::is_valid_ref(name) { Ok(()) } else { Err(RejectReason::FunnyName) }
 }
 
-fn check_value(command: &RefCommand, rules: CommandRules) -> Result<(), RejectReason> {
+fn check_new_value(command: &RefCommand, rules: CommandRules) -> Result<(), RejectReason> {
     let is_valid = match &command.new {
         None => true,
         Some(RefTarget::Object(oid)) => is_object_id(oid, rules.format),
@@ -185,12 +213,19 @@ fn check_value(command: &RefCommand, rules: CommandRules) -> Result<(), RejectRe
     if is_valid { Ok(()) } else { Err(RejectReason::BadValue) }
 }
 
-fn check_current(command: &RefCommand, name: &RefName, current: &RefListing) -> Option<RejectReason> {
+/// Rejects the deletion of the branch that `HEAD` points at.
+fn check_current_branch_deletion(
+    command: &RefCommand,
+    name: &RefName,
+    current: &RefListing,
+) -> Option<RejectReason> {
     let is_current = matches!(&current.head, RefTarget::Symbolic(to) if to.as_bytes() == name.0);
-    (command.new.is_none() && command.old.is_some() && is_current).then_some(RejectReason::CurrentBranch)
+    (command.new.is_none() && command.old.is_some() && is_current)
+        .then_some(RejectReason::CurrentBranch)
 }
 
-fn check_old(command: &RefCommand, value: Option<&RefTarget>) -> Option<RejectReason> {
+/// Compares the command's old value with `value`, the ref's current value.
+fn check_old_value(command: &RefCommand, value: Option<&RefTarget>) -> Option<RejectReason> {
     match (&command.old, value) {
         (None, None) => None,
         (None, Some(_)) if command.new.is_some() => Some(RejectReason::AlreadyExists),
@@ -210,7 +245,8 @@ fn check_aliases(commands: &[RefCommand], checked: &mut [CheckedCommand]) {
             continue;
         }
         let Some(&other) = by_name.get(&checked[index].effect.name) else { continue };
-        if commands[other].old == commands[index].old && commands[other].new == commands[index].new {
+        if commands[other].old == commands[index].old && commands[other].new == commands[index].new
+        {
             checked[index].alias_of = Some(other);
             checked[index].is_noop = true;
         } else {
@@ -223,7 +259,9 @@ fn check_aliases(commands: &[RefCommand], checked: &mut [CheckedCommand]) {
 /// Of several commands for one ref, accepts only the first valid one.
 fn check_duplicates(checked: &mut [CheckedCommand]) {
     let mut seen = BTreeSet::new();
-    for entry in checked.iter_mut().filter(|entry| entry.rejected.is_none() && entry.alias_of.is_none()) {
+    for entry in
+        checked.iter_mut().filter(|entry| entry.rejected.is_none() && entry.alias_of.is_none())
+    {
         if !seen.insert(entry.effect.name.clone()) {
             entry.rejected = Some(RejectReason::Duplicate);
         }
@@ -236,7 +274,9 @@ fn check_conflicts(checked: &mut [CheckedCommand], current: &RefListing, atomic:
     let mut names: BTreeSet<&[u8]> = current.refs.keys().map(|name| &name.0[..]).collect();
     let (deleted, created): (Vec<usize>, Vec<usize>) = (0..checked.len())
         .filter(|index| checked[*index].rejected.is_none() && !checked[*index].is_noop)
-        .filter(|index| checked[*index].effect.old.is_none() != checked[*index].effect.new.is_none())
+        .filter(|index| {
+            checked[*index].effect.old.is_none() != checked[*index].effect.new.is_none()
+        })
         .partition(|index| checked[*index].effect.new.is_none());
     let mut rejected = Vec::new();
     if !atomic {
@@ -255,4 +295,73 @@ fn check_conflicts(checked: &mut [CheckedCommand], current: &RefListing, atomic:
     for index in rejected {
         checked[index].rejected = Some(RejectReason::Conflict);
     }
+}
+
+/// The status of one voter's vote.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Ballot {
+    /// The vote may still arrive.
+    Pending,
+    /// The vote arrived.
+    Cast(Vote),
+    /// The voter rejected the request, was unreachable or timed out.
+    Failed,
+}
+
+/// The next action for a push, given the votes so far.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum VoteOutcome {
+    /// A quorum agrees: these voters commit and all others abort. The caller may wait briefly for
+    /// pending votes, because a voter that does not commit goes out of sync.
+    Commit {
+        /// The voters whose votes are valid.
+        voters: Vec<FileserverId>,
+    },
+    /// A quorum is no longer possible. All voters abort.
+    Abort,
+    /// More votes are needed.
+    Wait,
+}
+
+/// The result of counting votes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Tally {
+    /// The next action.
+    pub outcome: VoteOutcome,
+    /// Voters whose checksums differ from the database. They are now out of sync.
+    pub diverged: Vec<FileserverId>,
+    /// Number of pending votes.
+    pub pending: u32,
+}
+
+/// Counts the votes of a push. The quorum derives from the repository's voter count, even if fewer
+/// replicas took part.
+#[must_use]
+pub fn tally(
+    ballots: &[(FileserverId, Ballot)],
+    voter_count: u32,
+    authoritative: &Checksum,
+    new: &Checksum,
+) -> Tally {
+    let (mut voters, mut diverged, mut pending) = (Vec::new(), Vec::new(), 0_u32);
+    for (voter, ballot) in ballots {
+        match ballot {
+            Ballot::Pending => pending += 1,
+            Ballot::Failed => {}
+            Ballot::Cast(vote) if vote.before == *authoritative && vote.after == *new => {
+                voters.push(*voter);
+            }
+            Ballot::Cast(_) => diverged.push(*voter),
+        }
+    }
+    let valid_votes = u32::try_from(voters.len()).unwrap_or(u32::MAX);
+    let needed = quorum(voter_count);
+    let outcome = if valid_votes >= needed {
+        VoteOutcome::Commit { voters }
+    } else if valid_votes.saturating_add(pending) < needed {
+        VoteOutcome::Abort
+    } else {
+        VoteOutcome::Wait
+    };
+    Tally { outcome, diverged, pending }
 }

@@ -9,7 +9,8 @@ pub const INITIAL_HEAD: &str = "refs/heads/main";
 
 /// Order of preference when a push creates several branches. The protocol does not transmit the
 /// client's HEAD.
-const PREFERRED: [&str; 4] = [INITIAL_HEAD, "refs/heads/master", "refs/heads/trunk", "refs/heads/develop"];
+const PREFERRED: [&str; 4] =
+    [INITIAL_HEAD, "refs/heads/master", "refs/heads/trunk", "refs/heads/develop"];
 
 /// Returns the command that points HEAD at a branch created by the `accepted` commands.
 ///
@@ -26,7 +27,9 @@ pub fn first_branch_head(current: &RefListing, accepted: &[RefCommand]) -> Optio
         .iter()
         .filter(|command| command.new.is_some() && is_branch(&command.name))
         .filter_map(|command| std::str::from_utf8(&command.name.0).ok())
-        .min_by_key(|name| PREFERRED.iter().position(|preferred| preferred == name).unwrap_or(usize::MAX))?;
+        .min_by_key(|name| {
+            PREFERRED.iter().position(|preferred| preferred == name).unwrap_or(usize::MAX)
+        })?;
     (branch != INITIAL_HEAD).then(|| RefCommand {
         name: RefName(HEAD.to_vec()),
         old: Some(current.head.clone()),
@@ -41,7 +44,9 @@ mod tests {
     #[test]
     fn head_moves_only_for_the_first_branch() {
         let branch = |name: &str| RefTarget::Symbolic(format!("refs/heads/{name}"));
-        let entry = |name: &str| (RefName(format!("refs/{name}").into()), RefTarget::Object("1".repeat(40)));
+        let entry = |name: &str| {
+            (RefName(format!("refs/{name}").into()), RefTarget::Object("1".repeat(40)))
+        };
         for (head, existing, created, expected) in [
             ("main", "", "heads/z heads/a", Some("z")),
             ("main", "", "heads/a heads/develop heads/master", Some("master")),
@@ -51,8 +56,10 @@ mod tests {
             ("main", "heads/a", "heads/master", None),
             ("chosen", "", "heads/master", None),
         ] {
-            let current =
-                RefListing { head: branch(head), refs: existing.split_whitespace().map(entry).collect() };
+            let current = RefListing {
+                head: branch(head),
+                refs: existing.split_whitespace().map(entry).collect(),
+            };
             let create = |(name, new)| RefCommand { name, old: None, new: Some(new) };
             let commands: Vec<_> = created.split(' ').map(entry).map(create).collect();
             let moved = first_branch_head(&current, &commands).and_then(|command| command.new);

@@ -1,6 +1,6 @@
 //! A snapshot of a replica's refs, as listed by its agent.
 
-use super::super::checksum::{Checksum, ChecksumKey, ChecksumBuilder, RefTarget};
+use super::super::checksum::{Checksum, ChecksumBuilder, ChecksumKey, RefTarget};
 use super::super::fleet::ObjectFormat;
 use super::super::refname;
 use super::super::wire::push::{RefCommand, RefName};
@@ -30,11 +30,12 @@ impl RefListing {
     /// # Errors
     /// Fails if a line is malformed or the text is truncated.
     pub fn parse(text: &[u8], format: ObjectFormat) -> Result<Self, ParseListingError> {
-        let body = text.strip_suffix(b"\n").ok_or_else(|| ParseListingError("the last line is truncated".to_owned()))?;
+        let body = text
+            .strip_suffix(b"\n")
+            .ok_or_else(|| ParseListingError("the last line is truncated".to_owned()))?;
         let mut lines = body.split(|byte| *byte == b'\n');
         let first = lines.next().unwrap_or_default();
         let (head, name) = parse_line(first, format).ok_or_else(|| invalid_line(first))?;
-        // In `HEAD <target>` the name comes first, unlike in other lines.
         if name.0 != HEAD {
             return Err(ParseListingError("the first line is not HEAD".to_owned()));
         }
@@ -99,6 +100,7 @@ fn invalid_line(line: &[u8]) -> ParseListingError {
 fn parse_line(text: &[u8], format: ObjectFormat) -> Option<(RefTarget, RefName)> {
     let space = text.iter().position(|byte| *byte == b' ')?;
     let (first, rest) = (&text[..space], &text[space + 1..]);
+    // In `HEAD <target>` the name comes first, unlike in other lines.
     if first == HEAD {
         return Some((parse_target(rest, format)?, RefName(HEAD.to_vec())));
     }
@@ -109,7 +111,8 @@ fn parse_line(text: &[u8], format: ObjectFormat) -> Option<(RefTarget, RefName)>
 fn parse_target(text: &[u8], format: ObjectFormat) -> Option<RefTarget> {
     let text = std::str::from_utf8(text).ok()?;
     match text.strip_prefix("ref:") {
-        Some(to) => refname::is_valid_symref_target(to.as_bytes()).then(|| RefTarget::Symbolic(to.to_owned())),
+        Some(to) => refname::is_valid_symref_target(to.as_bytes())
+            .then(|| RefTarget::Symbolic(to.to_owned())),
         None => is_object_id(text, format).then(|| RefTarget::Object(text.to_owned())),
     }
 }

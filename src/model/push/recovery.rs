@@ -2,8 +2,8 @@
 //!
 //! A fenced voter cannot apply the push any more, so its response is final. If any voter has the
 //! new refs, the client may have received `ok`, so the push is committed on the others. If no voter
-//! in a quorum has them, the client cannot have. A voter that matches neither state needs a resync.
-//! If too few match, an operator must decide.
+//! in a quorum has them, the client cannot have received `ok`, so the push is aborted. A voter that
+//! matches neither state needs a resync. If too few match, an operator must decide.
 
 use super::super::checksum::Checksum;
 use super::super::fleet::quorum;
@@ -75,8 +75,13 @@ pub enum UnrecoverableReason {
 /// Decides the outcome of an open push from its voters' fence responses. If catching up a voter
 /// then fails, fence again and repeat.
 #[must_use]
-pub fn decide_recovery(voters: &[FileserverId], responses: &[FencedVoter], push: &InDoubtPush) -> RecoveryDecision {
-    let reached: Vec<&FencedVoter> = responses.iter().filter(|response| voters.contains(&response.voter)).collect();
+pub fn decide_recovery(
+    voters: &[FileserverId],
+    responses: &[FencedVoter],
+    push: &InDoubtPush,
+) -> RecoveryDecision {
+    let reached: Vec<&FencedVoter> =
+        responses.iter().filter(|response| voters.contains(&response.voter)).collect();
     let needed = quorum(push.voter_count);
     if count(&reached) < needed {
         return RecoveryDecision::Wait;
@@ -87,12 +92,17 @@ pub fn decide_recovery(voters: &[FileserverId], responses: &[FencedVoter], push:
         return RecoveryDecision::NeedsOperator(UnrecoverableReason::DatabaseBehind(ahead));
     }
     let voters_with = |checksum: &Checksum| -> Vec<FileserverId> {
-        let matches = reached.iter().filter(|response| response.checksum.as_ref() == Some(checksum));
+        let matches =
+            reached.iter().filter(|response| response.checksum.as_ref() == Some(checksum));
         matches.map(|response| response.voter).collect()
     };
     let (new, base) = (voters_with(&push.new), voters_with(&push.base));
     let matching = if new.is_empty() { count(&base) } else { count(&new) + count(&base) };
-    let out_of_sync = voters.iter().copied().filter(|voter| !new.contains(voter) && !base.contains(voter)).collect();
+    let out_of_sync = voters
+        .iter()
+        .copied()
+        .filter(|voter| !new.contains(voter) && !base.contains(voter))
+        .collect();
     if matching < needed {
         RecoveryDecision::NeedsOperator(UnrecoverableReason::TooFewMatching { matching, needed })
     } else if new.is_empty() {

@@ -56,8 +56,12 @@ pub(super) fn listing(lines: &[&str]) -> RefListing {
 fn deletions_precede_conflicting_creations() {
     let commands = ["a 1 -", "a/b - 2", "c/d 1 -", "c - 3", "e - 1", "a-b - 4"].map(command);
     let order = split_transactions(&commands);
-    let names = |list: &[RefCommand]| list.iter().map(|entry| entry.name.to_string()).collect::<Vec<_>>();
-    assert_eq!(names(&order.first), ["refs/heads/a", "refs/heads/c/d", "refs/heads/e", "refs/heads/a-b"]);
+    let names =
+        |list: &[RefCommand]| list.iter().map(|entry| entry.name.to_string()).collect::<Vec<_>>();
+    assert_eq!(
+        names(&order.first),
+        ["refs/heads/a", "refs/heads/c/d", "refs/heads/e", "refs/heads/a-b"]
+    );
     assert_eq!(names(&order.second), ["refs/heads/a/b", "refs/heads/c"]);
     assert!(split_transactions(&commands[1..2]).second.is_empty());
 }
@@ -75,7 +79,10 @@ fn incremental_head_update_matches_full_checksum() {
     let commands = [command("HEAD ref:main ref:other")];
     refs.apply(&commands);
     assert_eq!(refs.head, RefTarget::Symbolic("refs/heads/other".into()));
-    assert_eq!(checksum_after(&key(), &before, &commands), Some(refs.checksum(&key(), ObjectFormat::Sha1)));
+    assert_eq!(
+        checksum_after(&key(), &before, &commands),
+        Some(refs.checksum(&key(), ObjectFormat::Sha1))
+    );
 }
 
 #[test]

@@ -32,7 +32,9 @@ impl Serialize for RefName {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match std::str::from_utf8(&self.0) {
             Ok(text) => serializer.serialize_str(text),
-            Err(_) => serializer.serialize_str(&format!("{BASE64_PREFIX}{}", STANDARD.encode(&self.0))),
+            Err(_) => {
+                serializer.serialize_str(&format!("{BASE64_PREFIX}{}", STANDARD.encode(&self.0)))
+            }
         }
     }
 }
@@ -169,7 +171,8 @@ mod tests {
 
     #[test]
     fn ref_names_round_trip_through_json() {
-        for name in [&b"refs/heads/main"[..], b"refs/heads/\xff\xfe", "refs/heads/größe".as_bytes()] {
+        for name in [&b"refs/heads/main"[..], b"refs/heads/\xff\xfe", "refs/heads/größe".as_bytes()]
+        {
             let name = RefName(name.to_vec());
             let text = serde_json::to_string(&name).unwrap();
             assert_eq!(serde_json::from_str::<RefName>(&text).unwrap(), name, "{text}");

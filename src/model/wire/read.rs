@@ -104,7 +104,7 @@ impl Frame {
 /// A read that git did not complete. It is never evidence against the fileserver.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GitFailure {
-    /// The agent's observation.
+    /// How the read failed.
     pub kind: FailureKind,
     /// Git's standard error, or the agent's reason for stopping git.
     pub reason: String,
@@ -179,7 +179,10 @@ mod tests {
     #[test]
     fn filter_header_round_trips_and_ignores_unknown_values() {
         assert_eq!(CloneFilter::split(&CloneFilter::join(CloneFilter::ALL)), CloneFilter::ALL);
-        assert_eq!(CloneFilter::split("blob:none  -c core.x=y tree"), [CloneFilter::BlobNone, CloneFilter::Tree]);
+        assert_eq!(
+            CloneFilter::split("blob:none  -c core.x=y tree"),
+            [CloneFilter::BlobNone, CloneFilter::Tree]
+        );
         assert!(CloneFilter::split("").is_empty());
     }
 }

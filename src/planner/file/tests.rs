@@ -29,7 +29,7 @@ fn errors_name_line_key_and_allowed_values() {
         parse_error("per_rack          = 40", ""),
         parse_error("\"replicate\"", "\"replicat\""),
         parse_error("\"repository\"", "\"replica\""),
-        parse_error("\"100MiB\"", "\"100MB\""),
+        parse_error("\"100MiB\"", "\"100mb\""),
         parse_error("\"100MiB\"", "\"1B\""),
         parse_error("first       = \"30s\"", "first = \"2d\""),
         parse_error("first       = \"30s\"", "first = \"30\""),
@@ -37,17 +37,17 @@ fn errors_name_line_key_and_allowed_values() {
         parse_error("[retry]", "[retry"),
     ];
     insta::assert_snapshot!(errors.join("\n"), @r#"
-    repairs/re-replicate.toml:8: in_flight: 0 is not within 1 to 100000
-    repairs/re-replicate.toml:8: in_flight: 100001 is not within 1 to 100000
+    repairs/re-replicate.toml:8: in_flight: 0 must be between 1 and 100000
+    repairs/re-replicate.toml:8: in_flight: 100001 must be between 1 and 100000
     repairs/re-replicate.toml:8: in_flight: invalid type: string "400", expected i64
     repairs/re-replicate.toml:8: unknown field `in_fligth`, expected one of `in_flight`, `per_fileserver`, `per_rack`, `starts_per_minute`, `bytes_per_second`; did you mean in_flight?
     repairs/re-replicate.toml:7: missing field `per_rack`
     repairs/re-replicate.toml:5: step: step "replicat" is not one of: resync, replicate, move, verify, scrub, repack, resume, remove, purge, settle, exec; did you mean replicate?
     repairs/re-replicate.toml:4: subject: step replicate applies to a repository, not to a replica
-    repairs/re-replicate.toml:12: bytes_per_second: "100MB" is not a size like "512KiB", "100MiB" or "0" (units: B, KiB, MiB, GiB, TiB)
+    repairs/re-replicate.toml:12: bytes_per_second: "100mb" is not a size such as 0, 512MiB, 10GiB
     repairs/re-replicate.toml:12: bytes_per_second: "1B" is neither "0" (unlimited) nor within 64KiB to 1TiB
-    repairs/re-replicate.toml:19: first: "2d" is not within 1s to 1d
-    repairs/re-replicate.toml:19: first: "30" is not a duration like "30s", "2m" or "1h" (units: ms, s, m, h, d)
+    repairs/re-replicate.toml:19: first: "2d" must be between 1s and 1d
+    repairs/re-replicate.toml:19: first: "30" is not a duration such as 500ms, 20s, 30m, 2h, 7d
     repairs/re-replicate.toml:20: max: "10s" is less than first, "30s"
     repairs/re-replicate.toml:18: unclosed table, expected `]`
     "#);

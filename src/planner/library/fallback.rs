@@ -12,12 +12,16 @@ use std::sync::Arc;
 ///
 /// # Errors
 /// Fails if the directory is unreadable or has too many files.
-pub fn load_with_fallback(directory: &Path, stored: &BTreeMap<String, String>) -> Result<RepairSet, RepairLoadError> {
+pub fn load_with_fallback(
+    directory: &Path,
+    stored: &BTreeMap<String, String>,
+) -> Result<RepairSet, RepairLoadError> {
     let mut repairs = RepairSet::default();
     for path in list_files(directory)? {
         let name = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
         let parse = |text: &str| Repair::parse(&name, &path.display().to_string(), text).ok();
-        let previous = stored.get(&name).and_then(|text| parse(text)).filter(|repair| repair.exec.is_empty());
+        let previous =
+            stored.get(&name).and_then(|text| parse(text)).filter(|repair| repair.exec.is_empty());
         let found = previous.or_else(|| parse(&read(&path).ok()?));
         if let Some(repair) = found {
             repairs.by_name.insert(name, Arc::new(repair));
@@ -41,7 +45,11 @@ mod tests {
     fn invalid_file_falls_back_to_stored_definitions() {
         let directory = tempfile::tempdir().unwrap();
         let with_limit = |limit: &str| TRIM.replace("= 40 ", limit);
-        for (name, text) in [("wrong", with_limit("= 0 ")), ("edited", with_limit("= 7 ")), ("new", with_limit("= 8 "))] {
+        for (name, text) in [
+            ("wrong", with_limit("= 0 ")),
+            ("edited", with_limit("= 7 ")),
+            ("new", with_limit("= 8 ")),
+        ] {
             std::fs::write(directory.path().join(format!("{name}.toml")), text).unwrap();
         }
         std::fs::write(directory.path().join("never.toml"), "half").unwrap();
@@ -56,12 +64,16 @@ mod tests {
     #[test]
     fn never_loads_exec_repair_from_database() {
         let directory = tempfile::tempdir().unwrap();
-        let program = |path: &str| TRIM.replace("step    = \"remove\"", &format!("exec = [\"{path}\"]"));
+        let program =
+            |path: &str| TRIM.replace("step    = \"remove\"", &format!("exec = [\"{path}\"]"));
         std::fs::write(directory.path().join("tell.toml"), program("/own/tell")).unwrap();
         let local = load(directory.path()).unwrap();
         assert!(local.texts().is_empty(), "exec repairs must not be stored");
         let stored = BTreeMap::from([("tell".to_owned(), program("/another/tell"))]);
-        assert_eq!(load_with_fallback(directory.path(), &stored).unwrap().get("tell").unwrap().exec, ["/own/tell"]);
+        assert_eq!(
+            load_with_fallback(directory.path(), &stored).unwrap().get("tell").unwrap().exec,
+            ["/own/tell"]
+        );
         std::fs::write(directory.path().join("tell.toml"), "half").unwrap();
         assert_eq!(load_with_fallback(directory.path(), &stored).unwrap(), RepairSet::default());
     }

@@ -1,6 +1,7 @@
+use proptest::prelude::*;
+
 use super::*;
 use crate::testing::{fleet, replica, repository};
-use proptest::prelude::*;
 
 fn deferral_message(fleet: &FleetView, repository: &RepositoryView, bytes: i64) -> String {
     choose_destination(fleet, repository, bytes, 1).unwrap_err().to_string()
@@ -24,14 +25,18 @@ fn evacuating_fileserver_is_never_a_destination() {
     fleet.fileservers.get_mut(&FileserverId(3)).unwrap().intent = Intent::Evacuate;
     assert_eq!(
         deferral_message(&fleet, &repository(1, &[1, 2]), 10),
-        "no fileserver is eligible for the replica: 2 already storing the repository, 1 not serving"
+        "no fileserver is eligible for the replica: 2 already storing the repository, 1 not \
+         serving"
     );
 }
 
 #[test]
 fn reports_sizes_when_only_space_is_lacking() {
     let fleet = fleet(3, 3);
-    assert_eq!(deferral_message(&fleet, &repository(1, &[1, 2]), 501), "needs 501 B, only 500 B available");
+    assert_eq!(
+        deferral_message(&fleet, &repository(1, &[1, 2]), 501),
+        "needs 501 B, only 500 B available"
+    );
     assert!(choose_destination(&fleet, &repository(1, &[1, 2]), 500, 1).is_ok());
 }
 
@@ -39,7 +44,10 @@ fn reports_sizes_when_only_space_is_lacking() {
 fn incoming_transfers_reserve_space() {
     let mut fleet = fleet(3, 3);
     *fleet.arriving.slot(FileserverId(3)) = 450;
-    assert_eq!(deferral_message(&fleet, &repository(1, &[1, 2]), 51), "needs 51 B, only 50 B available");
+    assert_eq!(
+        deferral_message(&fleet, &repository(1, &[1, 2]), 51),
+        "needs 51 B, only 50 B available"
+    );
 }
 
 #[test]
@@ -64,7 +72,8 @@ fn waits_for_limit_instead_of_sharing_rack() {
             0
         }
         fn limit_deferral(&self, id: FileserverId) -> Option<Deferral> {
-            (id.0 == 3).then(|| Deferral::FileserverAtLimit { fileserver: "fs-03".into(), limit: 1 })
+            (id.0 == 3)
+                .then(|| Deferral::FileserverAtLimit { fileserver: "fs-03".into(), limit: 1 })
         }
     }
     let fleet = fleet(3, 5);
@@ -87,23 +96,34 @@ fn spreads_new_replicas_by_capacity() {
 
 /// Generates fleets that vary every input to placement.
 fn any_fleet() -> impl Strategy<Value = FleetView> {
-    let server =
-        (0..4_usize, 0..3_usize, any::<bool>(), 0..12_u8, 0..3_i64, 0..1_100_i64, 0..600_i64, 0..300_i64);
-    (1..5_i64, prop::collection::vec(server, 0..14), 50..=100_i64).prop_map(|(racks, rows, fill_limit)| {
-        let mut fleet = fleet(racks, i64::try_from(rows.len()).unwrap());
-        fleet.fill_limit = fill_limit;
-        for (server, row) in fleet.fileservers.values_mut().zip(rows) {
-            let (intent, health, counts, anomaly, weight, used, free, arriving) = row;
-            server.intent = if intent == 3 { Intent::Evacuate } else { Intent::Serve };
-            server.health = if health == 2 { Health::Suspect } else { Health::Online };
-            (server.counts_for_replication, server.disk_used, server.disk_free) = (counts, used, free);
-            server.weight = weight * 100;
-            server.empty_since = (anomaly == 0).then_some(1);
-            server.capacity = if anomaly == 1 { 0 } else { 1_000 };
-            *fleet.arriving.slot(server.id) = arriving;
-        }
-        fleet
-    })
+    let server = (
+        0..4_usize,
+        0..3_usize,
+        any::<bool>(),
+        0..12_u8,
+        0..3_i64,
+        0..1_100_i64,
+        0..600_i64,
+        0..300_i64,
+    );
+    (1..5_i64, prop::collection::vec(server, 0..14), 50..=100_i64).prop_map(
+        |(racks, rows, max_utilization)| {
+            let mut fleet = fleet(racks, i64::try_from(rows.len()).unwrap());
+            fleet.max_utilization = max_utilization;
+            for (server, row) in fleet.fileservers.values_mut().zip(rows) {
+                let (intent, health, counts, anomaly, weight, used, free, arriving) = row;
+                server.intent = if intent == 3 { Intent::Evacuate } else { Intent::Serve };
+                server.health = if health == 2 { Health::Suspect } else { Health::Online };
+                (server.counts_for_replication, server.disk_used, server.disk_free) =
+                    (counts, used, free);
+                server.weight = weight * 100;
+                server.empty_since = (anomaly == 0).then_some(1);
+                server.capacity = if anomaly == 1 { 0 } else { 1_000 };
+                *fleet.arriving.slot(server.id) = arriving;
+            }
+            fleet
+        },
+    )
 }
 
 fn any_repository() -> impl Strategy<Value = RepositoryView> {
@@ -127,14 +147,15 @@ fn is_eligible(fleet: &FleetView, view: &RepositoryView, bytes: i64, server: &Fi
         && server.empty_since.is_none()
         && server.weight > 0
         && server.capacity > 0
-        && (server.disk_used + arriving + bytes) * 100 <= server.capacity * fleet.fill_limit
+        && (server.disk_used + arriving + bytes) * 100 <= server.capacity * fleet.max_utilization
         && arriving + bytes <= server.disk_free
 }
 
 fn replicas_in_rack(fleet: &FleetView, view: &RepositoryView, rack: RackId) -> usize {
     let countable = |replica: &&trued_model::fleet::Replica| {
         let on = fleet.fileservers.get(&replica.fileserver_id);
-        replica.state == ReplicaState::Live && on.is_some_and(|server| server.counts_for_replication && server.rack_id == rack)
+        replica.state == ReplicaState::Live
+            && on.is_some_and(|server| server.counts_for_replication && server.rack_id == rack)
     };
     view.replicas.iter().filter(countable).count()
 }
@@ -182,4 +203,25 @@ proptest! {
         let racks: BTreeSet<_> = chosen.iter().map(|id| fleet.fileservers[id].rack_id).collect();
         prop_assert_eq!(racks.len(), eligible_racks.len().min(replication_factor as usize));
     }
+}
+
+#[test]
+fn sequence_is_stable() {
+    let mut draw = WeightedSampler::new(0);
+    assert_eq!([draw.next(), draw.next()], [0xE220_A839_7B1D_CDAF, 0x6E78_9E6A_A1B9_65F4]);
+}
+
+#[test]
+fn samples_each_index_once_and_skips_zero_weight() {
+    let drawn = WeightedSampler::new(7).without_replacement(&[5, 0, 1, u128::MAX], 9);
+    let mut sorted = drawn.clone();
+    sorted.sort_unstable();
+    assert_eq!(sorted, [0, 2, 3]);
+}
+
+#[test]
+fn sampling_is_proportional_to_weight() {
+    let first = |seed| WeightedSampler::new(seed).without_replacement(&[100, 200], 1)[0];
+    let heavy = (0..3_000).map(first).filter(|index| *index == 1).count();
+    assert!((1_900..2_100).contains(&heavy), "{heavy} of 3000");
 }

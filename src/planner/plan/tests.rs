@@ -1,8 +1,14 @@
-use super::*;
+use trued_model::attempt::Step;
 use trued_model::checksum::Checksum;
 use trued_model::finding::Subject;
 use trued_model::id::RepositoryId;
-use crate::testing::{replica_finding, finding, fleet, repair, replica, repository, under_replicated};
+
+use super::*;
+use crate::plan::plan;
+use crate::testing::{
+    finding, fleet, repair, replica, replica_finding, repository, under_replicated,
+};
+use crate::view::FleetView;
 
 fn fileserver_mut(fleet: &mut FleetView, id: i64) -> &mut Fileserver {
     fleet.fileservers.get_mut(&FileserverId(id)).unwrap()
@@ -25,8 +31,12 @@ fn resyncs_from_least_loaded_healthy_replica() {
     mark_stale(&mut view, 1);
     let mut fleet = fleet_with(3, 3, view);
     fileserver_mut(&mut fleet, 2).load = 900;
-    let plan = plan(&replica_finding(1, Step::Resync, 1, 1), &repair(Step::Resync), &fleet, 1).unwrap();
-    assert_eq!((plan.source_id, plan.destination_id), (Some(FileserverId(3)), Some(FileserverId(1))));
+    let plan =
+        plan(&replica_finding(1, Step::Resync, 1, 1), &repair(Step::Resync), &fleet, 1).unwrap();
+    assert_eq!(
+        (plan.source_id, plan.destination_id),
+        (Some(FileserverId(3)), Some(FileserverId(1)))
+    );
     assert_eq!((plan.bytes, plan.deadline_ms, plan.write_lock), (10, 60_000, false));
 }
 
@@ -38,8 +48,9 @@ fn source_must_be_healthy_and_reachable() {
     view.replicas[2].state = ReplicaState::Removing;
     let mut fleet = fleet_with(4, 4, view);
     let finding = replica_finding(1, Step::Resync, 1, 1);
-    let planned =
-        |fleet: &FleetView| plan(&finding, &repair(Step::Resync), fleet, 1).map(|plan| plan.source_id);
+    let planned = |fleet: &FleetView| {
+        plan(&finding, &repair(Step::Resync), fleet, 1).map(|plan| plan.source_id)
+    };
     assert_eq!(planned(&fleet), Ok(Some(FileserverId(4))));
     fileserver_mut(&mut fleet, 4).health = Health::Suspect;
     assert_eq!(planned(&fleet), Err(Deferral::NoSource));
@@ -83,10 +94,14 @@ fn salvage_requires_no_healthy_replica_and_is_limited() {
 fn prefers_evacuating_source_over_quiesced() {
     let mut fleet = fleet_with(4, 4, repository(1, &[1, 2]));
     fileserver_mut(&mut fleet, 1).intent = Intent::Quiesce;
-    (fileserver_mut(&mut fleet, 2).intent, fileserver_mut(&mut fleet, 2).counts_for_replication, fileserver_mut(&mut fleet, 2).load) =
-        (Intent::Evacuate, false, 5_000);
-    let source =
-        |fleet: &FleetView| plan(&under_replicated(1, 1), &repair(Step::Replicate), fleet, 1).unwrap().source_id;
+    (
+        fileserver_mut(&mut fleet, 2).intent,
+        fileserver_mut(&mut fleet, 2).counts_for_replication,
+        fileserver_mut(&mut fleet, 2).load,
+    ) = (Intent::Evacuate, false, 5_000);
+    let source = |fleet: &FleetView| {
+        plan(&under_replicated(1, 1), &repair(Step::Replicate), fleet, 1).unwrap().source_id
+    };
     assert_eq!(source(&fleet), Some(FileserverId(2)));
     fileserver_mut(&mut fleet, 2).health = Health::Offline;
     assert_eq!(source(&fleet), Some(FileserverId(1)));
@@ -116,7 +131,10 @@ fn verify_needs_no_source_or_write_lock() {
     let mut finding = replica_finding(1, Step::Verify, 1, 1);
     finding.ineffective = 1_000;
     let plan = plan(&finding, &repair(Step::Verify), &fleet, 1).unwrap();
-    assert_eq!((plan.source_id, plan.destination_id, plan.write_lock), (None, Some(FileserverId(1)), false));
+    assert_eq!(
+        (plan.source_id, plan.destination_id, plan.write_lock),
+        (None, Some(FileserverId(1)), false)
+    );
 }
 
 #[test]
@@ -135,22 +153,28 @@ fn resumes_unfinished_copy_if_still_eligible() {
     view.replicas.push(replica(1, 6));
     view.replicas[2].state = ReplicaState::Creating;
     let mut fleet = fleet_with(3, 9, view);
-    let plan_for =
-        |fleet: &FleetView, seed| plan(&under_replicated(1, 1), &repair(Step::Replicate), fleet, seed).unwrap();
+    let plan_for = |fleet: &FleetView, seed| {
+        plan(&under_replicated(1, 1), &repair(Step::Replicate), fleet, seed).unwrap()
+    };
     assert!((0..50).all(|seed| plan_for(&fleet, seed).destination_id == Some(FileserverId(6))));
     fileserver_mut(&mut fleet, 6).intent = Intent::Quiesce;
-    assert!((0..50).all(|seed| matches!(plan_for(&fleet, seed).destination_id, Some(FileserverId(3 | 9)))));
+    assert!(
+        (0..50)
+            .all(|seed| matches!(plan_for(&fleet, seed).destination_id, Some(FileserverId(3 | 9))))
+    );
 }
 
 #[test]
 fn unverified_source_is_last_resort() {
     let mut view = repository(1, &[1, 2]);
     view.replicas.push(replica(1, 6));
-    (view.replicas[2].state, view.replicas[2].copied_from) = (ReplicaState::Creating, Some(FileserverId(1)));
+    (view.replicas[2].state, view.replicas[2].copied_from) =
+        (ReplicaState::Creating, Some(FileserverId(1)));
     let mut fleet = fleet_with(3, 9, view);
     fileserver_mut(&mut fleet, 2).load = 900;
-    let source =
-        |fleet: &FleetView| plan(&under_replicated(1, 1), &repair(Step::Replicate), fleet, 1).unwrap().source_id;
+    let source = |fleet: &FleetView| {
+        plan(&under_replicated(1, 1), &repair(Step::Replicate), fleet, 1).unwrap().source_id
+    };
     assert_eq!(source(&fleet), Some(FileserverId(1)), "a copy resumes from its original source");
     let mark_unverified = |fleet: &mut FleetView, index: usize| {
         fleet.repositories.get_mut(&RepositoryId(1)).unwrap().replicas[index].verified_at = None;
@@ -168,7 +192,10 @@ fn abandons_unfinished_copy_in_occupied_rack() {
     view.replicas[2].state = ReplicaState::Creating;
     let fleet = fleet_with(3, 9, view);
     let plan_for = |seed| {
-        plan(&under_replicated(1, 1), &repair(Step::Replicate), &fleet, seed).unwrap().destination_id.unwrap()
+        plan(&under_replicated(1, 1), &repair(Step::Replicate), &fleet, seed)
+            .unwrap()
+            .destination_id
+            .unwrap()
     };
     assert!((0..50).all(|seed| plan_for(seed).0 % 3 == 0), "rack 3 has no replica");
 }
@@ -181,7 +208,8 @@ fn rack_diversity_goal_requires_new_rack() {
     finding.goal = "racks-differ".to_owned();
     assert_eq!(
         plan(&finding, &repair(Step::Replicate), &fleet, 1).unwrap_err().to_string(),
-        "no fileserver is eligible for the replica: 3 already storing the repository, 3 in a rack that has a replica"
+        "no fileserver is eligible for the replica: 3 already storing the repository, 3 in a rack \
+         that has a replica"
     );
 }
 
@@ -192,10 +220,16 @@ fn honours_source_and_destination_hints() {
     finding.hints.source_id = Some(FileserverId(2));
     finding.hints.destination_id = Some(FileserverId(9));
     let planned = plan(&finding, &repair(Step::Replicate), &fleet, 1).unwrap();
-    assert_eq!((planned.source_id, planned.destination_id), (Some(FileserverId(2)), Some(FileserverId(9))));
+    assert_eq!(
+        (planned.source_id, planned.destination_id),
+        (Some(FileserverId(2)), Some(FileserverId(9)))
+    );
     fileserver_mut(&mut fleet, 9).health = Health::Offline;
     let result = plan(&finding, &repair(Step::Replicate), &fleet, 1);
-    assert_eq!(result.unwrap_err().to_string(), "no fileserver is eligible for the replica: 1 not online");
+    assert_eq!(
+        result.unwrap_err().to_string(),
+        "no fileserver is eligible for the replica: 1 not online"
+    );
     finding.hints.destination_id = Some(FileserverId(1));
     let result = plan(&finding, &repair(Step::Replicate), &fleet, 1);
     assert_eq!(
@@ -207,7 +241,8 @@ fn honours_source_and_destination_hints() {
 #[test]
 fn missing_subject_has_no_plan() {
     let fleet = fleet_with(3, 3, repository(1, &[1]));
-    for finding in [replica_finding(1, Step::Resync, 1, 2), replica_finding(1, Step::Resync, 7, 1)] {
+    for finding in [replica_finding(1, Step::Resync, 1, 2), replica_finding(1, Step::Resync, 7, 1)]
+    {
         let result = plan(&finding, &repair(Step::Resync), &fleet, 1);
         assert!(matches!(result, Err(Deferral::NoDestination { .. })), "{result:?}");
     }
@@ -229,7 +264,8 @@ fn drained() -> FleetView {
     let mut view = repository(1, &[1, 2, 3, 4]);
     view.replicas[1].state = ReplicaState::Leaving;
     let mut fleet = fleet_with(4, 4, view);
-    (fileserver_mut(&mut fleet, 1).intent, fileserver_mut(&mut fleet, 1).counts_for_replication) = (Intent::Evacuate, false);
+    (fileserver_mut(&mut fleet, 1).intent, fileserver_mut(&mut fleet, 1).counts_for_replication) =
+        (Intent::Evacuate, false);
     fleet
 }
 
@@ -238,23 +274,36 @@ fn retains_leaving_replica_when_needed_again() {
     let mut fleet = drained();
     (fileserver_mut(&mut fleet, 2).disk_used, fileserver_mut(&mut fleet, 2).disk_free) = (1_000, 0);
     let planned = plan(&under_replicated(1, 1), &repair(Step::Replicate), &fleet, 1).unwrap();
-    assert_eq!((planned.source_id, planned.destination_id, planned.bytes), (None, Some(FileserverId(2)), 0));
+    assert_eq!(
+        (planned.source_id, planned.destination_id, planned.bytes),
+        (None, Some(FileserverId(2)), 0)
+    );
     let moved = plan(&replica_finding(1, Step::Move, 1, 3), &repair(Step::Move), &fleet, 1);
-    assert!(matches!(moved, Err(Deferral::NoDestination { .. })), "a move must not target it: {moved:?}");
+    assert!(
+        matches!(moved, Err(Deferral::NoDestination { .. })),
+        "a move must not target it: {moved:?}"
+    );
 }
 
 #[test]
 fn does_not_retain_unsuitable_leaving_replica() {
     type Fault = fn(&mut FleetView, &mut Finding);
     let faults: [(&str, Fault); 7] = [
-        ("out of sync", |fleet, _| mark_stale(fleet.repositories.get_mut(&RepositoryId(1)).unwrap(), 2)),
+        ("out of sync", |fleet, _| {
+            mark_stale(fleet.repositories.get_mut(&RepositoryId(1)).unwrap(), 2);
+        }),
         ("removal in progress", |fleet, _| {
-            fleet.repositories.get_mut(&RepositoryId(1)).unwrap().replicas[1].state = ReplicaState::Removing;
+            fleet.repositories.get_mut(&RepositoryId(1)).unwrap().replicas[1].state =
+                ReplicaState::Removing;
         }),
         ("fileserver evacuating", |fleet, _| fileserver_mut(fleet, 2).intent = Intent::Evacuate),
-        ("fileserver does not count", |fleet, _| fileserver_mut(fleet, 2).counts_for_replication = false),
+        ("fileserver does not count", |fleet, _| {
+            fileserver_mut(fleet, 2).counts_for_replication = false;
+        }),
         ("fileserver unreachable", |fleet, _| fileserver_mut(fleet, 2).health = Health::Suspect),
-        ("another destination is hinted", |_, finding| finding.hints.destination_id = Some(FileserverId(3))),
+        ("another destination is hinted", |_, finding| {
+            finding.hints.destination_id = Some(FileserverId(3));
+        }),
         ("last replica", |_, finding| finding.priority_class = PriorityClass::LastReplica),
     ];
     for (label, inject) in faults {
@@ -277,9 +326,111 @@ fn prefers_new_rack_over_retaining_leaving_replica() {
     };
     assert!(matches!(planned(&fleet, &finding), Ok(3 | 6)), "rack 3 has no replica");
     for full in [3, 6] {
-        (fileserver_mut(&mut fleet, full).disk_used, fileserver_mut(&mut fleet, full).disk_free) = (1_000, 0);
+        (fileserver_mut(&mut fleet, full).disk_used, fileserver_mut(&mut fleet, full).disk_free) =
+            (1_000, 0);
     }
     assert_eq!(planned(&fleet, &finding), Ok(4), "as good as fileserver 5, and needs no copy");
     finding.goal = "racks-differ".to_owned();
     assert!(planned(&fleet, &finding).is_err(), "the goal requires a new rack");
+}
+
+/// Builds four racks, each with fileservers n and n + 4. The repository is on 1, 2 and 3.
+fn eight_fileservers() -> FleetView {
+    let mut fleet = fleet(4, 8);
+    fleet.repositories.insert(RepositoryId(1), repository(1, &[1, 2, 3]));
+    fleet
+}
+
+fn move_from_first(below: Option<i64>) -> Finding {
+    let mut finding = replica_finding(1, Step::Move, 1, 1);
+    finding.evidence.extend(below.map(|below| (FILL_BELOW.to_owned(), below.into())));
+    finding
+}
+
+fn destinations(fleet: &FleetView, finding: &Finding) -> Vec<i64> {
+    let mut ids: Vec<i64> = (0..60)
+        .filter_map(|seed| plan(finding, &repair(Step::Move), fleet, seed).ok())
+        .filter_map(|plan| plan.destination_id)
+        .map(|id| id.0)
+        .collect();
+    ids.sort_unstable();
+    ids.dedup();
+    ids
+}
+
+#[test]
+fn moves_within_rack_or_to_unoccupied_rack() {
+    assert_eq!(destinations(&eight_fileservers(), &move_from_first(None)), [4, 5, 8]);
+}
+
+#[test]
+fn respects_utilization_limit_including_transfers() {
+    let mut fleet = eight_fileservers();
+    let finding = move_from_first(Some(3_000));
+    fleet.fileservers.get_mut(&FileserverId(4)).unwrap().disk_used = 280;
+    fleet.fileservers.get_mut(&FileserverId(8)).unwrap().disk_used = 250;
+    assert_eq!(destinations(&fleet, &finding), [8]);
+    *fleet.arriving.slot(FileserverId(8)) = 45;
+    assert_eq!(destinations(&fleet, &finding), [4], "incoming transfers count");
+    *fleet.leaving.slot(FileserverId(8)) = 45;
+    assert_eq!(destinations(&fleet, &finding), [8], "outgoing transfers count");
+    for fileserver in fleet.fileservers.values_mut() {
+        fileserver.disk_used = 400;
+    }
+    let deferral = plan(&finding, &repair(Step::Move), &fleet, 1).unwrap_err().to_string();
+    assert_eq!(
+        deferral,
+        "no fileserver is eligible for the replica: 3 already storing the repository, 2 in a \
+         rack that has a replica, 3 above the target utilization"
+    );
+}
+
+#[test]
+fn move_never_reduces_rack_diversity() {
+    let mut two_racks = fleet(2, 8);
+    two_racks.repositories.insert(RepositoryId(1), repository(1, &[1, 2, 3]));
+    // Odd fileservers are in rack 1, which has two replicas. Either of them may move to either
+    // rack.
+    assert_eq!(destinations(&two_racks, &move_from_first(None)), [4, 5, 6, 7, 8]);
+    // The only replica in rack 2 must stay in rack 2.
+    let mut from_second = replica_finding(1, Step::Move, 1, 2);
+    from_second.evidence = move_from_first(None).evidence;
+    assert_eq!(destinations(&two_racks, &from_second), [4, 6, 8]);
+}
+
+#[test]
+fn uses_hinted_destination_or_explains_why_not() {
+    let mut finding = move_from_first(None);
+    finding.hints.destination_id = Some(FileserverId(5));
+    assert_eq!(destinations(&eight_fileservers(), &finding), [5]);
+    finding.hints.destination_id = Some(FileserverId(6));
+    let deferral =
+        plan(&finding, &repair(Step::Move), &eight_fileservers(), 1).unwrap_err().to_string();
+    assert_eq!(
+        deferral,
+        "no fileserver is eligible for the replica: 1 in a rack that has a replica"
+    );
+}
+
+#[test]
+fn reports_sizes_when_disks_are_full() {
+    let mut fleet = eight_fileservers();
+    for fileserver in fleet.fileservers.values_mut() {
+        (fileserver.disk_used, fileserver.disk_free) = (895, 105);
+    }
+    let deferral = plan(&move_from_first(None), &repair(Step::Move), &fleet, 1);
+    assert_eq!(deferral, Err(Deferral::NotEnoughSpace { needed: 10, placeable: 5 }));
+}
+
+#[test]
+fn resumes_unfinished_move_and_skips_non_live_replica() {
+    let mut fleet = eight_fileservers();
+    let view = fleet.repositories.get_mut(&RepositoryId(1)).unwrap();
+    let mut unfinished = replica(1, 8);
+    (unfinished.state, unfinished.in_sync, unfinished.checksum) =
+        (ReplicaState::Creating, false, None);
+    view.replicas.push(unfinished);
+    assert_eq!(destinations(&fleet, &move_from_first(None)), [8]);
+    fleet.repositories.get_mut(&RepositoryId(1)).unwrap().replicas[0].state = ReplicaState::Leaving;
+    assert_eq!(destinations(&fleet, &move_from_first(None)), [0_i64; 0]);
 }

@@ -6,15 +6,15 @@
 
 use super::limits::LimitTracker;
 use super::order::FindingOrder;
-use trued_model::Millis;
-use trued_model::attempt::{Attempt, Plan, Step};
-use trued_model::finding::{Deferral, Finding, PriorityClass, Subject};
-use trued_model::id::AttemptId;
 use crate::plan::plan_with_load;
 use crate::view::FleetView;
 use crate::{Repair, RepairSet};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use trued_model::attempt::{Attempt, Plan, Step};
+use trued_model::finding::{Deferral, Finding, PriorityClass, Subject};
+use trued_model::id::AttemptId;
+use trued_model::{DurationMs, Timestamp};
 
 /// After this many ineffective attempts, other findings for the same subject go first, since one of
 /// them may be the real fix.
@@ -37,7 +37,7 @@ pub struct SchedulerInput<'a> {
     /// same size.
     pub fleet_in_flight: u32,
     /// Time of the snapshot.
-    pub now: Millis,
+    pub now: Timestamp,
     /// Seed for all random choices.
     pub seed: u64,
 }
@@ -59,7 +59,7 @@ pub enum Admission {
         /// The reason for deferring.
         deferral: Deferral,
         /// When to reconsider the finding. `None` keeps it ready.
-        until: Option<Millis>,
+        until: Option<Timestamp>,
     },
     /// Cancel a preemptible attempt that blocks the finding. The next round decides the finding.
     Preempt {
@@ -75,9 +75,9 @@ impl Admission {
     #[must_use]
     pub const fn finding(&self) -> usize {
         match self {
-            Self::Admit { finding, .. } | Self::Defer { finding, .. } | Self::Preempt { finding, .. } => {
-                *finding
-            }
+            Self::Admit { finding, .. }
+            | Self::Defer { finding, .. }
+            | Self::Preempt { finding, .. } => *finding,
         }
     }
 }
@@ -85,21 +85,23 @@ impl Admission {
 /// Returns how long to wait before reconsidering a deferred finding.
 ///
 /// `None` keeps the finding ready, because a limit can free up at any moment. Such findings do not
-/// starve others: each repair has its own queue head, and shared priority classes are read past
-/// their heads. Other deferrals leave the head of the queue, so that blocked findings do not hide
-/// runnable ones.
+/// starve others: each repair has its own queue head, and dispatch reads beyond the first batch of
+/// a shared priority class. Other deferrals leave the head of the queue, so that blocked findings
+/// do not hide runnable ones.
 #[must_use]
-pub const fn recheck_delay(deferral: &Deferral) -> Option<Millis> {
+pub const fn recheck_delay(deferral: &Deferral) -> Option<DurationMs> {
     match deferral {
         Deferral::RepairAtLimit { .. }
         | Deferral::FileserverAtLimit { .. }
         | Deferral::RackAtLimit { .. }
         | Deferral::FleetAtLimit { .. } => None,
         Deferral::RepositoryBusy | Deferral::SubjectBusy => Some(5_000),
-        Deferral::FileserverDown { .. } | Deferral::QuorumAtRisk | Deferral::ReplicaNeeded { .. } => {
-            Some(10_000)
+        Deferral::FileserverDown { .. }
+        | Deferral::QuorumAtRisk
+        | Deferral::ReplicaNeeded { .. } => Some(10_000),
+        Deferral::NoSource | Deferral::NoDestination { .. } | Deferral::CoolingDown { .. } => {
+            Some(15_000)
         }
-        Deferral::NoSource | Deferral::NoDestination { .. } | Deferral::CoolingDown { .. } => Some(15_000),
         Deferral::NotEnoughSpace { .. }
         | Deferral::Paused { .. }
         | Deferral::BreakerTripped { .. }
@@ -118,11 +120,12 @@ pub fn admit(input: &SchedulerInput<'_>) -> Vec<Admission> {
     let mut admitted = false;
     while let Some(finding) = order.next(admitted) {
         admitted = false;
-        for finding in round.rivals_of(finding).into_iter().chain([finding]) {
+        for finding in round.findings_decided_first(finding).into_iter().chain([finding]) {
             if !round.decided.insert(finding) {
                 continue;
             }
-            let decision = round.decide(finding).unwrap_or_else(|deferral| round.defer(finding, deferral));
+            let decision =
+                round.decide(finding).unwrap_or_else(|deferral| round.defer(finding, deferral));
             admitted |= matches!(decision, Admission::Admit { .. });
             decisions.push(decision);
         }
@@ -133,8 +136,8 @@ pub fn admit(input: &SchedulerInput<'_>) -> Vec<Admission> {
 /// Whether a finding takes precedence over checks and maintenance of its repository, whatever their
 /// priority.
 ///
-/// A repair that keeps failing loses this right: it may need a check to finish and expose a corrupt
-/// source.
+/// A repair that keeps failing loses this precedence: it may need a check to finish and expose a
+/// corrupt source.
 fn restores_redundancy(finding: &Finding, repairs: &RepairSet) -> bool {
     let repair = finding.repair.as_ref().and_then(|name| repairs.get(name));
     repair.is_some_and(|repair| matches!(repair.step, Step::Resync | Step::Replicate))
@@ -143,22 +146,27 @@ fn restores_redundancy(finding: &Finding, repairs: &RepairSet) -> bool {
 
 /// Groups findings by subject, for the subjects whose findings may be decided out of priority
 /// order.
-fn rivals(findings: &[Finding], repairs: &RepairSet) -> BTreeMap<Subject, Vec<usize>> {
-    let reordered =
-        findings.iter().filter(|candidate| candidate.ineffective >= DEPRIORITIZE_AFTER || restores_redundancy(candidate, repairs));
-    let mut rivals: BTreeMap<Subject, Vec<usize>> =
+fn group_competing_findings(
+    findings: &[Finding],
+    repairs: &RepairSet,
+) -> BTreeMap<Subject, Vec<usize>> {
+    let reordered = findings.iter().filter(|candidate| {
+        candidate.ineffective >= DEPRIORITIZE_AFTER || restores_redundancy(candidate, repairs)
+    });
+    let mut competing: BTreeMap<Subject, Vec<usize>> =
         reordered.map(|candidate| (candidate.subject.exclusion_key(), Vec::new())).collect();
-    if rivals.is_empty() {
-        return rivals;
+    if competing.is_empty() {
+        return competing;
     }
     for (index, finding) in findings.iter().enumerate() {
-        if let Some(indexes) = rivals.get_mut(&finding.subject.exclusion_key()) {
+        if let Some(indexes) = competing.get_mut(&finding.subject.exclusion_key()) {
             indexes.push(index);
         }
     }
-    rivals
+    competing
 }
 
+/// The state of one dispatch round: usage of limits, reserved subjects and decided findings.
 struct DispatchRound<'a> {
     input: &'a SchedulerInput<'a>,
     limits: LimitTracker<'a>,
@@ -166,8 +174,9 @@ struct DispatchRound<'a> {
     attempts: BTreeMap<Subject, &'a Attempt>,
     /// Subjects reserved in this round by an admission or a preemption.
     reserved: BTreeSet<Subject>,
-    /// See [`rivals`].
-    rivals: BTreeMap<Subject, Vec<usize>>,
+    /// See [`group_competing_findings`].
+    competing: BTreeMap<Subject, Vec<usize>>,
+    /// Indexes of the findings that already have a decision.
     decided: BTreeSet<usize>,
 }
 
@@ -175,32 +184,46 @@ impl<'a> DispatchRound<'a> {
     fn new(input: &'a SchedulerInput<'a>) -> Self {
         Self {
             input,
-            limits: LimitTracker::new(input.fleet, input.fleet_in_flight, input.running, input.started),
-            attempts: input.running.iter().map(|candidate| (candidate.subject.exclusion_key(), candidate)).collect(),
+            limits: LimitTracker::new(
+                input.fleet,
+                input.fleet_in_flight,
+                input.running,
+                input.started,
+            ),
+            attempts: input
+                .running
+                .iter()
+                .map(|candidate| (candidate.subject.exclusion_key(), candidate))
+                .collect(),
             reserved: BTreeSet::new(),
-            rivals: rivals(input.findings, input.repairs),
+            competing: group_competing_findings(input.findings, input.repairs),
             decided: BTreeSet::new(),
         }
     }
 
     /// Findings about the same subject that are decided before this one: those with fewer
     /// ineffective attempts, and those that would preempt it as soon as it started.
-    fn rivals_of(&self, index: usize) -> Vec<usize> {
+    fn findings_decided_first(&self, index: usize) -> Vec<usize> {
         let findings = self.input.findings;
         let candidate = &findings[index];
-        let Some(indexes) = self.rivals.get(&candidate.subject.exclusion_key()) else { return Vec::new() };
+        let Some(indexes) = self.competing.get(&candidate.subject.exclusion_key()) else {
+            return Vec::new();
+        };
         let preemptible = self.repair_of(candidate).is_ok_and(Repair::is_preemptible);
         let goes_first = |other: &Finding| {
-            (candidate.ineffective >= DEPRIORITIZE_AFTER && other.ineffective < candidate.ineffective)
+            (candidate.ineffective >= DEPRIORITIZE_AFTER
+                && other.ineffective < candidate.ineffective)
                 || (preemptible && restores_redundancy(other, self.input.repairs))
         };
         let mut before: Vec<usize> =
             indexes.iter().copied().filter(|other| goes_first(&findings[*other])).collect();
-        before
-            .sort_by_key(|other| (findings[*other].ineffective, Reverse(findings[*other].priority), *other));
+        before.sort_by_key(|other| {
+            (findings[*other].ineffective, Reverse(findings[*other].priority), *other)
+        });
         before
     }
 
+    /// Plans the finding at `index` and reserves its limits, or returns why it must wait.
     fn decide(&mut self, index: usize) -> Result<Admission, Deferral> {
         let finding = &self.input.findings[index];
         let repair = self.repair_of(finding)?;
@@ -212,7 +235,8 @@ impl<'a> DispatchRound<'a> {
             return Err(deferral);
         }
         // Derive a per-finding seed that is stable across replays.
-        let seed = self.input.seed ^ finding.id.0.unsigned_abs().wrapping_mul(0x9E37_79B9_7F4A_7C15);
+        let seed =
+            self.input.seed ^ finding.id.0.unsigned_abs().wrapping_mul(0x9E37_79B9_7F4A_7C15);
         let in_flight = self.limits.load(finding.priority_class, repair);
         let plan = plan_with_load(finding, repair, self.input.fleet, &in_flight, seed)?;
         // A preemption reserves its slot too. Otherwise one free slot would cancel maintenance in
@@ -227,7 +251,8 @@ impl<'a> DispatchRound<'a> {
 
     fn repair_of(&self, finding: &Finding) -> Result<&'a Repair, Deferral> {
         let stuck = |reason| Deferral::Stuck { reason };
-        let name = finding.repair.as_ref().ok_or_else(|| stuck("the goal has no repair".to_owned()))?;
+        let name =
+            finding.repair.as_ref().ok_or_else(|| stuck("the goal has no repair".to_owned()))?;
         let repair = self
             .input
             .repairs
@@ -247,7 +272,11 @@ impl<'a> DispatchRound<'a> {
     ///
     /// # Errors
     /// Returns a deferral if the subject has an attempt that this finding cannot preempt.
-    fn blocking_attempt(&self, finding: &Finding, repair: &Repair) -> Result<Option<AttemptId>, Deferral> {
+    fn blocking_attempt(
+        &self,
+        finding: &Finding,
+        repair: &Repair,
+    ) -> Result<Option<AttemptId>, Deferral> {
         let subject = finding.subject.exclusion_key();
         let busy = || match subject {
             Subject::Repository(_) => Deferral::RepositoryBusy,
@@ -263,20 +292,27 @@ impl<'a> DispatchRound<'a> {
     /// Whether a finding may cancel the live attempt of its repository. Only verify, scrub and
     /// repack are ever cancelled, and scrub and repack never cancel anything.
     fn preempts(&self, finding: &Finding, repair: &Repair, attempt: &Attempt) -> bool {
-        let preemptible = self.input.repairs.get(&attempt.repair).is_some_and(Repair::is_preemptible);
+        let preemptible =
+            self.input.repairs.get(&attempt.repair).is_some_and(Repair::is_preemptible);
         if !preemptible || repair.is_maintenance() || self.is_obsolete(finding, repair) {
             return false;
         }
-        let urgency = |lane, priority| (lane == PriorityClass::LastReplica, priority);
+        let urgency = |class, priority| (class == PriorityClass::LastReplica, priority);
         restores_redundancy(finding, self.input.repairs)
-            || urgency(finding.priority_class, finding.priority) > urgency(attempt.priority_class, attempt.priority)
+            || urgency(finding.priority_class, finding.priority)
+                > urgency(attempt.priority_class, attempt.priority)
     }
 
     /// Whether the replica has changed since the evaluation, so that the worker's recheck would
     /// drop the attempt.
     fn is_obsolete(&self, finding: &Finding, repair: &Repair) -> bool {
         let Subject::Replica(repository, fileserver) = finding.subject else { return false };
-        let replica = self.input.fleet.repositories.get(&repository).and_then(|view| view.replica_on(fileserver));
+        let replica = self
+            .input
+            .fleet
+            .repositories
+            .get(&repository)
+            .and_then(|view| view.replica_on(fileserver));
         replica.is_some_and(|replica| match repair.step {
             Step::Resync => replica.in_sync,
             Step::Verify => !replica.in_sync,

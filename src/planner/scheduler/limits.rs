@@ -6,15 +6,15 @@
 //! applies only to ordinary work: last-replica repairs are rare, back off, and are still subject to
 //! concurrency limits.
 
+use crate::Repair;
+use crate::view::FleetView;
+use crate::view::InFlightLoad;
+use std::collections::{BTreeMap, BTreeSet};
 use trued_model::attempt::{Attempt, Plan};
 use trued_model::finding::{Deferral, PriorityClass};
 use trued_model::fleet::Fileserver;
 use trued_model::id::{FileserverId, RackId};
 use trued_model::per_id::PerId;
-use crate::Repair;
-use crate::in_flight::InFlightLoad;
-use crate::view::FleetView;
-use std::collections::{BTreeMap, BTreeSet};
 
 /// The pool against which an attempt is counted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,11 +45,17 @@ struct Pool {
 pub struct LimitTracker<'a> {
     fleet: &'a FleetView,
     fleet_in_flight: u32,
+    /// Attempts of all repairs, by pool kind.
     in_fleet: BTreeMap<PoolKind, u32>,
+    /// Pools by kind and repair name.
     pools: BTreeMap<PoolKind, BTreeMap<String, Pool>>,
+    /// Attempts admitted in the last minute, by repair.
     started: BTreeMap<String, u32>,
+    /// Attempts of any repair that involve each fileserver.
     busy: PerId<FileserverId, u32>,
+    /// Attempts that use each fileserver as their source.
     sending: PerId<FileserverId, u32>,
+    /// Bytes assigned to each fileserver in this round.
     arriving: PerId<FileserverId, i64>,
 }
 
@@ -72,7 +78,7 @@ impl<'a> LimitTracker<'a> {
             arriving: PerId::default(),
         };
         for attempt in running {
-            limits.count(attempt.priority_class, &attempt.repair, &attempt.plan);
+            limits.add_attempt(attempt.priority_class, &attempt.repair, &attempt.plan);
         }
         limits
     }
@@ -81,16 +87,23 @@ impl<'a> LimitTracker<'a> {
     /// of its plan.
     pub fn exhausted(&self, class: PriorityClass, repair: &Repair) -> Option<Deferral> {
         let kind = PoolKind::of(class);
-        let at_limit =
-            |limit, per_minute| Deferral::RepairAtLimit { repair: repair.name.clone(), limit, per_minute };
-        if get(&self.in_fleet, &kind) >= self.fleet_in_flight {
+        let at_limit = |limit, per_minute| Deferral::RepairAtLimit {
+            repair: repair.name.clone(),
+            limit,
+            per_minute,
+        };
+        if count_for(&self.in_fleet, &kind) >= self.fleet_in_flight {
             return Some(Deferral::FleetAtLimit { limit: self.fleet_in_flight });
         }
-        if self.pool(kind, &repair.name).is_some_and(|pool| pool.in_flight >= repair.throttle.in_flight) {
+        if self
+            .pool(kind, &repair.name)
+            .is_some_and(|pool| pool.in_flight >= repair.throttle.in_flight)
+        {
             return Some(at_limit(repair.throttle.in_flight, false));
         }
         let starts = repair.throttle.starts_per_minute;
-        let too_fast = kind == PoolKind::Ordinary && get(&self.started, &repair.name) >= starts;
+        let too_fast =
+            kind == PoolKind::Ordinary && count_for(&self.started, &repair.name) >= starts;
         too_fast.then(|| at_limit(starts, true))
     }
 
@@ -104,9 +117,14 @@ impl<'a> LimitTracker<'a> {
     ///
     /// # Errors
     /// Returns the limit that was reached. Nothing is reserved in that case.
-    pub fn reserve(&mut self, class: PriorityClass, repair: &Repair, plan: &Plan) -> Result<(), Deferral> {
+    pub fn reserve(
+        &mut self,
+        class: PriorityClass,
+        repair: &Repair,
+        plan: &Plan,
+    ) -> Result<(), Deferral> {
         self.allows(class, repair, plan)?;
-        self.count(class, &repair.name, plan);
+        self.add_attempt(class, &repair.name, plan);
         *self.started.entry(repair.name.clone()).or_insert(0) += 1;
         // A resync may have to rebuild the replica next to the old one, so reserve its full size.
         if let Some(destination) = plan.destination_id.filter(|_| plan.step.transfers_data()) {
@@ -120,7 +138,12 @@ impl<'a> LimitTracker<'a> {
     ///
     /// # Errors
     /// Returns the limit that was reached.
-    pub fn allows(&self, class: PriorityClass, repair: &Repair, plan: &Plan) -> Result<(), Deferral> {
+    pub fn allows(
+        &self,
+        class: PriorityClass,
+        repair: &Repair,
+        plan: &Plan,
+    ) -> Result<(), Deferral> {
         let load = self.load(class, repair);
         let deferral = endpoints(plan).into_iter().find_map(|id| load.limit_deferral(id));
         self.exhausted(class, repair).or(deferral).map_or(Ok(()), Err)
@@ -130,7 +153,7 @@ impl<'a> LimitTracker<'a> {
         self.pools.get(&kind)?.get(repair)
     }
 
-    fn count(&mut self, class: PriorityClass, repair: &str, plan: &Plan) {
+    fn add_attempt(&mut self, class: PriorityClass, repair: &str, plan: &Plan) {
         let kind = PoolKind::of(class);
         *self.in_fleet.entry(kind).or_insert(0) += 1;
         let pool = self.pools.entry(kind).or_default().entry(repair.to_owned()).or_default();
@@ -156,7 +179,7 @@ fn endpoints(plan: &Plan) -> BTreeSet<FileserverId> {
     plan.source_id.into_iter().chain(plan.destination_id).collect()
 }
 
-fn get<K: Ord>(counts: &BTreeMap<K, u32>, key: &K) -> u32 {
+fn count_for<K: Ord>(counts: &BTreeMap<K, u32>, key: &K) -> u32 {
     counts.get(key).copied().unwrap_or(0)
 }
 
@@ -186,11 +209,16 @@ impl InFlightLoad for PoolLoad<'_, '_> {
         let (pool, throttle) = (self.pool?, &self.repair.throttle);
         if pool.at_fileserver.get(id) >= throttle.per_fileserver {
             let fileserver = self.limits.fleet.name(id);
-            return Some(Deferral::FileserverAtLimit { fileserver, limit: throttle.per_fileserver });
+            return Some(Deferral::FileserverAtLimit {
+                fileserver,
+                limit: throttle.per_fileserver,
+            });
         }
         let fileserver = self.limits.fleet.fileservers.get(&id)?;
-        (pool.in_rack.get(fileserver.rack_id) >= throttle.per_rack)
-            .then(|| Deferral::RackAtLimit { rack: fileserver.rack.clone(), limit: throttle.per_rack })
+        (pool.in_rack.get(fileserver.rack_id) >= throttle.per_rack).then(|| Deferral::RackAtLimit {
+            rack: fileserver.rack.clone(),
+            limit: throttle.per_rack,
+        })
     }
 
     fn is_at_limit(&self, server: &Fileserver) -> bool {

@@ -5,9 +5,9 @@
 //! goes to the oldest finding of any class, which prevents starvation by higher priorities. A
 //! deferral does not use up a slot.
 
-use trued_model::finding::{Finding, PriorityClass};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
+use trued_model::finding::{Finding, PriorityClass};
 
 /// One slot in this many goes to the oldest finding.
 const OLDEST_EVERY: u64 = 8;
@@ -15,11 +15,13 @@ const OLDEST_EVERY: u64 = 8;
 /// Yields each finding's index once, in scheduling order.
 #[derive(Debug)]
 pub struct FindingOrder {
-    last: VecDeque<usize>,
+    last_replicas: VecDeque<usize>,
     /// The non-empty priority classes, in round-robin order.
     classes: VecDeque<VecDeque<usize>>,
+    /// All findings except those about last replicas, oldest first.
     oldest: VecDeque<usize>,
     visited: Vec<bool>,
+    /// Position in the cycle of [`OLDEST_EVERY`] slots. Advances with each admission.
     slot: u64,
 }
 
@@ -38,13 +40,14 @@ impl FindingOrder {
         for class in classes.values_mut() {
             class.sort_by_key(urgency);
         }
-        let last: VecDeque<usize> = classes.remove(&PriorityClass::LastReplica).unwrap_or_default().into();
+        let last_replicas: VecDeque<usize> =
+            classes.remove(&PriorityClass::LastReplica).unwrap_or_default().into();
         let mut oldest: Vec<usize> = classes.values().flatten().copied().collect();
         oldest.sort_by_key(|index| (findings[*index].opened_at, findings[*index].id));
         let mut classes: Vec<VecDeque<usize>> = classes.into_values().map(Into::into).collect();
         classes.sort_by_key(|class| class.front().map(urgency));
         Self {
-            last,
+            last_replicas,
             classes: classes.into(),
             oldest: oldest.into(),
             visited: vec![false; findings.len()],
@@ -55,7 +58,7 @@ impl FindingOrder {
     /// Returns the next finding. `admitted` is whether the previous one used a slot.
     pub fn next(&mut self, admitted: bool) -> Option<usize> {
         self.slot = self.slot.wrapping_add(u64::from(admitted));
-        let index = match self.last.pop_front() {
+        let index = match self.last_replicas.pop_front() {
             Some(index) => Some(index),
             None if self.slot.is_multiple_of(OLDEST_EVERY) => self.next_oldest(),
             None => self.next_round_robin(),
@@ -90,13 +93,14 @@ impl FindingOrder {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use trued_model::id::FileserverId;
     use crate::testing::under_replicated;
+    use trued_model::id::FileserverId;
 
     fn findings(rows: &[(PriorityClass, i32, i64)]) -> Vec<Finding> {
         let build = |(id, (class, priority, opened_at)): (i64, &(PriorityClass, i32, i64))| {
             let mut finding = under_replicated(id, id);
-            (finding.priority_class, finding.priority, finding.opened_at) = (*class, *priority, *opened_at);
+            (finding.priority_class, finding.priority, finding.opened_at) =
+                (*class, *priority, *opened_at);
             finding
         };
         (1..).zip(rows).map(build).collect()
@@ -116,7 +120,13 @@ mod tests {
 
     #[test]
     fn last_replicas_first_then_round_robin() {
-        let rows = [(BUSY, 500, 1), (BUSY, 400, 1), (BUSY, 300, 1), (QUIET, 10, 9), (PriorityClass::LastReplica, 1, 99)];
+        let rows = [
+            (BUSY, 500, 1),
+            (BUSY, 400, 1),
+            (BUSY, 300, 1),
+            (QUIET, 10, 9),
+            (PriorityClass::LastReplica, 1, 99),
+        ];
         assert_eq!(order(&findings(&rows), 1, false), [4, 0, 3, 1, 2]);
     }
 
@@ -130,7 +140,8 @@ mod tests {
     fn one_slot_in_eight_goes_to_the_oldest() {
         let mut rows = vec![(BUSY, 500, 100); 40];
         rows.push((BUSY, 1, 1));
-        let position_for = |seed| order(&findings(&rows), seed, true).iter().position(|index| *index == 40);
+        let position_for =
+            |seed| order(&findings(&rows), seed, true).iter().position(|index| *index == 40);
         let positions: Vec<_> = (0..8).map(|seed| position_for(seed).unwrap_or(99)).collect();
         assert_eq!(positions, [0, 7, 6, 5, 4, 3, 2, 1]);
     }
@@ -138,7 +149,13 @@ mod tests {
     #[test]
     fn yields_each_finding_once() {
         let rows: Vec<_> = (0..50_i64)
-            .map(|id| (PriorityClass::from_sql(id % 5 - 1), i32::try_from(id * 7 % 11).unwrap(), id * 13 % 17))
+            .map(|id| {
+                (
+                    PriorityClass::from_sql(id % 5 - 1),
+                    i32::try_from(id * 7 % 11).unwrap(),
+                    id * 13 % 17,
+                )
+            })
             .collect();
         for (seed, admitted) in [(0, true), (3, true), (0, false), (5, false)] {
             let mut order = order(&findings(&rows), seed, admitted);

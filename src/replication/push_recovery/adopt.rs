@@ -5,15 +5,15 @@
 //! database does not appear to be behind. Nothing is deleted: other replicas keep their refs until
 //! they are resynced, and saved ref listings after that.
 
-use super::{MAX_ROUNDS, PushRecovery, endpoint_of, is_stale_epoch, is_corrupt_or_missing};
+use super::{MAX_ROUNDS, PushRecovery, endpoint_of, is_corrupt_or_missing, is_stale_epoch};
+use futures::future::join_all;
 use trued_db::pushes::{Adoption, PushReplica};
 use trued_db::{pushes, repositories};
-use trued_rpc::CallError;
 use trued_model::checksum::Checksum;
 use trued_model::fleet::ReplicaState;
 use trued_model::id::{FileserverId, RepositoryId};
-use trued_model::wire::push::{FenceResponse, FenceRequest};
-use futures::future::join_all;
+use trued_model::wire::push::{FenceRequest, FenceResponse};
+use trued_rpc::CallError;
 
 /// The outcome of an adoption request.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,7 +35,11 @@ pub enum AdoptionOutcome {
 ///
 /// # Errors
 /// Fails on database errors.
-pub async fn adopt(recovery: &PushRecovery<'_>, id: RepositoryId, from: FileserverId) -> trued_db::Result<AdoptionOutcome> {
+pub async fn adopt(
+    recovery: &PushRecovery<'_>,
+    id: RepositoryId,
+    from: FileserverId,
+) -> trued_db::Result<AdoptionOutcome> {
     let rejected = |reason: &str| Ok(AdoptionOutcome::Rejected(reason.to_owned()));
     let Some(FencedReplicas { epoch, replicas, responses }) = fence(recovery, id).await? else {
         return rejected("repository not found");
@@ -44,7 +48,8 @@ pub async fn adopt(recovery: &PushRecovery<'_>, id: RepositoryId, from: Fileserv
     // days for its fileserver.
     if pushes::cancel_superseded_adoption(recovery.database, id).await? {
         return rejected(
-            "a push committed after the adoption was requested and would be lost: request it again if that is intended",
+            "a push committed after the adoption was requested and would be lost: request it \
+             again if that is intended",
         );
     }
     let Some(row) = repositories::by_id(recovery.database, id).await? else {
@@ -53,18 +58,28 @@ pub async fn adopt(recovery: &PushRecovery<'_>, id: RepositoryId, from: Fileserv
     if !replicas.iter().any(|replica| replica.id == from && is_readable(replica)) {
         return rejected("that fileserver has no replica to adopt");
     }
-    let succeeded: Vec<_> =
-        responses.iter().filter_map(|(fileserver, responses)| responses.as_ref().ok().map(|responses| (*fileserver, responses))).collect();
+    let succeeded: Vec<_> = responses
+        .iter()
+        .filter_map(|(fileserver, response)| {
+            response.as_ref().ok().map(|response| (*fileserver, response))
+        })
+        .collect();
     let Some((_, chosen)) = succeeded.iter().find(|(fileserver, _)| *fileserver == from) else {
-        let name = endpoint_of(&replicas, from).map_or("it", |end| end.name.as_str());
-        let unusable = responses.iter().any(|(fileserver, responses)| *fileserver == from && responses.as_ref().is_err_and(is_corrupt_or_missing));
+        let name = endpoint_of(&replicas, from)
+            .map_or("the fileserver", |endpoint| endpoint.name.as_str());
+        let unusable = responses.iter().any(|(fileserver, response)| {
+            *fileserver == from && response.as_ref().is_err_and(is_corrupt_or_missing)
+        });
         let reason = if unusable { "has no replica with readable refs" } else { "is unreachable" };
         return Ok(AdoptionOutcome::Rejected(format!("{name} {reason}")));
     };
-    let highest = succeeded.iter().map(|(_, responses)| responses.journal_version).max().unwrap_or(0);
+    let highest = succeeded.iter().map(|(_, response)| response.journal_version).max().unwrap_or(0);
     let (checksum, version) = (chosen.checksum, row.version.max(highest) + 1);
-    let in_sync: Vec<FileserverId> =
-        succeeded.iter().filter(|(_, responses)| responses.checksum == checksum).map(|(fileserver, _)| *fileserver).collect();
+    let in_sync: Vec<FileserverId> = succeeded
+        .iter()
+        .filter(|(_, response)| response.checksum == checksum)
+        .map(|(fileserver, _)| *fileserver)
+        .collect();
     let decision = Adoption {
         repository: id,
         epoch,
@@ -92,19 +107,28 @@ struct FencedReplicas {
 
 /// Fences every readable replica with a new epoch, retrying if agents have seen a higher one.
 /// Returns `None` if the repository does not exist.
-async fn fence(recovery: &PushRecovery<'_>, id: RepositoryId) -> trued_db::Result<Option<FencedReplicas>> {
+async fn fence(
+    recovery: &PushRecovery<'_>,
+    id: RepositoryId,
+) -> trued_db::Result<Option<FencedReplicas>> {
     let mut round = 1;
     loop {
         let Some(epoch) = pushes::fence_all(recovery.database, id).await? else { return Ok(None) };
         let replicas = pushes::replicas(recovery.database, id).await?;
-        let requests = replicas.iter().filter(|replica| is_readable(replica)).map(|replica| async move {
-            let request = FenceRequest { epoch: epoch - 1 };
-            let responses = recovery.agents.fence(&replica.endpoint, id, epoch, &request, recovery.timeouts.fence).await;
-            (replica.id, responses)
-        });
+        let requests =
+            replicas.iter().filter(|replica| is_readable(replica)).map(|replica| async move {
+                let request = FenceRequest { epoch: epoch - 1 };
+                let response = recovery
+                    .agents
+                    .fence(&replica.endpoint, id, epoch, &request, recovery.timeouts.fence)
+                    .await;
+                (replica.id, response)
+            });
         let responses = join_all(requests).await;
-        let ahead = responses.iter().filter(|(_, responses)| responses.as_ref().is_err_and(is_stale_epoch));
-        let ahead = ahead.filter_map(|(fileserver, _)| endpoint_of(&replicas, *fileserver)).collect();
+        let ahead =
+            responses.iter().filter(|(_, response)| response.as_ref().is_err_and(is_stale_epoch));
+        let ahead =
+            ahead.filter_map(|(fileserver, _)| endpoint_of(&replicas, *fileserver)).collect();
         if round == MAX_ROUNDS || !recovery.sync_push_epoch(id, ahead).await? {
             return Ok(Some(FencedReplicas { epoch, replicas, responses }));
         }

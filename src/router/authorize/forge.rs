@@ -5,12 +5,12 @@
 //! unavailable. Decisions are cached for a few seconds by credentials, access level, repository ID
 //! and name, so a rename causes a new check.
 
-use super::{Access, ClientCredentials, AuthTarget, AuthDecision};
+use super::{Access, AuthDecision, AuthTarget, ClientCredentials};
 use anyhow::Context as _;
+use parking_lot::Mutex;
 use reqwest::StatusCode;
 use reqwest::header::AUTHORIZATION;
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -38,7 +38,8 @@ impl ForgeAuthorizer {
     /// # Errors
     /// Fails if the URL is invalid or not `http://`.
     pub fn new(url: &str, cache_ttl: Duration) -> anyhow::Result<Self> {
-        let url: reqwest::Url = url.parse().with_context(|| format!("{url:?} is not a valid URL"))?;
+        let url: reqwest::Url =
+            url.parse().with_context(|| format!("{url:?} is not a valid URL"))?;
         anyhow::ensure!(
             url.scheme() == "http",
             "router.authorizer supports only http://; use loopback or a trusted network"
@@ -54,8 +55,13 @@ impl ForgeAuthorizer {
     }
 
     /// Returns the cached decision, or requests a new one.
-    pub async fn authorize(&self, access: Access, target: AuthTarget<'_>, credentials: Option<&ClientCredentials>) -> AuthDecision {
-        let key = key(access, target, credentials);
+    pub async fn authorize(
+        &self,
+        access: Access,
+        target: AuthTarget<'_>,
+        credentials: Option<&ClientCredentials>,
+    ) -> AuthDecision {
+        let key = cache_key(access, target, credentials);
         if let Some(cached) = self.cached(&key, Instant::now()) {
             return cached;
         }
@@ -66,29 +72,39 @@ impl ForgeAuthorizer {
         decision
     }
 
-    async fn request_decision(&self, access: Access, target: AuthTarget<'_>, credentials: Option<&ClientCredentials>) -> AuthDecision {
+    async fn request_decision(
+        &self,
+        access: Access,
+        target: AuthTarget<'_>,
+        credentials: Option<&ClientCredentials>,
+    ) -> AuthDecision {
         let query = [("repository", target.name), ("access", access.as_str())];
         let mut request = self.http.get(self.url.clone()).query(&query);
         if let Some(credentials) = credentials {
             request = request.header(AUTHORIZATION, &credentials.header);
         }
         match request.send().await {
-            Ok(response) => decision_for_status(response.status(), response.headers().get(USER_HEADER)),
+            Ok(response) => {
+                decision_for_status(response.status(), response.headers().get(USER_HEADER))
+            }
             Err(error) => {
                 let error = error.without_url();
-                tracing::warn!(error = &error as &dyn std::error::Error, "authorizer request failed");
+                tracing::warn!(
+                    error = &error as &dyn std::error::Error,
+                    "authorizer request failed"
+                );
                 AuthDecision::Unavailable
             }
         }
     }
 
     fn cached(&self, key: &[u8; 32], now: Instant) -> Option<AuthDecision> {
-        let cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let cache = self.cache.lock();
         cache.get(key).filter(|(until, _)| *until > now).map(|(_, decision)| decision.clone())
     }
 
     fn cache_decision(&self, key: [u8; 32], decision: &AuthDecision, now: Instant) {
-        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.cache.lock();
         if cache.len() >= MAX_CACHE_ENTRIES {
             cache.retain(|_, (until, _)| *until > now);
             if cache.len() >= MAX_CACHE_ENTRIES {
@@ -99,7 +115,10 @@ impl ForgeAuthorizer {
     }
 }
 
-fn decision_for_status(status: StatusCode, user: Option<&reqwest::header::HeaderValue>) -> AuthDecision {
+fn decision_for_status(
+    status: StatusCode,
+    user: Option<&reqwest::header::HeaderValue>,
+) -> AuthDecision {
     match status {
         StatusCode::UNAUTHORIZED => AuthDecision::Unauthenticated,
         StatusCode::FORBIDDEN | StatusCode::NOT_FOUND => AuthDecision::Hidden,
@@ -114,7 +133,11 @@ fn decision_for_status(status: StatusCode, user: Option<&reqwest::header::Header
     }
 }
 
-fn key(access: Access, target: AuthTarget<'_>, credentials: Option<&ClientCredentials>) -> [u8; 32] {
+fn cache_key(
+    access: Access,
+    target: AuthTarget<'_>,
+    credentials: Option<&ClientCredentials>,
+) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new();
     let id = target.id.map_or(String::new(), |id| id.to_string());
     let header = credentials.map_or("", |credentials| credentials.header.as_str());
@@ -129,13 +152,13 @@ fn key(access: Access, target: AuthTarget<'_>, credentials: Option<&ClientCreden
 mod tests {
     use super::*;
     use crate::authorize::Authorizer;
-    use trued_runtime::shutdown::Shutdown;
     use axum::Router;
     use axum::extract::{Query, State};
     use axum::http::HeaderMap;
     use axum::routing::get;
     use std::sync::Arc;
     use std::sync::atomic::{AtomicU32, Ordering};
+    use trued_runtime::shutdown::Shutdown;
 
     async fn handler(
         State(request_count): State<Arc<AtomicU32>>,
@@ -158,7 +181,8 @@ mod tests {
         let request_count = Arc::new(AtomicU32::new(0));
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/may", listener.local_addr().unwrap());
-        let routes = Router::new().route("/may", get(handler)).with_state(Arc::clone(&request_count));
+        let routes =
+            Router::new().route("/may", get(handler)).with_state(Arc::clone(&request_count));
         shutdown.spawn_once(async move { axum::serve(listener, routes).await.unwrap() });
         (request_count, ForgeAuthorizer::new(&url, cache_ttl).unwrap())
     }
@@ -177,8 +201,14 @@ mod tests {
             assert_eq!(decision, AuthDecision::Allowed("alice".into()));
         }
         assert_eq!(request_count.load(Ordering::Relaxed), 1);
-        assert_eq!(forge.authorize(Access::Write, target("a b/ü"), Some(&credentials)).await, AuthDecision::Hidden);
-        assert_eq!(forge.authorize(Access::Read, target("a b/ü"), None).await, AuthDecision::Unauthenticated);
+        assert_eq!(
+            forge.authorize(Access::Write, target("a b/ü"), Some(&credentials)).await,
+            AuthDecision::Hidden
+        );
+        assert_eq!(
+            forge.authorize(Access::Read, target("a b/ü"), None).await,
+            AuthDecision::Unauthenticated
+        );
         let renamed = AuthTarget { name: "a b/ü", id: Some(2) };
         forge.authorize(Access::Read, renamed, Some(&credentials)).await;
         assert_eq!(request_count.load(Ordering::Relaxed), 4);
@@ -187,9 +217,13 @@ mod tests {
     #[tokio::test]
     async fn challenges_anonymous_client_when_forge_denies() {
         let shutdown = Shutdown::new();
-        let authorizer = Authorizer::new(None, None, Some(forge(&shutdown, Duration::ZERO).await.1));
+        let authorizer =
+            Authorizer::new(None, None, Some(forge(&shutdown, Duration::ZERO).await.1));
         for access in [Access::Read, Access::Write] {
-            assert_eq!(authorizer.authorize(access, target("closed"), None).await, AuthDecision::Unauthenticated);
+            assert_eq!(
+                authorizer.authorize(access, target("closed"), None).await,
+                AuthDecision::Unauthenticated
+            );
         }
     }
 
@@ -199,11 +233,15 @@ mod tests {
         let (request_count, forge) = forge(&shutdown, Duration::from_mins(1)).await;
         let credentials = ClientCredentials::parse("Bearer x").unwrap();
         for _ in 0..2 {
-            assert_eq!(forge.authorize(Access::Read, target("broken"), Some(&credentials)).await, AuthDecision::Unavailable);
+            assert_eq!(
+                forge.authorize(Access::Read, target("broken"), Some(&credentials)).await,
+                AuthDecision::Unavailable
+            );
         }
         assert_eq!(request_count.load(Ordering::Relaxed), 2);
         let authorizer = Authorizer::new(None, None, Some(forge));
-        let decision = authorizer.authorize(Access::Write, target("half"), Some(&credentials)).await;
+        let decision =
+            authorizer.authorize(Access::Write, target("half"), Some(&credentials)).await;
         assert_eq!(decision, AuthDecision::Unavailable, "the repository may exist and be readable");
         assert!(ForgeAuthorizer::new("https://forge.example/may", Duration::ZERO).is_err());
     }

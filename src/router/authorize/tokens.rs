@@ -6,11 +6,12 @@
 //! previous tokens remain in effect.
 
 use super::Access;
+use parking_lot::{Mutex, RwLock};
 use sha2::{Digest as _, Sha256};
 use std::collections::HashMap;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::SystemTime;
 
 /// Maximum file size, enough for about 100,000 tokens.
@@ -30,7 +31,7 @@ impl ClientToken {
     /// Returns whether the token applies to the named repository.
     #[must_use]
     pub fn covers(&self, name: &str) -> bool {
-        self.patterns.iter().any(|pattern| matches(pattern.as_bytes(), name.as_bytes()))
+        self.patterns.iter().any(|pattern| matches_glob(pattern.as_bytes(), name.as_bytes()))
     }
 }
 
@@ -57,6 +58,7 @@ pub enum TokenFileError {
     },
 }
 
+/// Tokens by the hexadecimal SHA-256 of their secret.
 type Tokens = HashMap<String, Arc<ClientToken>>;
 
 /// The most recently loaded token file.
@@ -76,29 +78,29 @@ impl TokenFile {
     pub fn open(path: &Path) -> Result<Self, TokenFileError> {
         // Take the fingerprint first, so that a write during the read triggers a reload.
         let last_fingerprint = Mutex::new(fingerprint(path));
-        let tokens = RwLock::new(read(path)?);
+        let tokens = RwLock::new(read_tokens(path)?);
         Ok(Self { path: path.to_owned(), tokens, last_fingerprint })
     }
 
     /// Returns the token with this secret.
     #[must_use]
     pub fn find(&self, secret: &str) -> Option<Arc<ClientToken>> {
-        self.tokens.read().unwrap_or_else(PoisonError::into_inner).get(&digest(secret)).cloned()
+        self.tokens.read().get(&digest(secret)).cloned()
     }
 
     /// Reloads the file if it has changed.
     pub fn poll(&self) {
-        let poll = fingerprint(&self.path);
-        let mut last_fingerprint = self.last_fingerprint.lock().unwrap_or_else(PoisonError::into_inner);
-        if poll == *last_fingerprint {
+        let current = fingerprint(&self.path);
+        let mut last_fingerprint = self.last_fingerprint.lock();
+        if current == *last_fingerprint {
             return;
         }
         let already_logged = last_fingerprint.is_none();
-        *last_fingerprint = poll;
-        match read(&self.path) {
+        *last_fingerprint = current;
+        match read_tokens(&self.path) {
             Ok(tokens) => {
                 tracing::info!(tokens = tokens.len(), "token file reloaded");
-                *self.tokens.write().unwrap_or_else(PoisonError::into_inner) = tokens;
+                *self.tokens.write() = tokens;
             }
             Err(error) => {
                 // Read errors such as permissions or resource limits can clear without changing the
@@ -129,9 +131,10 @@ pub fn digest(secret: &str) -> String {
     })
 }
 
-fn read(path: &Path) -> Result<Tokens, TokenFileError> {
+fn read_tokens(path: &Path) -> Result<Tokens, TokenFileError> {
     let display_path = path.display().to_string();
-    let unreadable = |reason: String| TokenFileError::Unreadable { path: display_path.clone(), reason };
+    let unreadable =
+        |reason: String| TokenFileError::Unreadable { path: display_path.clone(), reason };
     let size = std::fs::metadata(path).map_err(|error| unreadable(error.to_string()))?.len();
     if size > MAX_FILE_SIZE {
         return Err(unreadable(format!("file is larger than {MAX_FILE_SIZE} bytes")));
@@ -143,7 +146,11 @@ fn read(path: &Path) -> Result<Tokens, TokenFileError> {
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
-        let invalid = |reason| TokenFileError::InvalidLine { path: display_path.clone(), line: number, reason };
+        let invalid = |reason| TokenFileError::InvalidLine {
+            path: display_path.clone(),
+            line: number,
+            reason,
+        };
         let (digest, token) = parse_line(line).map_err(invalid)?;
         if tokens.insert(digest, Arc::new(token)).is_some() {
             return Err(invalid("duplicate digest; each token may appear only once"));
@@ -156,8 +163,10 @@ fn parse_line(line: &str) -> Result<(String, ClientToken), &'static str> {
     let mut fields = line.split_whitespace().take_while(|field| !field.starts_with('#'));
     let name = fields.next().ok_or("missing token name")?;
     let digest = fields.next().and_then(|field| field.strip_prefix("sha256:"));
-    let digest = digest.filter(|digest| digest.len() == 64 && digest.bytes().all(|b| b.is_ascii_hexdigit()));
-    let digest = digest.ok_or("expected sha256: and the 64 hex digits of the token's SHA-256 after the name")?;
+    let digest =
+        digest.filter(|digest| digest.len() == 64 && digest.bytes().all(|b| b.is_ascii_hexdigit()));
+    let digest = digest
+        .ok_or("expected sha256: and the 64 hex digits of the token's SHA-256 after the name")?;
     let access = match fields.next() {
         Some("read") => Access::Read,
         Some("write") => Access::Write,
@@ -172,7 +181,7 @@ fn parse_line(line: &str) -> Result<(String, ClientToken), &'static str> {
 
 /// Matches a glob in which `*` excludes slashes and `**` does not. Each star costs time linear in
 /// the name, so no pattern backtracks.
-fn matches(pattern: &[u8], name: &[u8]) -> bool {
+fn matches_glob(pattern: &[u8], name: &[u8]) -> bool {
     let mut reached = vec![false; name.len() + 1];
     if let Some(first) = reached.first_mut() {
         *first = true;
@@ -204,7 +213,7 @@ mod tests {
     use proptest::prelude::*;
 
     fn is_match(pattern: &str, name: &str) -> bool {
-        matches(pattern.as_bytes(), name.as_bytes())
+        matches_glob(pattern.as_bytes(), name.as_bytes())
     }
 
     #[test]
@@ -279,7 +288,10 @@ mod tests {
 
     #[test]
     fn digest_matches_sha256sum() {
-        assert_eq!(digest("abc"), "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad");
+        assert_eq!(
+            digest("abc"),
+            "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"
+        );
     }
 
     proptest! {

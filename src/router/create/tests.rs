@@ -1,25 +1,28 @@
 //! Tests auto-creation against a real database and fake agents.
 
 use super::*;
-use trued_db::with_pool;
-use trued_db::scratch::ScratchDatabase;
-use trued_model::checksum::RefTarget;
-use trued_model::grant::SignedReceipt;
-use trued_model::push::RefListing;
-use trued_model::wire::{ImportResponse, RpcError, RpcErrorCode};
-use crate::push::testing::{checksum_key, fileserver, coordinator};
 use axum::Json;
 use axum::http::StatusCode;
 use axum::routing::{MethodRouter, post};
 use std::collections::BTreeMap;
 use tokio::task::JoinSet;
+use trued_db::scratch::ScratchDatabase;
+use trued_db::with_pool;
+use trued_model::checksum::RefTarget;
+use trued_model::grant::SignedReceipt;
+use trued_model::push::RefListing;
+use trued_model::wire::{ImportResponse, RpcError, RpcErrorCode};
+use trued_replication::push::testing::{checksum_key, coordinator, fileserver};
 
 /// Starts an agent that creates every requested replica. Returns its URL.
 async fn agent(running: &mut JoinSet<()>) -> String {
-    let empty =
-        RefListing { head: RefTarget::Symbolic("refs/heads/main".to_owned()), refs: BTreeMap::new() };
+    let empty = RefListing {
+        head: RefTarget::Symbolic("refs/heads/main".to_owned()),
+        refs: BTreeMap::new(),
+    };
     let checksum = empty.checksum(&checksum_key(), ObjectFormat::Sha1);
-    let response = ImportResponse { receipt: SignedReceipt(String::new()), checksum, existed: false };
+    let response =
+        ImportResponse { receipt: SignedReceipt(String::new()), checksum, existed: false };
     let created = move || {
         let response = response.clone();
         async move { Json(response) }
@@ -30,7 +33,10 @@ async fn agent(running: &mut JoinSet<()>) -> String {
 /// Starts an agent that rejects every replica as disk full, although its status shows free space.
 async fn full_agent(running: &mut JoinSet<()>) -> String {
     async fn reject() -> (StatusCode, Json<RpcError>) {
-        (StatusCode::INSUFFICIENT_STORAGE, Json(RpcError::new(RpcErrorCode::DiskFull, "no space left")))
+        (
+            StatusCode::INSUFFICIENT_STORAGE,
+            Json(RpcError::new(RpcErrorCode::DiskFull, "no space left")),
+        )
     }
     spawn_agent(running, post(reject)).await
 }
@@ -52,7 +58,7 @@ fn creator(db: &Database) -> RepositoryCreator {
         database: db.clone(),
         agents: coordinator(db.clone()).agents,
         replication_factor: 3,
-        fill_limit: 90,
+        max_utilization: 90,
         rng: Arc::new(Rng::new(1)),
     }
 }

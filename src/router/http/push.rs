@@ -1,12 +1,10 @@
-//! The HTTP layer of a push: decodes the request body and converts the push response.
+//! The HTTP layer of a push: decodes the request body and holds the concurrency permit.
 
 use super::responses;
-use trued_runtime::body::{ByteStream, with_idle_timeout};
-use crate::push::{self, PushResponse, PushContext, PushCoordinator};
 use axum::body::Body;
 use axum::extract::Request;
-use axum::http::{StatusCode, header};
-use axum::response::{IntoResponse as _, Response};
+use axum::http::header;
+use axum::response::Response;
 use bytes::Bytes;
 use flate2::write::GzDecoder;
 use futures::{StreamExt as _, stream};
@@ -14,6 +12,8 @@ use std::io::{self, Write as _};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
+use trued_replication::push::{self, PushContext, PushCoordinator};
+use trued_runtime::body::{ByteStream, with_idle_timeout};
 
 /// Compressed bytes to inflate at a time. They expand by a factor of about 1,000 at most.
 const INFLATE_CHUNK_SIZE: usize = 4 * 1024;
@@ -28,7 +28,8 @@ pub(super) async fn receive(
     idle_timeout: Duration,
 ) -> Response {
     let (parts, body) = request.into_parts();
-    let header_value = |name| parts.headers.get(name).map(|value| value.to_str().unwrap_or("unreadable"));
+    let header_value =
+        |name| parts.headers.get(name).map(|value| value.to_str().unwrap_or("unreadable"));
     if header_value(header::CONTENT_TYPE) != Some("application/x-git-receive-pack-request") {
         return responses::bad_request("invalid Content-Type for a Git request");
     }
@@ -36,43 +37,37 @@ pub(super) async fn receive(
     let decoded = with_idle_timeout(body.into_data_stream(), idle_timeout);
     let decoded = match header_value(header::CONTENT_ENCODING) {
         None | Some("identity") => decoded,
-        Some("gzip" | "x-gzip") => inflated(decoded),
-        Some(_) => return responses::unsupported("unsupported Content-Encoding; only gzip is supported"),
+        Some("gzip" | "x-gzip") => decompress_gzip(decoded),
+        Some(_) => {
+            return responses::unsupported("unsupported Content-Encoding; only gzip is supported");
+        }
     };
-    let push_response = match context {
+    let result = match context {
         Ok(context) => push::receive_pack(coordinator, &context, decoded).await,
         Err(reason) => push::reject_unavailable(coordinator, &reason, decoded).await,
     };
-    response(push_response, permit)
+    hold_permit(responses::push_result(result), permit)
 }
 
-/// Converts a push response to a non-cacheable HTTP response.
-pub(super) fn response(push_response: PushResponse, permit: OwnedSemaphorePermit) -> Response {
-    let status = StatusCode::from_u16(push_response.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-    let headers = [
-        (header::CONTENT_TYPE, push_response.content_type),
-        (header::CACHE_CONTROL, "no-cache, max-age=0, must-revalidate"),
-        (header::PRAGMA, "no-cache"),
-        (header::EXPIRES, "Fri, 01 Jan 1980 00:00:00 GMT"),
-    ];
-    let body = push_response.body.map(move |block| {
-        let _held = &permit;
-        block
-    });
-    let mut response = (status, headers, Body::from_stream(body)).into_response();
-    if status == StatusCode::SERVICE_UNAVAILABLE {
-        response.headers_mut().insert(header::RETRY_AFTER, header::HeaderValue::from_static("5"));
-    }
-    response
+/// Holds the concurrency permit until the response body is dropped.
+pub(super) fn hold_permit(response: Response, permit: OwnedSemaphorePermit) -> Response {
+    response.map(|body| {
+        Body::from_stream(body.into_data_stream().map(move |block| {
+            let _permit = &permit;
+            block
+        }))
+    })
 }
 
 /// Decompresses a gzip body incrementally, with bounded memory.
-fn inflated(compressed: ByteStream) -> ByteStream {
+fn decompress_gzip(compressed: ByteStream) -> ByteStream {
     let compressed = compressed.flat_map(|block| {
         let chunks: Vec<io::Result<Bytes>> = match block {
             Ok(block) => {
                 let starts = (0..block.len()).step_by(INFLATE_CHUNK_SIZE);
-                starts.map(|at| Ok(block.slice(at..block.len().min(at + INFLATE_CHUNK_SIZE)))).collect()
+                starts
+                    .map(|at| Ok(block.slice(at..block.len().min(at + INFLATE_CHUNK_SIZE))))
+                    .collect()
             }
             Err(error) => vec![Err(error)],
         };
@@ -83,11 +78,14 @@ fn inflated(compressed: ByteStream) -> ByteStream {
         let (mut compressed, mut gzip) = state?;
         loop {
             let (text, more) = match compressed.next().await {
-                Some(Ok(chunk)) => {
-                    (gzip.write_all(&chunk).map(|()| Bytes::from(std::mem::take(gzip.get_mut()))), true)
-                }
+                Some(Ok(chunk)) => (
+                    gzip.write_all(&chunk).map(|()| Bytes::from(std::mem::take(gzip.get_mut()))),
+                    true,
+                ),
                 Some(Err(error)) => (Err(error), false),
-                None => (gzip.try_finish().map(|()| Bytes::from(std::mem::take(gzip.get_mut()))), false),
+                None => {
+                    (gzip.try_finish().map(|()| Bytes::from(std::mem::take(gzip.get_mut()))), false)
+                }
             };
             let failed = text.is_err();
             if more && !failed && text.as_ref().is_ok_and(Bytes::is_empty) {
@@ -106,9 +104,10 @@ mod tests {
     use flate2::write::GzEncoder;
 
     async fn inflate(compressed: Vec<u8>, block: usize) -> io::Result<Vec<u8>> {
-        let blocks: Vec<_> = compressed.chunks(block).map(|bytes| Ok(Bytes::copy_from_slice(bytes))).collect();
+        let blocks: Vec<_> =
+            compressed.chunks(block).map(|bytes| Ok(Bytes::copy_from_slice(bytes))).collect();
         let mut all = Vec::new();
-        let mut text = inflated(stream::iter(blocks).boxed());
+        let mut text = decompress_gzip(stream::iter(blocks).boxed());
         while let Some(chunk) = text.next().await {
             all.extend_from_slice(&chunk?);
         }
@@ -124,7 +123,10 @@ mod tests {
         for block in [1, 1_000, 100_000, compressed.len()] {
             assert_eq!(inflate(compressed.clone(), block).await.unwrap(), text, "{block}");
         }
-        assert!(inflate(compressed[..compressed.len() / 2].to_vec(), 1_000).await.is_err(), "truncated input");
+        assert!(
+            inflate(compressed[..compressed.len() / 2].to_vec(), 1_000).await.is_err(),
+            "truncated input"
+        );
         assert!(inflate(b"this is not gzip, to be sure".to_vec(), 7).await.is_err());
     }
 }

@@ -1,10 +1,11 @@
 //! HTTP responses. Errors are short plain text, which git prints after `remote:`.
 
-use trued_model::wire::read::ReadService;
-use axum::body::Body;
+use axum::body::{Body, Bytes};
 use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse as _, Response};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use trued_model::wire::read::ReadService;
+use trued_replication::push::{PushError, PushResult};
 
 /// The kind of Git response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,8 +23,46 @@ pub fn git(kind: GitResponseKind, body: Body) -> Response {
         GitResponseKind::Advertisement => "application/x-git-upload-pack-advertisement",
         GitResponseKind::Result(service) => service.result_type(),
     };
+    uncacheable(kind, body)
+}
+
+/// Converts the advertisement that precedes a push.
+#[must_use]
+pub fn push_advertisement(result: Result<Bytes, PushError>) -> Response {
+    match result {
+        Ok(refs) => uncacheable("application/x-git-receive-pack-advertisement", refs.into()),
+        Err(error) => push_error(&error),
+    }
+}
+
+/// Converts the result of a push. The status is 200 even if the report rejects every ref.
+#[must_use]
+pub fn push_result(result: Result<PushResult, PushError>) -> Response {
+    match result {
+        Ok(result) => {
+            uncacheable("application/x-git-receive-pack-result", Body::from_stream(result.report))
+        }
+        Err(error) => push_error(&error),
+    }
+}
+
+fn push_error(error: &PushError) -> Response {
+    let mut response = uncacheable("text/plain; charset=utf-8", format!("{error}\n").into());
+    *response.status_mut() = match error {
+        PushError::NotFound => StatusCode::NOT_FOUND,
+        PushError::Interrupted | PushError::Malformed(_) => StatusCode::BAD_REQUEST,
+        PushError::TooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
+        PushError::Unavailable(_) => {
+            response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("5"));
+            StatusCode::SERVICE_UNAVAILABLE
+        }
+    };
+    response
+}
+
+fn uncacheable(content_type: &'static str, body: Body) -> Response {
     let headers = [
-        (header::CONTENT_TYPE, kind),
+        (header::CONTENT_TYPE, content_type),
         (header::CACHE_CONTROL, "no-cache, max-age=0, must-revalidate"),
         (header::PRAGMA, "no-cache"),
         (header::EXPIRES, "Fri, 01 Jan 1980 00:00:00 GMT"),
@@ -32,7 +71,8 @@ pub fn git(kind: GitResponseKind, body: Body) -> Response {
 }
 
 fn text(status: StatusCode, body_text: &str) -> Response {
-    let headers = [(header::CONTENT_TYPE, "text/plain; charset=utf-8"), (header::CACHE_CONTROL, "no-cache")];
+    let headers =
+        [(header::CONTENT_TYPE, "text/plain; charset=utf-8"), (header::CACHE_CONTROL, "no-cache")];
     (status, headers, format!("{body_text}\n")).into_response()
 }
 
@@ -46,7 +86,8 @@ pub fn not_found() -> Response {
 /// cacheable).
 #[must_use]
 pub fn renamed(uri: &Uri, name: &str) -> Response {
-    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'_').remove(b'.');
+    const ESCAPED: &AsciiSet =
+        &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'_').remove(b'.');
     // A relative location keeps the scheme, host and path prefix of a proxy. `.git` is not
     // appended, because `NAME.git` may be another repository.
     let root = "../".repeat(uri.path().matches('/').count().saturating_sub(1));
@@ -100,4 +141,26 @@ pub fn method_not_allowed(allowed: &Method) -> Response {
         response.headers_mut().insert(header::ALLOW, allowed);
     }
     response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn maps_push_errors_to_statuses() {
+        for (error, status, text) in [
+            (PushError::NotFound, 404, "repository not found\n"),
+            (PushError::Interrupted, 400, "the push was interrupted\n"),
+            (PushError::Malformed("reason".into()), 400, "reason\n"),
+            (PushError::TooLarge("reason".into()), 413, "reason\n"),
+            (PushError::Unavailable("reason".into()), 503, "reason\n"),
+        ] {
+            for response in [push_result(Err(error.clone())), push_advertisement(Err(error))] {
+                assert_eq!(response.status(), status);
+                assert_eq!(response.headers().contains_key(header::RETRY_AFTER), status == 503);
+                assert_eq!(axum::body::to_bytes(response.into_body(), 1024).await.unwrap(), text);
+            }
+        }
+    }
 }

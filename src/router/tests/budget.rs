@@ -6,7 +6,8 @@ use super::*;
 async fn served(first: AgentBehaviour, second: AgentBehaviour) -> usize {
     let patient = RouterSettings { per_try_timeout: Duration::from_secs(3), ..settings() };
     let fixture =
-        Fixture::start(&[first, second], Authorizer::new(Some(Access::Read), None, None), patient).await;
+        Fixture::start(&[first, second], Authorizer::new(Some(Access::Read), None, None), patient)
+            .await;
     let mut served = 0;
     for _ in 0..300 {
         let response = fixture.fetch(vec![1]).await;
@@ -18,7 +19,10 @@ async fn served(first: AgentBehaviour, second: AgentBehaviour) -> usize {
 
 #[tokio::test]
 async fn missing_replica_or_object_spends_no_retry_budget() {
-    assert_eq!(served(AgentBehaviour::Reject(RpcErrorCode::NotFound), AgentBehaviour::Serve).await, 300);
+    assert_eq!(
+        served(AgentBehaviour::Reject(RpcErrorCode::NotFound), AgentBehaviour::Serve).await,
+        300
+    );
     assert_eq!(served(AgentBehaviour::MissingObject, AgentBehaviour::MissingObject).await, 300);
 }
 

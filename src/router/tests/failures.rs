@@ -1,12 +1,15 @@
 //! Attribution of read failures to the request, a replica or a fileserver.
 
 use super::*;
-use crate::reads::MAX_TRIES;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use trued_replication::reads::MAX_TRIES;
 
 async fn patient_router(behaviour: &[AgentBehaviour]) -> Fixture {
-    let settings =
-        RouterSettings { per_try_timeout: Duration::from_secs(3), send_timeout: Duration::from_mins(1), ..settings() };
+    let settings = RouterSettings {
+        per_try_timeout: Duration::from_secs(3),
+        send_timeout: Duration::from_mins(1),
+        ..settings()
+    };
     Fixture::start(behaviour, Authorizer::new(Some(Access::Read), None, None), settings).await
 }
 
@@ -18,9 +21,11 @@ fn assert_nothing_blamed(fixture: &Fixture) {
 
 #[tokio::test]
 async fn a_bad_request_is_tried_at_most_once_per_replica_and_blames_nothing() {
-    for (kind, status, tries) in
-        [(FailureKind::Other, 200, 3), (FailureKind::InvalidRequest, 200, 1), (FailureKind::BadBody, 400, 1)]
-    {
+    for (kind, status, tries) in [
+        (FailureKind::Other, 200, 3),
+        (FailureKind::InvalidRequest, 200, 1),
+        (FailureKind::BadBody, 400, 1),
+    ] {
         let fixture = patient_router(&[AgentBehaviour::GitFails(kind, 10); 3]).await;
         for _ in 0..4 {
             assert_eq!(fixture.fetch(vec![1]).await.status(), status);
@@ -43,7 +48,9 @@ async fn expensive_requests_do_not_mark_a_fileserver_offline() {
 
 #[tokio::test]
 async fn a_replica_that_fails_where_another_succeeds_is_reported() {
-    let fixture = patient_router(&[AgentBehaviour::GitFails(FailureKind::Other, 10), AgentBehaviour::Serve]).await;
+    let fixture =
+        patient_router(&[AgentBehaviour::GitFails(FailureKind::Other, 10), AgentBehaviour::Serve])
+            .await;
     assert_eq!(status_and_body(fixture.fetch(vec![1]).await).await.1, "served by fs-1");
     let reported = async {
         while *fixture.agents[0].reports.lock().unwrap() != [FailureReport::ServedElsewhere] {
@@ -56,7 +63,11 @@ async fn a_replica_that_fails_where_another_succeeds_is_reported() {
 
 #[tokio::test]
 async fn after_a_mid_stream_git_failure_the_next_request_uses_another_replica() {
-    let fixture = patient_router(&[AgentBehaviour::GitFails(FailureKind::Transfer, 300 << 10), AgentBehaviour::Serve]).await;
+    let fixture = patient_router(&[
+        AgentBehaviour::GitFails(FailureKind::Transfer, 300 << 10),
+        AgentBehaviour::Serve,
+    ])
+    .await;
     assert!(fixture.fetch(vec![1]).await.bytes().await.is_err());
     assert_eq!(status_and_body(fixture.fetch(vec![1]).await).await.1, "served by fs-1");
     fixture.close().await;
@@ -66,7 +77,8 @@ async fn after_a_mid_stream_git_failure_the_next_request_uses_another_replica() 
 async fn a_truncated_response_never_ends_cleanly() {
     let fixture = patient_router(&[AgentBehaviour::OmitExit]).await;
     assert!(fixture.fetch(vec![1]).await.bytes().await.is_err());
-    let mut stream = tokio::net::TcpStream::connect(fixture.url.trim_start_matches("http://")).await.unwrap();
+    let mut stream =
+        tokio::net::TcpStream::connect(fixture.url.trim_start_matches("http://")).await.unwrap();
     stream.write_all(format!("GET {REFS} HTTP/1.0\r\n\r\n").as_bytes()).await.unwrap();
     assert!(stream.read_to_end(&mut Vec::new()).await.is_err(), "HTTP/1.0 has no end marker");
     fixture.close().await;
@@ -83,7 +95,8 @@ async fn tries_per_request_are_capped() {
 #[tokio::test]
 async fn head_on_info_refs_returns_the_headers_of_get() {
     let fixture = patient_router(&[AgentBehaviour::Serve]).await;
-    let response = reqwest::Client::new().head(format!("{}{REFS}", fixture.url)).send().await.unwrap();
+    let response =
+        reqwest::Client::new().head(format!("{}{REFS}", fixture.url)).send().await.unwrap();
     assert_eq!(response.headers()["content-type"], "application/x-git-upload-pack-advertisement");
     assert_eq!(status_and_body(response).await, (StatusCode::OK, String::new()));
     fixture.close().await;

@@ -4,11 +4,19 @@ use super::*;
 
 #[tokio::test]
 async fn unavailable_push_is_counted_as_push() {
-    let fixture =
-        Fixture::start(&[AgentBehaviour::Serve], Authorizer::new(Some(Access::Write), None, None), settings()).await;
-    let (db, mark_offline) = (fixture.scratch.database(), "UPDATE fileservers SET health = 'offline'");
+    let fixture = Fixture::start(
+        &[AgentBehaviour::Serve],
+        Authorizer::new(Some(Access::Write), None, None),
+        settings(),
+    )
+    .await;
+    let (db, mark_offline) =
+        (fixture.scratch.database(), "UPDATE fileservers SET health = 'offline'");
     trued_db::with_pool!(db, p => sqlx::query(mark_offline).execute(p).await.map(drop)).unwrap();
-    assert_eq!(fixture.get(&REFS.replace("upload", "receive")).await.0, StatusCode::SERVICE_UNAVAILABLE);
+    assert_eq!(
+        fixture.get(&REFS.replace("upload", "receive")).await.0,
+        StatusCode::SERVICE_UNAVAILABLE
+    );
     let text = fixture.metrics.text().unwrap();
     assert!(text.contains("trued_pushes_total{outcome=\"unavailable\"} 1"), "{text}");
     assert!(text.contains("trued_push_quorum_misses_total 1"), "{text}");
@@ -18,10 +26,18 @@ async fn unavailable_push_is_counted_as_push() {
 
 #[tokio::test]
 async fn unknown_repository_and_malformed_push_are_counted_as_pushes() {
-    let fixture =
-        Fixture::start(&[AgentBehaviour::Serve], Authorizer::new(Some(Access::Write), None, None), settings()).await;
-    assert_eq!(fixture.get("/none.git/info/refs?service=git-receive-pack").await.0, StatusCode::NOT_FOUND);
-    let request = reqwest::Client::new().post(format!("{}/team/it.git/git-receive-pack", fixture.url));
+    let fixture = Fixture::start(
+        &[AgentBehaviour::Serve],
+        Authorizer::new(Some(Access::Write), None, None),
+        settings(),
+    )
+    .await;
+    assert_eq!(
+        fixture.get("/none.git/info/refs?service=git-receive-pack").await.0,
+        StatusCode::NOT_FOUND
+    );
+    let request =
+        reqwest::Client::new().post(format!("{}/team/it.git/git-receive-pack", fixture.url));
     let request = request.header("content-type", "application/x-git-receive-pack-request");
     assert_eq!(request.body("nonsense").send().await.unwrap().status(), StatusCode::BAD_REQUEST);
     let text = fixture.metrics.text().unwrap();
@@ -32,7 +48,9 @@ async fn unknown_repository_and_malformed_push_are_counted_as_pushes() {
 
 #[tokio::test]
 async fn authentication_challenge_is_not_counted_as_rejection() {
-    let fixture = Fixture::start(&[AgentBehaviour::Serve], Authorizer::new(None, None, None), settings()).await;
+    let fixture =
+        Fixture::start(&[AgentBehaviour::Serve], Authorizer::new(None, None, None), settings())
+            .await;
     assert_eq!(fixture.get(&REFS.replace("upload", "receive")).await.0, StatusCode::UNAUTHORIZED);
     let text = fixture.metrics.text().unwrap();
     assert!(!text.contains("outcome=\"refused\""), "{text}");

@@ -1,13 +1,13 @@
 //! Tests of push calls: request paths, grants and full-duplex pack streaming.
 
 use super::*;
-use trued_model::wire::push::{
-    FenceResponse, FenceRequest, FinishResponse, FinishRequest, IngestResponse, IngestRequest, PrepareRequest,
-    IngestResult, Vote,
-};
 use axum::extract::Request;
 use axum::response::IntoResponse as _;
 use tokio::sync::mpsc;
+use trued_model::wire::push::{
+    FenceRequest, FenceResponse, FinishRequest, FinishResponse, IngestRequest, IngestResponse,
+    IngestResult, PrepareRequest, Vote,
+};
 
 /// Starts an agent that accepts every request. Also returns the log of requested paths.
 async fn accepting_agent() -> (StubAgent, Arc<Mutex<Vec<String>>>) {
@@ -23,15 +23,25 @@ async fn accepting_agent() -> (StubAgent, Arc<Mutex<Vec<String>>>) {
     let url = format!("http://{}/", listener.local_addr().unwrap());
     let mut server = tokio::task::JoinSet::new();
     server.spawn(async move { axum::serve(listener, routes).await.unwrap() });
-    (StubAgent { endpoint: Endpoint { name: "fs1".to_owned(), url }, observed, _server: server }, paths)
+    (
+        StubAgent { endpoint: Endpoint { name: "fs1".to_owned(), url }, observed, _server: server },
+        paths,
+    )
 }
 
 fn respond(path: &str, request: Request) -> Response<Body> {
     match path.rsplit('/').next().unwrap() {
-        "pushes" => axum::Json(IngestResponse { ingest: "5-1".to_owned(), pushed: 0 }).into_response(),
-        "prepare" => axum::Json(Vote { before: sum(), after: sum(), journal_version: 3 }).into_response(),
-        "finish" => axum::Json(FinishResponse { committed: true, checksum: sum(), bytes: 9 }).into_response(),
-        "fence" => axum::Json(FenceResponse { checksum: sum(), journal_version: 3 }).into_response(),
+        "pushes" => {
+            axum::Json(IngestResponse { ingest: "5-1".to_owned(), pushed: 0 }).into_response()
+        }
+        "prepare" => {
+            axum::Json(Vote { before: sum(), after: sum(), journal_version: 3 }).into_response()
+        }
+        "finish" => axum::Json(FinishResponse { committed: true, checksum: sum(), bytes: 9 })
+            .into_response(),
+        "fence" => {
+            axum::Json(FenceResponse { checksum: sum(), journal_version: 3 }).into_response()
+        }
         "bring" => Body::from(line(&StreamMessage::Done(copy_response()))).into_response(),
         "pack" => Body::from_stream(progress_lines(request.into_body())).into_response(),
         _ => StatusCode::NO_CONTENT.into_response(),
@@ -48,14 +58,28 @@ fn progress_lines(pack: Body) -> impl futures::Stream<Item = std::io::Result<Byt
                 Some((Ok(progress(bytes)), Some((pack, bytes))))
             }
             Some(Err(_)) => None,
-            None => Some((Ok(line(&StreamMessage::Done(IngestResult { bytes, objects: 1, rejected: Vec::new() }))), None)),
+            None => Some((
+                Ok(line(&StreamMessage::Done(IngestResult {
+                    bytes,
+                    objects: 1,
+                    rejected: Vec::new(),
+                }))),
+                None,
+            )),
         }
     })
 }
 
 fn push_control() -> (CallControl, watch::Receiver<Option<OperationProgress>>) {
     let (progress, updates) = watch::channel(None);
-    (CallControl { cancel: CancellationToken::new(), idle_timeout: Duration::from_secs(20), progress }, updates)
+    (
+        CallControl {
+            cancel: CancellationToken::new(),
+            idle_timeout: Duration::from_secs(20),
+            progress,
+        },
+        updates,
+    )
 }
 
 #[tokio::test]
@@ -72,13 +96,19 @@ async fn pack_streams_while_progress_is_reported() {
     let producer = async move {
         pieces.send(Ok(Bytes::from_static(b"PACK"))).await.unwrap();
         // Send the second chunk only after the agent has received the first.
-        updates.wait_for(|updates| updates.as_ref().is_some_and(|updates| updates.bytes == 4)).await.unwrap();
+        updates
+            .wait_for(|updates| updates.as_ref().is_some_and(|updates| updates.bytes == 4))
+            .await
+            .unwrap();
         pieces.send(Ok(Bytes::from_static(b"more"))).await.unwrap();
     };
     let (ready, ()) = tokio::join!(sent, producer);
     assert_eq!(ready.unwrap().bytes, 8);
-    let (watch, _told) = push_control();
-    let broken = futures::stream::iter([Ok(Bytes::from_static(b"PACK")), Err(std::io::Error::other("gone"))]);
+    let (watch, _progress) = push_control();
+    let broken = futures::stream::iter([
+        Ok(Bytes::from_static(b"PACK")),
+        Err(std::io::Error::other("gone")),
+    ]);
     agents.send_pack(&agent.endpoint, ID, "5-1", broken, &watch).await.unwrap_err();
 }
 
@@ -90,7 +120,10 @@ async fn push_grants_are_scoped_to_each_call() {
     let request = IngestRequest { commands: Vec::new(), max_bytes: 0, skip_fsck: false };
     assert_eq!(agents.ingest(endpoint, ID, &request, timeout).await.unwrap().ingest, "5-1");
     let request = PrepareRequest { base_version: 3, commands: Vec::new() };
-    assert_eq!(agents.prepare(endpoint, ID, "5-1", 8, &request, timeout).await.unwrap().journal_version, 3);
+    assert_eq!(
+        agents.prepare(endpoint, ID, "5-1", 8, &request, timeout).await.unwrap().journal_version,
+        3
+    );
     let request = FinishRequest { commit: true };
     assert!(agents.finish(endpoint, ID, "5-1", 8, &request, timeout).await.unwrap().committed);
     agents.drop_ingest(endpoint, ID, "5-1", timeout).await.unwrap();
@@ -102,9 +135,14 @@ async fn push_grants_are_scoped_to_each_call() {
         replication_factor: 3,
         version: 4,
     };
-    let request =
-        ResyncRequest { identity, fence: Some(8), bytes_per_second: 0, rebuild: false, incremental: false };
-    let (watch, _told) = push_control();
+    let request = ResyncRequest {
+        identity,
+        fence: Some(8),
+        bytes_per_second: 0,
+        rebuild: false,
+        incremental: false,
+    };
+    let (watch, _progress) = push_control();
     agents.catch_up(endpoint, &other, ID, 9, &request, &watch).await.unwrap();
     let prefix = "/v1/repositories/7";
     let expected = [
@@ -117,7 +155,8 @@ async fn push_grants_are_scoped_to_each_call() {
     ];
     assert_eq!(*paths.lock().unwrap(), expected);
     let grants = agent.observed.grants.lock().unwrap().clone();
-    let scopes: Vec<_> = grants.iter().map(|grant| (grant.action, grant.epoch, grant.source.clone())).collect();
+    let scopes: Vec<_> =
+        grants.iter().map(|grant| (grant.action, grant.epoch, grant.source.clone())).collect();
     let expected = [
         (Action::Push, None, None),
         (Action::Push, Some(8), None),
@@ -127,5 +166,9 @@ async fn push_grants_are_scoped_to_each_call() {
         (Action::RecoverPush, Some(9), Some(other)),
     ];
     assert_eq!(scopes, expected);
-    assert!(grants.iter().all(|grant| grant.repository == Some(ID) && grant.destination == agent.endpoint));
+    assert!(
+        grants
+            .iter()
+            .all(|grant| grant.repository == Some(ID) && grant.destination == agent.endpoint)
+    );
 }

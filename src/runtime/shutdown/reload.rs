@@ -24,7 +24,8 @@ mod tests {
 
     #[tokio::test]
     async fn reload_request_wakes_waiters() {
-        let waits = tokio::time::timeout(Duration::from_secs(20), wait_for_reload(Duration::from_hours(1)));
+        let waits =
+            tokio::time::timeout(Duration::from_secs(20), wait_for_reload(Duration::from_hours(1)));
         let (result, ()) = tokio::join!(waits, async { request_reload() });
         result.unwrap();
     }

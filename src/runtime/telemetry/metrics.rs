@@ -1,23 +1,28 @@
 //! The registry behind `/metrics`. Labels have bounded cardinality (goals, repairs, outcomes,
 //! health states) and never name a repository.
+//!
+//! Push metrics are separate from read metrics so that read volume cannot hide a failing write
+//! path.
 
 pub mod classic;
 pub mod loops;
-pub mod pushes;
 pub mod router;
 
-use trued_model::finding::FindingState;
-use trued_model::fleet::Health;
-use trued_model::goal::{GoalState, Severity};
+use std::sync::atomic::AtomicU64;
+use std::time::Duration;
+
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Metric, Registry};
-use std::sync::atomic::AtomicU64;
-use std::time::Duration;
+use trued_model::finding::FindingState;
+use trued_model::fleet::Health;
+use trued_model::goal::{GoalState, Severity};
 
+/// Labels of a per-goal metric. In each label set, the field names are the label names.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct GoalLabels {
     goal: String,
@@ -86,9 +91,9 @@ struct FileserverRackLabels {
 #[derive(Debug)]
 pub struct Metrics {
     registry: Registry,
-    goal_metrics: GoalMetrics,
-    repair_metrics: RepairMetrics,
-    dependency_metrics: DependencyMetrics,
+    goals: GoalMetrics,
+    repairs: RepairMetrics,
+    dependencies: DependencyMetrics,
 }
 
 /// Metrics about goals.
@@ -115,9 +120,24 @@ impl GoalMetrics {
                 registry,
                 <_>::default(),
             ),
-            goal_state: register("goal_state", "1 for the goal's current state", registry, <_>::default()),
-            goal_severity: register("goal_severity", "1 for the goal's severity", registry, <_>::default()),
-            goal_muted: register("goal_muted", "1 while the goal's warning is muted", registry, <_>::default()),
+            goal_state: register(
+                "goal_state",
+                "1 for the goal's current state",
+                registry,
+                <_>::default(),
+            ),
+            goal_severity: register(
+                "goal_severity",
+                "1 for the goal's severity",
+                registry,
+                <_>::default(),
+            ),
+            goal_muted: register(
+                "goal_muted",
+                "1 while the goal's warning is muted",
+                registry,
+                <_>::default(),
+            ),
             goal_file_error: register(
                 "goal_file_error",
                 "1 if the goal's file is invalid and not in use",
@@ -130,7 +150,12 @@ impl GoalMetrics {
                 registry,
                 <_>::default(),
             ),
-            paused: register("goals_paused", "Goals paused by an operator", registry, <_>::default()),
+            paused: register(
+                "goals_paused",
+                "Goals paused by an operator",
+                registry,
+                <_>::default(),
+            ),
             goal_evaluations: register(
                 "goal_evaluations",
                 "Completed evaluations by outcome",
@@ -144,8 +169,9 @@ impl GoalMetrics {
                 <_>::default(),
             ),
             scan_drift: register(
-                "audit_drift",
-                "Violations outside the candidate set and incorrect counts found by the background scan",
+                "background_scan_drift",
+                "Violations outside the candidate set and incorrect counts found by the \
+                 background scan",
                 registry,
                 <_>::default(),
             ),
@@ -169,7 +195,12 @@ struct RepairMetrics {
 impl RepairMetrics {
     fn new(registry: &mut Registry) -> Self {
         Self {
-            attempts: register("attempts", "Completed attempts by repair and outcome", registry, <_>::default()),
+            attempts: register(
+                "attempts",
+                "Completed attempts by repair and outcome",
+                registry,
+                <_>::default(),
+            ),
             backlog: register(
                 "backlog_findings",
                 "Findings that need a repair, by state",
@@ -182,7 +213,12 @@ impl RepairMetrics {
                 registry,
                 <_>::default(),
             ),
-            fileservers: register("fileservers", "Fileservers by last observed health", registry, <_>::default()),
+            fileservers: register(
+                "fileservers",
+                "Fileservers by last observed health",
+                registry,
+                <_>::default(),
+            ),
             disk_used: register(
                 "fileserver_disk_used_bytes",
                 "Disk space used on the fileserver",
@@ -201,7 +237,12 @@ impl RepairMetrics {
                 registry,
                 <_>::default(),
             ),
-            health: register("health_code", "1 while the health code is raised", registry, <_>::default()),
+            health: register(
+                "health_code",
+                "1 while the health code is raised",
+                registry,
+                <_>::default(),
+            ),
         }
     }
 }
@@ -220,22 +261,33 @@ impl DependencyMetrics {
     fn new(registry: &mut Registry) -> Self {
         Self {
             notifications: register(
-                "queue_reminders",
+                "queue_notifications",
                 "Notifications for other processes, by whether Redis accepted them",
                 registry,
                 <_>::default(),
             ),
-            redis_up: register("redis_up", "1 while Redis accepts writes from this process", registry, <_>::default()),
-            sql_up: register("sql_up", "1 while the database is reachable and writable", registry, <_>::default()),
+            redis_up: register(
+                "redis_up",
+                "1 while Redis accepts writes from this process",
+                registry,
+                <_>::default(),
+            ),
+            sql_up: register(
+                "database_up",
+                "1 while the database is reachable and writable",
+                registry,
+                <_>::default(),
+            ),
             sql_round_trip: register(
-                "sql_round_trip_seconds",
+                "database_round_trip_seconds",
                 "Latest database round-trip time",
                 registry,
                 <_>::default(),
             ),
             rate_ratio: register(
-                "pressure_pace_ratio",
-                "Dispatch and evaluation rate relative to normal; below 1 under database backpressure",
+                "backpressure_rate_ratio",
+                "Dispatch and evaluation rate relative to normal; below 1 under database \
+                 backpressure",
                 registry,
                 <_>::default(),
             ),
@@ -253,9 +305,9 @@ impl Default for Metrics {
     fn default() -> Self {
         let mut registry = Registry::with_prefix("trued");
         Self {
-            goal_metrics: GoalMetrics::new(&mut registry),
-            repair_metrics: RepairMetrics::new(&mut registry),
-            dependency_metrics: DependencyMetrics::new(&mut registry),
+            goals: GoalMetrics::new(&mut registry),
+            repairs: RepairMetrics::new(&mut registry),
+            dependencies: DependencyMetrics::new(&mut registry),
             registry,
         }
     }
@@ -263,129 +315,144 @@ impl Default for Metrics {
 
 impl Metrics {
     /// Sets a goal's state, finding count and file error flag.
-    pub fn goal(&self, goal: &str, state: GoalState, findings: i64, file_error: bool) {
-        self.goal_metrics.goal_findings.get_or_create(&GoalLabels { goal: goal.into() }).set(findings);
-        self.goal_metrics.goal_file_error.get_or_create(&GoalLabels { goal: goal.into() }).set(i64::from(file_error));
+    pub fn set_goal_status(&self, goal: &str, state: GoalState, findings: i64, file_error: bool) {
+        self.goals.goal_findings.get_or_create(&GoalLabels { goal: goal.into() }).set(findings);
+        self.goals
+            .goal_file_error
+            .get_or_create(&GoalLabels { goal: goal.into() })
+            .set(i64::from(file_error));
         for variant in GoalState::ALL {
             let labels = GoalStateLabels { goal: goal.into(), state: variant.to_string() };
-            self.goal_metrics.goal_state.get_or_create(&labels).set(i64::from(*variant == state));
+            self.goals.goal_state.get_or_create(&labels).set(i64::from(*variant == state));
         }
     }
 
     /// Sets a goal's severity.
-    pub fn severity(&self, goal: &str, severity: Severity) {
+    pub fn set_goal_severity(&self, goal: &str, severity: Severity) {
         for variant in Severity::ALL {
             let labels = GoalSeverityLabels { goal: goal.into(), severity: variant.to_string() };
-            self.goal_metrics.goal_severity.get_or_create(&labels).set(i64::from(*variant == severity));
+            self.goals.goal_severity.get_or_create(&labels).set(i64::from(*variant == severity));
         }
     }
 
     /// Sets whether an operator has muted the goal's warning.
-    pub fn goal_muted(&self, goal: &str, muted: bool) {
-        self.goal_metrics.goal_muted.get_or_create(&GoalLabels { goal: goal.into() }).set(i64::from(muted));
+    pub fn set_goal_muted(&self, goal: &str, muted: bool) {
+        self.goals
+            .goal_muted
+            .get_or_create(&GoalLabels { goal: goal.into() })
+            .set(i64::from(muted));
     }
 
     /// Removes a goal's status gauges.
     pub fn remove_goal(&self, goal: &str) {
         let label = GoalLabels { goal: goal.into() };
-        self.goal_metrics.goal_findings.remove(&label);
-        self.goal_metrics.goal_file_error.remove(&label);
-        self.goal_metrics.goal_muted.remove(&label);
+        self.goals.goal_findings.remove(&label);
+        self.goals.goal_file_error.remove(&label);
+        self.goals.goal_muted.remove(&label);
         for state in GoalState::ALL {
             let labels = GoalStateLabels { goal: goal.into(), state: state.to_string() };
-            self.goal_metrics.goal_state.remove(&labels);
+            self.goals.goal_state.remove(&labels);
         }
         for severity in Severity::ALL {
             let labels = GoalSeverityLabels { goal: goal.into(), severity: severity.to_string() };
-            self.goal_metrics.goal_severity.remove(&labels);
+            self.goals.goal_severity.remove(&labels);
         }
     }
 
     /// Sets the numbers of goals with an invalid file and of paused goals.
-    pub fn goals(&self, file_errors: usize, paused: usize) {
-        self.goal_metrics.goal_file_errors.set(i64::try_from(file_errors).unwrap_or(i64::MAX));
-        self.goal_metrics.paused.set(i64::try_from(paused).unwrap_or(i64::MAX));
+    pub fn set_goal_counts(&self, file_errors: usize, paused: usize) {
+        self.goals.goal_file_errors.set(i64::try_from(file_errors).unwrap_or(i64::MAX));
+        self.goals.paused.set(i64::try_from(paused).unwrap_or(i64::MAX));
     }
 
     /// Counts completed evaluations.
-    pub fn evaluations(&self, goal: &str, outcome: GoalState, count: u64) {
+    pub fn count_evaluations(&self, goal: &str, outcome: GoalState, count: u64) {
         let labels = GoalOutcomeLabels { goal: goal.into(), outcome: outcome.to_string() };
-        self.goal_metrics.goal_evaluations.get_or_create(&labels).inc_by(count);
+        self.goals.goal_evaluations.get_or_create(&labels).inc_by(count);
     }
 
     /// Counts completed attempts.
-    pub fn attempts(&self, repair: &str, outcome: &str, count: u64) {
+    pub fn count_attempts(&self, repair: &str, outcome: &str, count: u64) {
         let labels = RepairOutcomeLabels { repair: repair.into(), outcome: outcome.into() };
-        self.repair_metrics.attempts.get_or_create(&labels).inc_by(count);
+        self.repairs.attempts.get_or_create(&labels).inc_by(count);
     }
 
     /// Sets the number of fileservers in one health state.
-    pub fn fileservers(&self, health: Health, count: i64) {
-        self.repair_metrics.fileservers.get_or_create(&HealthLabels { health: health.to_string() }).set(count);
+    pub fn set_fileserver_count(&self, health: Health, count: i64) {
+        self.repairs
+            .fileservers
+            .get_or_create(&HealthLabels { health: health.to_string() })
+            .set(count);
     }
 
     /// Sets a fileserver's disk usage and capacity in bytes.
-    pub fn disk(&self, fileserver: &str, rack: &str, used: i64, capacity: i64) {
+    pub fn set_disk_usage(&self, fileserver: &str, rack: &str, used: i64, capacity: i64) {
         let label = FileserverRackLabels { fileserver: fileserver.into(), rack: rack.into() };
-        self.repair_metrics.disk_used.get_or_create(&label).set(used);
-        self.repair_metrics.disk_capacity.get_or_create(&label).set(capacity);
+        self.repairs.disk_used.get_or_create(&label).set(used);
+        self.repairs.disk_capacity.get_or_create(&label).set(capacity);
     }
 
     /// Replaces the estimated times until goals are met. Omitted goals are met or have no estimate.
-    pub fn forecasts<'a>(&self, seconds: impl Iterator<Item = (&'a str, i64)>) {
-        self.goal_metrics.forecast.clear();
+    pub fn set_forecasts<'a>(&self, seconds: impl Iterator<Item = (&'a str, i64)>) {
+        self.goals.forecast.clear();
         for (goal, seconds) in seconds {
-            self.goal_metrics.forecast.get_or_create(&GoalLabels { goal: goal.into() }).set(seconds);
+            self.goals.forecast.get_or_create(&GoalLabels { goal: goal.into() }).set(seconds);
         }
     }
 
     /// Sets the number of backlog findings in one state.
-    pub fn backlog(&self, state: FindingState, count: i64) {
-        self.repair_metrics.backlog.get_or_create(&StateLabels { state: state.to_string() }).set(count);
+    pub fn set_backlog_size(&self, state: FindingState, count: i64) {
+        self.repairs.backlog.get_or_create(&StateLabels { state: state.to_string() }).set(count);
     }
 
     /// Sets the age of the oldest finding in the backlog.
-    pub fn backlog_age(&self, seconds: i64) {
-        self.repair_metrics.backlog_age.set(seconds);
+    pub fn set_backlog_age(&self, seconds: i64) {
+        self.repairs.backlog_age.set(seconds);
     }
 
     /// Sets whether a health code is raised.
-    pub fn health(&self, code: &str, raised: bool) {
-        self.repair_metrics.health.get_or_create(&CodeLabels { code: code.into() }).set(i64::from(raised));
+    pub fn set_health_code(&self, code: &str, raised: bool) {
+        self.repairs.health.get_or_create(&CodeLabels { code: code.into() }).set(i64::from(raised));
     }
 
     /// Counts discrepancies found by the background scan.
-    pub fn drift(&self, count: u64) {
-        self.goal_metrics.scan_drift.inc_by(count);
+    pub fn count_scan_drift(&self, count: u64) {
+        self.goals.scan_drift.inc_by(count);
     }
 
     /// Counts notifications for other processes.
-    pub fn notifications(&self, outcome: &str, count: u64) {
-        self.dependency_metrics.notifications.get_or_create(&OutcomeLabels { outcome: outcome.into() }).inc_by(count);
+    pub fn count_notifications(&self, outcome: &str, count: u64) {
+        self.dependencies
+            .notifications
+            .get_or_create(&OutcomeLabels { outcome: outcome.into() })
+            .inc_by(count);
     }
 
     /// Sets whether the database is usable, and its round-trip time if measured.
-    pub fn database(&self, up: bool, round_trip: Option<Duration>) {
-        self.dependency_metrics.sql_up.set(i64::from(up));
+    pub fn set_database_status(&self, up: bool, round_trip: Option<Duration>) {
+        self.dependencies.sql_up.set(i64::from(up));
         if let Some(round_trip) = round_trip {
-            self.dependency_metrics.sql_round_trip.get_or_create(&NoLabels::default()).set(round_trip.as_secs_f64());
+            self.dependencies
+                .sql_round_trip
+                .get_or_create(&NoLabels::default())
+                .set(round_trip.as_secs_f64());
         }
     }
 
     /// Sets the controller's rate as a percentage of its normal rate.
-    pub fn rate_ratio(&self, percent: u32) {
-        self.dependency_metrics.rate_ratio.set(f64::from(percent) / 100.0);
+    pub fn set_rate_ratio(&self, percent: u32) {
+        self.dependencies.rate_ratio.set(f64::from(percent) / 100.0);
     }
 
     /// Sets whether Redis accepts writes.
-    pub fn redis(&self, up: bool) {
-        self.dependency_metrics.redis_up.get_or_create(&NoLabels::default()).set(i64::from(up));
+    pub fn set_redis_up(&self, up: bool) {
+        self.dependencies.redis_up.get_or_create(&NoLabels::default()).set(i64::from(up));
     }
 
     /// Sets the number of stale git lock files that a fileserver's agent has removed.
-    pub fn locks_removed(&self, fileserver: &str, count: i64) {
+    pub fn set_locks_removed(&self, fileserver: &str, count: i64) {
         let label = FileserverLabels { fileserver: fileserver.to_owned() };
-        self.repair_metrics.locks_removed.get_or_create(&label).set(count);
+        self.repairs.locks_removed.get_or_create(&label).set(count);
     }
 
     /// Encodes all metrics as `OpenMetrics` text.
@@ -396,6 +463,89 @@ impl Metrics {
         let mut text = String::new();
         encode(&mut text, &self.registry)?;
         Ok(text)
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct VoteLabels {
+    vote: String,
+}
+
+/// Push metrics of a router. Clones share the counters.
+#[derive(Debug, Clone)]
+pub struct PushMetrics {
+    completed: Family<OutcomeLabels, Counter>,
+    uploads: Family<OutcomeLabels, Counter>,
+    votes: Family<VoteLabels, Counter>,
+    quorum_missed: Counter,
+    bytes: Counter,
+    duration: Histogram,
+}
+
+impl Default for PushMetrics {
+    /// Creates metrics that are not exported.
+    fn default() -> Self {
+        Self::new(&mut Registry::default())
+    }
+}
+
+impl PushMetrics {
+    /// Creates the metrics and registers them.
+    #[must_use]
+    pub fn new(registry: &mut Registry) -> Self {
+        Self {
+            completed: register("pushes", "Completed pushes by outcome", registry, <_>::default()),
+            uploads: register(
+                "push_tries",
+                "Pack uploads to individual replicas by outcome",
+                registry,
+                <_>::default(),
+            ),
+            votes: register("push_votes", "Replica votes on pushes", registry, <_>::default()),
+            quorum_missed: register(
+                "push_quorum_misses",
+                "Pushes that missed the quorum during upload, vote or commit",
+                registry,
+                <_>::default(),
+            ),
+            bytes: register("push_bytes", "Bytes of pushed packs", registry, <_>::default()),
+            // From 10 ms to about 11 minutes.
+            duration: register(
+                "push_duration_seconds",
+                "Push duration from the first byte to the status report",
+                registry,
+                Histogram::new(exponential_buckets(0.01, 4.0, 9)),
+            ),
+        }
+    }
+
+    /// Records a completed push. The outcome is `committed`, `refused`, `unavailable`, `aborted` or
+    /// `unknown`.
+    pub fn completed(&self, outcome: &str, bytes: u64, elapsed: Duration) {
+        self.completed.get_or_create(&OutcomeLabels { outcome: outcome.to_owned() }).inc();
+        self.bytes.inc_by(bytes);
+        self.duration.observe(elapsed.as_secs_f64());
+    }
+
+    /// Counts a push that was rejected before it started.
+    pub fn rejected_early(&self, outcome: &str) {
+        self.completed.get_or_create(&OutcomeLabels { outcome: outcome.to_owned() }).inc();
+    }
+
+    /// Counts a pack upload to one replica. The outcome is `ready`, `late` or the RPC error label.
+    pub fn uploaded(&self, outcome: &str) {
+        self.uploads.get_or_create(&OutcomeLabels { outcome: outcome.to_owned() }).inc();
+    }
+
+    /// Counts votes of one kind: `counted`, `diverged` (not the authoritative checksum) or `lost`
+    /// (no response).
+    pub fn count_votes(&self, vote: &str, count: usize) {
+        self.votes.get_or_create(&VoteLabels { vote: vote.to_owned() }).inc_by(count as u64);
+    }
+
+    /// Counts a push that missed the quorum during upload, vote or commit.
+    pub fn quorum_missed(&self) {
+        self.quorum_missed.inc();
     }
 }
 

@@ -10,13 +10,13 @@ mod none;
 mod otlp;
 
 #[cfg(not(feature = "otlp"))]
-pub use none::{begins, continues, failed, flush, here, layer};
+pub use none::{current, emit_attempt_root, flush, layer, mark_failed, set_parent};
 #[cfg(feature = "otlp")]
-pub use otlp::{begins, continues, failed, flush, here, layer};
+pub use otlp::{current, emit_attempt_root, flush, layer, mark_failed, set_parent};
 
-use trued_model::id::AttemptId;
 use sha2::{Digest as _, Sha256};
 use tracing_subscriber::Registry;
+use trued_model::id::AttemptId;
 
 /// Whether this build can export traces.
 pub const ENABLED: bool = cfg!(feature = "otlp");
@@ -54,12 +54,15 @@ impl TraceParent {
     #[must_use]
     pub fn parse(header: &str) -> Option<Self> {
         let mut parts = header.trim().split('-');
-        let [version, trace, span, flags] = [parts.next()?, parts.next()?, parts.next()?, parts.next()?];
+        let [version, trace, span, flags] =
+            [parts.next()?, parts.next()?, parts.next()?, parts.next()?];
         let hex = |text: &str, length| {
-            text.len() == length && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+            text.len() == length
+                && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
         };
         // Later versions may append more fields.
-        let known = hex(version, 2) && version != "ff" && (version != "00" || parts.next().is_none());
+        let known =
+            hex(version, 2) && version != "ff" && (version != "00" || parts.next().is_none());
         if !known || !hex(trace, 32) || !hex(span, 16) || !hex(flags, 2) {
             return None;
         }
@@ -96,7 +99,10 @@ mod tests {
         assert_eq!((parent.to_string().as_str(), parent.sampled), (header, true));
         assert_eq!(parent.trace_id(), "4bf92f3577b34da6a3ce929d0e0e4736");
         assert!(!TraceParent::parse(&header.replace("-01", "-00")).unwrap().sampled);
-        assert_eq!(TraceParent::parse(&format!("{}-more", header.replacen("00", "01", 1))), Some(parent));
+        assert_eq!(
+            TraceParent::parse(&format!("{}-more", header.replacen("00", "01", 1))),
+            Some(parent)
+        );
         let invalid = [
             String::new(),
             header.to_uppercase(),

@@ -1,19 +1,21 @@
 //! Tests of exit handling and process cleanup, using shell programs.
 
 use super::exit_outcome;
-use trued_runtime::subprocess::{ProgramOutput, Termination, check_executable, run};
-use crate::outcome::StepOutcome;
+use crate::completion::StepOutcome;
 use rustix::process::{Pid, test_kill_process};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tokio_util::task::TaskTracker;
+use trued_runtime::subprocess::{ProgramOutput, Termination, check_executable, run};
 
 const TIMEOUT: Duration = Duration::from_mins(1);
 
 async fn sh(script: &str, timeout: Duration) -> ProgramOutput {
     let arguments = ["-c".to_owned(), script.to_owned()];
-    run(Path::new("/bin/sh"), &arguments, b"{\"goal\":\"a\"}\n", timeout, &TaskTracker::new()).await.unwrap()
+    run(Path::new("/bin/sh"), &arguments, b"{\"goal\":\"a\"}\n", timeout, &TaskTracker::new())
+        .await
+        .unwrap()
 }
 
 fn read_pid(path: &Path) -> Pid {
@@ -28,24 +30,27 @@ async fn wait_for_line(file: &Path) {
 }
 
 async fn wait_for_exit(pid: Pid) {
-    let wait_for_exit = async {
+    let exited = async {
         while test_kill_process(pid).is_ok() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(TIMEOUT, wait_for_exit).await.expect("the process should exit");
+    tokio::time::timeout(TIMEOUT, exited).await.expect("the process should exit");
 }
 
 #[tokio::test]
 async fn exit_code_and_last_line_determine_outcome() {
-    let succeeded = exit_outcome(&sh("echo first; echo sent to the team; echo >&2 noise", TIMEOUT).await, TIMEOUT);
+    let succeeded = exit_outcome(
+        &sh("echo first; echo sent to the team; echo >&2 noise", TIMEOUT).await,
+        TIMEOUT,
+    );
     assert_eq!(succeeded, StepOutcome::Succeeded { message: "sent to the team".into(), bytes: 0 });
     let later = exit_outcome(&sh("echo the pager is busy; exit 75", TIMEOUT).await, TIMEOUT);
     assert_eq!(later, StepOutcome::Unavailable("the pager is busy".into()));
     let failed = exit_outcome(&sh("echo no such team >&2; exit 3", TIMEOUT).await, TIMEOUT);
     assert_eq!(failed, StepOutcome::failed("exit code 3: no such team"));
-    let silent = exit_outcome(&sh("exit 1", TIMEOUT).await, TIMEOUT);
-    assert_eq!(silent, StepOutcome::failed("exit code 1 with no output"));
+    let no_output = exit_outcome(&sh("exit 1", TIMEOUT).await, TIMEOUT);
+    assert_eq!(no_output, StepOutcome::failed("exit code 1 with no output"));
     let killed = exit_outcome(&sh("kill -KILL $$", TIMEOUT).await, TIMEOUT);
     assert_eq!(killed, StepOutcome::failed("the program was killed by a signal"));
 }
@@ -55,7 +60,10 @@ async fn program_gets_finding_and_allowlisted_environment() {
     assert_eq!(sh("cat", TIMEOUT).await.message, "{\"goal\":\"a\"}");
     let names = sh("env | cut -d= -f1 | sort | tr '\\n' ' '", TIMEOUT).await.message;
     let listed = |name: &str| {
-        matches!(name, "PATH" | "HOME" | "LANG" | "TZ" | "TMPDIR" | "PWD" | "_" | "SHLVL" | "OLDPWD")
+        matches!(
+            name,
+            "PATH" | "HOME" | "LANG" | "TZ" | "TMPDIR" | "PWD" | "_" | "SHLVL" | "OLDPWD"
+        )
     };
     assert!(names.split_whitespace().all(listed), "{names}");
     assert_eq!(sh("pwd", TIMEOUT).await.message, "/");
@@ -65,7 +73,9 @@ async fn program_gets_finding_and_allowlisted_environment() {
 async fn program_may_ignore_stdin() {
     let arguments = ["-c".to_owned(), "exec <&-; echo done".to_owned()];
     let large_input = vec![b'x'; 1 << 20];
-    let exit = run(Path::new("/bin/sh"), &arguments, &large_input, TIMEOUT, &TaskTracker::new()).await.unwrap();
+    let exit = run(Path::new("/bin/sh"), &arguments, &large_input, TIMEOUT, &TaskTracker::new())
+        .await
+        .unwrap();
     assert_eq!((exit.termination, exit.message.as_str()), (Termination::Exit(0), "done"));
 }
 
@@ -76,7 +86,9 @@ async fn excessive_output_kills_program() {
     let exit = sh(&format!("echo $$ > {}; exec yes", file.display()), TIMEOUT).await;
     assert_eq!(exit.termination, Termination::OutputLimit);
     wait_for_exit(read_pid(&file)).await;
-    let StepOutcome::Failed { message, .. } = exit_outcome(&exit, TIMEOUT) else { panic!("expected a failure") };
+    let StepOutcome::Failed { message, .. } = exit_outcome(&exit, TIMEOUT) else {
+        panic!("expected a failure")
+    };
     assert_eq!(message, "the program exceeded 16 MiB of output and was killed");
 }
 
@@ -86,8 +98,13 @@ async fn orphaned_child_is_killed_without_delaying_result() {
     let file = directory.path().join("pid");
     let started = Instant::now();
     // The child keeps the program's output open.
-    let exit = sh(&format!("sleep 600 & echo $! > {}; echo left one behind", file.display()), TIMEOUT).await;
-    assert_eq!((exit.termination, exit.message.as_str()), (Termination::Exit(0), "left one behind"));
+    let exit =
+        sh(&format!("sleep 600 & echo $! > {}; echo left one behind", file.display()), TIMEOUT)
+            .await;
+    assert_eq!(
+        (exit.termination, exit.message.as_str()),
+        (Termination::Exit(0), "left one behind")
+    );
     assert!(started.elapsed() < Duration::from_secs(30));
     wait_for_exit(read_pid(&file)).await;
 }
@@ -96,7 +113,10 @@ async fn orphaned_child_is_killed_without_delaying_result() {
 async fn deadline_kills_process_group_that_ignores_sigterm() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("pid");
-    let script = format!("trap '' TERM; sleep 600 & echo $! > {}; while :; do sleep 1; done", file.display());
+    let script = format!(
+        "trap '' TERM; sleep 600 & echo $! > {}; while :; do sleep 1; done",
+        file.display()
+    );
     let exit = sh(&script, Duration::from_secs(1)).await;
     assert_eq!(exit.termination, Termination::TimedOut);
     wait_for_exit(read_pid(&file)).await;
@@ -125,7 +145,8 @@ async fn program_ignoring_sigterm_is_killed_after_cancellation() {
     let (pid, signalled) = (directory.path().join("pid"), directory.path().join("told"));
     // The program gets SIGTERM for excessive output, records the signal and keeps running.
     let (signalled_path, busy_loop) = (signalled.display(), "yes; while :; do sleep 1; done");
-    let script = format!("trap 'echo > {signalled_path}' TERM; echo $$ > {}; {busy_loop}", pid.display());
+    let script =
+        format!("trap 'echo > {signalled_path}' TERM; echo $$ > {}; {busy_loop}", pid.display());
     let (reaper, arguments) = (TaskTracker::new(), ["-c".to_owned(), script]);
     let running = run(Path::new("/bin/sh"), &arguments, b"", TIMEOUT, &reaper);
     tokio::select! { _ = running => {}, () = wait_for_line(&signalled) => {} }
@@ -144,17 +165,27 @@ fn program(mode: u32) -> (tempfile::TempDir, PathBuf) {
 
 #[test]
 fn rejects_program_writable_by_others() {
-    let (_kept, good) = program(0o755);
-    assert!(check_executable(good.to_str().unwrap()).is_ok());
-    let (_kept, plain) = program(0o644);
-    assert!(check_executable(plain.to_str().unwrap()).unwrap_err().ends_with("is not an executable file"));
-    let (_kept, shared) = program(0o775);
-    let error = check_executable(shared.to_str().unwrap()).unwrap_err();
+    let (_dir, valid) = program(0o755);
+    assert!(check_executable(valid.to_str().unwrap()).is_ok());
+    let (_dir, plain) = program(0o644);
+    assert!(
+        check_executable(plain.to_str().unwrap())
+            .unwrap_err()
+            .to_string()
+            .ends_with("is not an executable file")
+    );
+    let (_dir, shared) = program(0o775);
+    let error = check_executable(shared.to_str().unwrap()).unwrap_err().to_string();
     assert!(error.ends_with("is writable by group or others"), "{error}");
     let (directory, inside) = program(0o755);
     std::fs::set_permissions(directory.path(), std::fs::Permissions::from_mode(0o777)).unwrap();
-    let error = check_executable(inside.to_str().unwrap()).unwrap_err();
+    let error = check_executable(inside.to_str().unwrap()).unwrap_err().to_string();
     assert!(error.ends_with("is writable by group or others"), "{error}");
     assert!(check_executable("/nonexistent/tell").is_err());
-    assert!(check_executable("/usr/bin").unwrap_err().ends_with("is not an executable file"));
+    assert!(
+        check_executable("/usr/bin")
+            .unwrap_err()
+            .to_string()
+            .ends_with("is not an executable file")
+    );
 }

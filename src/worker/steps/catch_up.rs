@@ -4,11 +4,11 @@
 //! pass runs under the write barrier, which stays raised until the caller has recorded the result.
 
 use super::{StepContext, resync};
-use trued_model::wire::CopyResponse;
+use crate::completion::StepOutcome;
 use crate::snapshot::RepositorySnapshot;
-use crate::outcome::StepOutcome;
 use std::time::Duration;
 use tokio::time::Instant;
+use trued_model::wire::CopyResponse;
 
 /// Maximum number of passes before the barrier is raised.
 const MAX_PASSES: usize = 8;
@@ -17,7 +17,11 @@ const SHORT_PASS: Duration = Duration::from_secs(1);
 
 /// Brings the destination from the state in `copied` to the current version and updates `copied`.
 /// `round` counts the caller's tries from 1. Returns the snapshot to compare the destination with.
-pub(super) async fn catch_up(ctx: &StepContext<'_>, copied: &mut CopyResponse, round: u32) -> Result<RepositorySnapshot, StepOutcome> {
+pub(super) async fn catch_up(
+    ctx: &StepContext<'_>,
+    copied: &mut CopyResponse,
+    round: u32,
+) -> Result<RepositorySnapshot, StepOutcome> {
     let mut snapshot = ctx.current_snapshot().await?;
     // In later rounds the caller has raised the barrier already.
     if round == 1 {
@@ -27,7 +31,7 @@ pub(super) async fn catch_up(ctx: &StepContext<'_>, copied: &mut CopyResponse, r
                 return Ok(snapshot);
             }
             let started = Instant::now();
-            pass(ctx, &snapshot, copied).await?;
+            run_pass(ctx, &snapshot, copied).await?;
             let elapsed = started.elapsed();
             if elapsed < SHORT_PASS || elapsed > previous / 4 * 3 {
                 break;
@@ -39,25 +43,35 @@ pub(super) async fn catch_up(ctx: &StepContext<'_>, copied: &mut CopyResponse, r
         snapshot = ctx.current_snapshot().await?;
     }
     if needs_pass(ctx, &snapshot, copied) {
-        pass(ctx, &snapshot, copied).await?;
+        run_pass(ctx, &snapshot, copied).await?;
     }
     Ok(snapshot)
 }
 
-/// An in-sync destination takes part in pushes and must not be overwritten. If the source is no
-/// longer usable, the progress so far is recorded and the next attempt chooses another source.
+/// Returns whether another pass is needed and possible. An in-sync destination takes part in pushes
+/// and must not be overwritten. If the source is no longer usable, the progress so far is recorded
+/// and the next attempt chooses another source.
 fn needs_pass(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot, copied: &CopyResponse) -> bool {
     Some(copied.checksum) != snapshot.repository.checksum
         && snapshot.replica(ctx.destination_id()).is_some_and(|replica| !replica.in_sync)
-        && snapshot.validate_plan(&ctx.attempt.plan).is_ok_and(|endpoints| endpoints.source.is_some())
+        && snapshot
+            .validate_plan(&ctx.attempt.plan)
+            .is_ok_and(|endpoints| endpoints.source.is_some())
 }
 
-async fn pass(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot, copied: &mut CopyResponse) -> Result<(), StepOutcome> {
-    let mut request = resync::request(ctx, snapshot, false);
+/// Runs one incremental resync and updates `copied` with its result.
+async fn run_pass(
+    ctx: &StepContext<'_>,
+    snapshot: &RepositorySnapshot,
+    copied: &mut CopyResponse,
+) -> Result<(), StepOutcome> {
+    let mut request = resync::build_request(ctx, snapshot, false);
     request.incremental = true;
     let (destination, source) = (&ctx.endpoints.destination, ctx.source()?);
-    let response =
-        ctx.agents().resync(destination, source, ctx.repository(), ctx.epoch(), &request, ctx.watch).await;
+    let response = ctx
+        .agents()
+        .resync(destination, source, ctx.repository(), ctx.epoch(), &request, ctx.control)
+        .await;
     let response = response.map_err(|error| ctx.transfer_error(error))?;
     copied.checksum = response.checksum;
     copied.bytes = response.bytes;

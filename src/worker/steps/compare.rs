@@ -8,18 +8,18 @@
 
 use super::catch_up::catch_up;
 use super::{StepContext, is_corrupt_or_missing};
+use crate::completion::StepOutcome;
+use crate::snapshot::RepositorySnapshot;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use std::time::Duration;
 use trued_db::inventory;
-use trued_db::replicas::{WriteOutcome, ReplicaMeasurement, record};
-use trued_rpc::CallError;
+use trued_db::replicas::{ReplicaMeasurement, WriteOutcome, record};
 use trued_model::fleet::{Health, Replica, ReplicaState};
 use trued_model::grant::Endpoint;
 use trued_model::id::FileserverId;
 use trued_model::wire::{ChecksumResponse, CopyResponse};
-use crate::snapshot::RepositorySnapshot;
-use crate::outcome::StepOutcome;
-use futures::StreamExt as _;
-use futures::stream::FuturesUnordered;
-use std::time::Duration;
+use trued_rpc::CallError;
 
 /// Extra time that the other replicas get after the destination has responded.
 const SIBLING_TIMEOUT: Duration = Duration::from_secs(2);
@@ -29,18 +29,30 @@ type ReplicaChecksum = (FileserverId, Result<ChecksumResponse, CallError>);
 
 /// Compares and records all checksums. Returns whether the destination was recorded with the
 /// authoritative checksum.
-pub(super) async fn compare_all(ctx: &StepContext<'_>, copied: &mut CopyResponse) -> Result<bool, StepOutcome> {
+pub(super) async fn compare_all(
+    ctx: &StepContext<'_>,
+    copied: &mut CopyResponse,
+) -> Result<bool, StepOutcome> {
     for round in 1..=ctx.worker.settings.max_rounds {
         let snapshot = catch_up(ctx, copied, round).await?;
         let responses = request_checksums(ctx, &snapshot).await;
-        let checksum_records = checksum_records(ctx, &snapshot, responses, copied).await?;
+        let measurements = build_measurements(ctx, &snapshot, responses, copied).await?;
         let version = snapshot.repository.version;
-        match record(&ctx.worker.database, ctx.repository(), version, ctx.epoch(), &checksum_records).await? {
+        match record(&ctx.worker.database, ctx.repository(), version, ctx.epoch(), &measurements)
+            .await?
+        {
             WriteOutcome::Written => {
-                let destination = checksum_records.iter().find(|entry| entry.fileserver_id == ctx.destination_id());
-                return Ok(destination.is_some_and(|entry| entry.checksum == snapshot.repository.checksum));
+                let destination =
+                    measurements.iter().find(|entry| entry.fileserver_id == ctx.destination_id());
+                return Ok(
+                    destination.is_some_and(|entry| entry.checksum == snapshot.repository.checksum)
+                );
             }
-            WriteOutcome::StaleEpoch => return Err(StepOutcome::NotOwned("superseded by a newer attempt on the repository".into())),
+            WriteOutcome::StaleEpoch => {
+                return Err(StepOutcome::NotOwned(
+                    "superseded by a newer attempt on the repository".into(),
+                ));
+            }
             WriteOutcome::RepositoryChanged => ctx.pause_pushes(round).await?,
         }
     }
@@ -48,7 +60,10 @@ pub(super) async fn compare_all(ctx: &StepContext<'_>, copied: &mut CopyResponse
 }
 
 /// Requests the checksum of every reachable, readable replica, whether or not it is in sync.
-async fn request_checksums(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot) -> Vec<ReplicaChecksum> {
+async fn request_checksums(
+    ctx: &StepContext<'_>,
+    snapshot: &RepositorySnapshot,
+) -> Vec<ReplicaChecksum> {
     let requests = snapshot.replicas.iter().filter_map(|replica| {
         let endpoint = readable_endpoint(snapshot, replica)?;
         Some(async move { (replica.fileserver_id, ctx.checksum(&endpoint, snapshot.fence).await) })
@@ -61,7 +76,8 @@ async fn request_checksums(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot)
         responses.push(response);
     }
     // Pushes may be waiting at the barrier, so a hung sibling must not delay the result.
-    responses.extend(pending.take_until(tokio::time::sleep(SIBLING_TIMEOUT)).collect::<Vec<_>>().await);
+    responses
+        .extend(pending.take_until(tokio::time::sleep(SIBLING_TIMEOUT)).collect::<Vec<_>>().await);
     responses
 }
 
@@ -69,20 +85,21 @@ fn readable_endpoint(snapshot: &RepositorySnapshot, replica: &Replica) -> Option
     let fileserver = snapshot.fileservers.get(&replica.fileserver_id)?;
     let is_readable = matches!(replica.state, ReplicaState::Live | ReplicaState::Leaving);
     let is_reachable = fileserver.health != Health::Offline && fileserver.empty_since.is_none();
-    (is_readable && is_reachable).then(|| Endpoint { name: fileserver.name.clone(), url: fileserver.url.clone() })
+    (is_readable && is_reachable)
+        .then(|| Endpoint { name: fileserver.name.clone(), url: fileserver.url.clone() })
 }
 
-/// Builds the checksum records to write. An error from the destination is decisive. Siblings are
-/// recorded only if they returned a checksum, and a corrupt or missing sibling is flagged for
-/// verification.
-async fn checksum_records(
+/// Builds the checksum records to write. An RPC error from the destination ends the attempt, unless
+/// its replica is corrupt or missing. Siblings are recorded only if they returned a checksum, and a
+/// corrupt or missing sibling is flagged for verification.
+async fn build_measurements(
     ctx: &StepContext<'_>,
     snapshot: &RepositorySnapshot,
     responses: Vec<ReplicaChecksum>,
     copied: &CopyResponse,
 ) -> Result<Vec<ReplicaMeasurement>, StepOutcome> {
     let generation = if copied.rebuilt { copied.generation } else { 0 };
-    let mut checksum_records = Vec::with_capacity(responses.len());
+    let mut records = Vec::with_capacity(responses.len());
     for (fileserver_id, response) in responses {
         let is_destination = fileserver_id == ctx.destination_id();
         let checksum = match response {
@@ -91,17 +108,29 @@ async fn checksum_records(
                     // A push is in progress, so nothing will be written.
                     continue;
                 }
-                return Err(database_behind(snapshot, fileserver_id, response.journal_version));
+                return Err(database_behind_outcome(
+                    snapshot,
+                    fileserver_id,
+                    response.journal_version,
+                ));
             }
             // Matching refs say nothing about objects. Only its own resync may return a sibling to
             // service.
-            Ok(_) if !is_destination && snapshot.replica(fileserver_id).is_some_and(|replica| !replica.in_sync) => {
+            Ok(_)
+                if !is_destination
+                    && snapshot.replica(fileserver_id).is_some_and(|replica| !replica.in_sync) =>
+            {
                 continue;
             }
             Ok(response) => Some(response.checksum),
             Err(CallError::Rejected(rejection)) if is_corrupt_or_missing(rejection.code) => {
                 if !is_destination {
-                    inventory::request_verification(&ctx.worker.database, ctx.repository(), fileserver_id).await?;
+                    inventory::request_verification(
+                        &ctx.worker.database,
+                        ctx.repository(),
+                        fileserver_id,
+                    )
+                    .await?;
                     continue;
                 }
                 None
@@ -109,7 +138,7 @@ async fn checksum_records(
             Err(error) if is_destination => return Err(StepOutcome::from_rpc_error(error, None)),
             Err(_) => continue,
         };
-        checksum_records.push(ReplicaMeasurement {
+        records.push(ReplicaMeasurement {
             fileserver_id,
             checksum,
             bytes: is_destination.then_some(copied.bytes),
@@ -119,31 +148,36 @@ async fn checksum_records(
             verified_generation: (is_destination && checksum.is_some()).then_some(generation),
         });
     }
-    Ok(checksum_records)
+    Ok(records)
 }
 
 /// Explains a replica whose journal version is ahead of the snapshot: either a push is completing
 /// or the database was rolled back.
-pub(super) async fn replica_ahead_outcome(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot, fileserver_id: FileserverId, journal: i64) -> StepOutcome {
+pub(super) async fn replica_ahead_outcome(
+    ctx: &StepContext<'_>,
+    snapshot: &RepositorySnapshot,
+    fileserver_id: FileserverId,
+    journal_version: i64,
+) -> StepOutcome {
     match snapshot.is_outdated(&ctx.worker.database).await {
         Ok(true) => StepOutcome::ConcurrentPush,
-        Ok(false) => database_behind(snapshot, fileserver_id, journal),
+        Ok(false) => database_behind_outcome(snapshot, fileserver_id, journal_version),
         Err(error) => error.into(),
     }
 }
 
-/// Whether a replica's `journal` version shows a push that is newer than the snapshot. Fails the
-/// attempt if no push explains the difference.
+/// Returns whether a replica's `journal_version` shows a push that is newer than the snapshot.
+/// Fails the attempt if no push explains the difference.
 pub(super) async fn is_outdated(
     ctx: &StepContext<'_>,
     snapshot: &RepositorySnapshot,
     fileserver_id: FileserverId,
-    journal: i64,
+    journal_version: i64,
 ) -> Result<bool, StepOutcome> {
-    if journal <= snapshot.repository.version {
+    if journal_version <= snapshot.repository.version {
         return Ok(false);
     }
-    match replica_ahead_outcome(ctx, snapshot, fileserver_id, journal).await {
+    match replica_ahead_outcome(ctx, snapshot, fileserver_id, journal_version).await {
         StepOutcome::ConcurrentPush => Ok(true),
         other => Err(other),
     }
@@ -151,9 +185,14 @@ pub(super) async fn is_outdated(
 
 /// Returns the failure for a replica that is ahead of a rolled-back database. An operator must
 /// resolve it.
-fn database_behind(snapshot: &RepositorySnapshot, fileserver_id: FileserverId, journal: i64) -> StepOutcome {
+fn database_behind_outcome(
+    snapshot: &RepositorySnapshot,
+    fileserver_id: FileserverId,
+    journal_version: i64,
+) -> StepOutcome {
     let (name, version) = (snapshot.name(fileserver_id), snapshot.repository.version);
     StepOutcome::failed(format!(
-        "{name} has committed version {journal} but the database has {version}: the database was rolled back; nothing was overwritten"
+        "{name} has committed version {journal_version} but the database has {version}: the \
+         database was rolled back; nothing was overwritten"
     ))
 }

@@ -5,62 +5,80 @@
 //! deletes the files, and the result is recorded. The step is idempotent. It needs only a
 //! tombstone, not a repository row.
 
-use super::remove::{is_trusted, confirmed_replicas, confirm_replicas};
-use super::{StepResult, StepContext};
+use super::remove::{confirm_replicas, confirmed_replicas, is_trusted};
+use super::{StepContext, StepResult};
+use crate::Worker;
+use crate::barrier::WriteBarrier;
+use crate::completion::StepOutcome;
+use crate::snapshot::{RepositorySnapshot, StepEndpoints, reachable_endpoint};
 use trued_db::fileservers;
-use trued_db::purges::{self, PurgeDecision, PendingPurge};
+use trued_db::purges::{self, PendingPurge, PurgeDecision};
 use trued_db::replicas::WriteOutcome;
-use trued_rpc::CallControl;
 use trued_model::attempt::Attempt;
 use trued_model::fleet::{Replica, ReplicaState};
 use trued_model::grant::Endpoint;
 use trued_model::id::FileserverId;
+use trued_model::units::format_rounded_size;
 use trued_model::wire::{PurgeRequest, PurgeTarget};
-use crate::Worker;
-use crate::barrier::WriteBarrier;
-use crate::snapshot::{StepEndpoints, RepositorySnapshot, reachable_endpoint};
-use crate::lease::format_size;
-use crate::outcome::StepOutcome;
+use trued_rpc::CallControl;
 
 pub(crate) async fn purge(
     worker: &Worker,
     attempt: &Attempt,
-    watch: &CallControl,
+    control: &CallControl,
     barrier: &WriteBarrier,
 ) -> StepResult {
     let plan = &attempt.plan;
     let (Some(repository), Some(fileserver_id)) = (plan.repository_id, plan.destination_id) else {
         return Err(StepOutcome::Stale("the plan has no replica".into()));
     };
-    let endpoint = reachable_endpoint(fileservers::by_ids(&worker.database, &[fileserver_id]).await?.first(), fileserver_id)?;
-    let endpoints = StepEndpoints { destination_id: fileserver_id, destination: endpoint.clone(), source: None };
-    let ctx = StepContext { worker, repository, attempt, endpoints: &endpoints, watch, barrier };
+    let endpoint = reachable_endpoint(
+        fileservers::by_ids(&worker.database, &[fileserver_id]).await?.first(),
+        fileserver_id,
+    )?;
+    let endpoints = StepEndpoints {
+        destination_id: fileserver_id,
+        destination: endpoint.clone(),
+        source: None,
+    };
+    let ctx = StepContext { worker, repository, attempt, endpoints: &endpoints, control, barrier };
     let (confirmed, name) = check_redundancy(&ctx).await?;
     let (epoch, path, name) = (attempt.epoch, plan.path.as_deref(), name.as_deref());
     let purge = PendingPurge { repository, fileserver: fileserver_id, epoch, path, name };
     let version = match purges::begin(&worker.database, purge, &confirmed).await? {
         PurgeDecision::Allowed(version) => version,
-        PurgeDecision::NotFound => return Err(StepOutcome::Stale("nothing is left to purge".into())),
+        PurgeDecision::NotFound => {
+            return Err(StepOutcome::Stale("nothing is left to purge".into()));
+        }
         PurgeDecision::Denied(reason) => return Err(StepOutcome::Stale(reason)),
         // The goal cannot detect this case and keeps reporting the replica, so fail to make
         // attempts back off.
         PurgeDecision::NeedsOperator(reason) => return Err(StepOutcome::failed(reason)),
-        PurgeDecision::StaleEpoch => return Err(StepOutcome::NotOwned("superseded by a newer attempt on the repository".into())),
+        PurgeDecision::StaleEpoch => {
+            return Err(StepOutcome::NotOwned(
+                "superseded by a newer attempt on the repository".into(),
+            ));
+        }
     };
     ctx.resume_pushes().await;
-    let what = match &plan.path {
+    let target = match &plan.path {
         Some(path) => PurgeTarget::Quarantined { path: path.clone() },
         None => PurgeTarget::Place { reason: format!("purged for goal {}", attempt.goal) },
     };
-    let request = PurgeRequest { target: what, version };
-    let response = worker.agents.purge(&endpoint, repository, attempt.epoch, &request, watch).await;
+    let request = PurgeRequest { target, version };
+    let response =
+        worker.agents.purge(&endpoint, repository, attempt.epoch, &request, control).await;
     let response = response.map_err(|error| StepOutcome::from_rpc_error(error, None))?;
     match purges::finish(&worker.database, purge).await? {
         WriteOutcome::Written => {}
-        _ => return Err(StepOutcome::NotOwned("superseded by a newer attempt on the repository".into())),
+        _ => {
+            return Err(StepOutcome::NotOwned(
+                "superseded by a newer attempt on the repository".into(),
+            ));
+        }
     }
     let message = if response.existed {
-        format!("deleted, {} freed", format_size(response.bytes))
+        format!("deleted, {} freed", format_rounded_size(response.bytes))
     } else {
         "already deleted".to_owned()
     };
@@ -69,11 +87,17 @@ pub(crate) async fn purge(
 
 /// Returns the replicas confirmed to make this one redundant and, unless it is quarantined, the
 /// repository name stored next to it.
-async fn check_redundancy(ctx: &StepContext<'_>) -> Result<(Vec<FileserverId>, Option<String>), StepOutcome> {
+async fn check_redundancy(
+    ctx: &StepContext<'_>,
+) -> Result<(Vec<FileserverId>, Option<String>), StepOutcome> {
     let is_quarantined = ctx.attempt.plan.path.is_some();
     let confirmed = match ctx.load_snapshot().await? {
-        Some(snapshot) if snapshot.repository.removed_at.is_some() => return Ok((Vec::new(), None)),
-        Some(snapshot) if is_quarantined => confirm_replicas(ctx, &snapshot, readable_replicas(&snapshot)).await?,
+        Some(snapshot) if snapshot.repository.removed_at.is_some() => {
+            return Ok((Vec::new(), None));
+        }
+        Some(snapshot) if is_quarantined => {
+            confirm_replicas(ctx, &snapshot, readable_replicas(&snapshot)).await?
+        }
         Some(snapshot) => confirmed_replicas(ctx, &snapshot, ctx.destination_id()).await?,
         None => Vec::new(),
     };

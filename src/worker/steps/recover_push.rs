@@ -2,33 +2,44 @@
 //! decision. The plan names no fileserver, because all replicas of the repository are queried.
 
 use super::StepResult;
-use trued_db::pushes;
-use trued_rpc::CallControl;
-use trued_model::humanize::format_count;
-use trued_model::attempt::Attempt;
-use trued_replication::push_recovery::{AdoptionOutcome, RecoveryTimeouts, RecoveryOutcome, PushRecovery, adopt};
 use crate::Worker;
-use crate::outcome::StepOutcome;
+use crate::completion::StepOutcome;
+use trued_db::pushes;
+use trued_model::attempt::Attempt;
+use trued_model::humanize::format_count;
+use trued_replication::push_recovery::{
+    AdoptionOutcome, PushRecovery, RecoveryOutcome, RecoveryTimeouts, adopt,
+};
+use trued_rpc::CallControl;
 
-pub(crate) async fn recover_push(worker: &Worker, attempt: &Attempt, watch: &CallControl) -> StepResult {
+pub(crate) async fn recover_push(
+    worker: &Worker,
+    attempt: &Attempt,
+    control: &CallControl,
+) -> StepResult {
     let Some(id) = attempt.plan.repository_id else {
         return Err(StepOutcome::Stale("the plan has no repository".into()));
     };
-    let timeouts = RecoveryTimeouts { idle: watch.idle_timeout, ..RecoveryTimeouts::default() };
-    let (database, agents, by) = (&worker.database, &worker.agents, worker.name.as_str());
-    let recovery = PushRecovery { database, agents, owner: by, timeouts, progress: Some(&watch.progress) };
+    let timeouts = RecoveryTimeouts { idle: control.idle_timeout, ..RecoveryTimeouts::default() };
+    let (database, agents, owner) = (&worker.database, &worker.agents, worker.name.as_str());
+    let recovery =
+        PushRecovery { database, agents, owner, timeouts, progress: Some(&control.progress) };
     if let Some(from) = pushes::pending_adoption(database, id).await? {
         return match adopt(&recovery, id, from).await? {
-            AdoptionOutcome::Done { version, in_sync: equal, .. } => Ok(succeeded(&format!(
+            AdoptionOutcome::Done { version, in_sync, .. } => Ok(succeeded(&format!(
                 "adopted the replica: version {version} is now on {}",
-                format_count(equal, "copy")
+                format_count(in_sync, "replica")
             ))),
             AdoptionOutcome::Rejected(reason) => Err(StepOutcome::failed(reason)),
         };
     }
     match recovery.recover(id, None).await? {
-        RecoveryOutcome::NothingToDo => Err(StepOutcome::Stale("no in-doubt push is left to recover".into())),
-        RecoveryOutcome::Committed => Ok(succeeded("the push is committed: a replica had it, and a quorum has it now")),
+        RecoveryOutcome::NothingToDo => {
+            Err(StepOutcome::Stale("no in-doubt push is left to recover".into()))
+        }
+        RecoveryOutcome::Committed => {
+            Ok(succeeded("the push is committed: a replica had it, and a quorum has it now"))
+        }
         RecoveryOutcome::Aborted => Ok(succeeded("the push is aborted: no voter had it")),
         RecoveryOutcome::Pending(reason) => Err(StepOutcome::Unavailable(reason)),
         RecoveryOutcome::NeedsOperator(reason) => Err(StepOutcome::failed(reason)),

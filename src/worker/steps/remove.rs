@@ -1,8 +1,8 @@
 //! The remove step: quarantines a replica that is provably redundant.
 //!
-//! The worker requests fenced checksums from the other countable replicas at one version. It
-//! records the intent only if enough of them to meet the replication factor have the authoritative
-//! checksum. Only then does the agent quarantine the replica. This step never deletes or creates
+//! The worker requests fenced checksums at one version from the other replicas that count towards
+//! the replication factor. It records the intent only if those with the authoritative checksum meet
+//! that factor. Only then does the agent quarantine the replica. This step never deletes or creates
 //! data.
 //!
 //! Any later attempt can finish an interrupted removal: after a crash the replica may already be
@@ -10,24 +10,27 @@
 //! replica is now needed and still in place, it is kept.
 
 use super::compare::replica_ahead_outcome;
-use super::{StepResult, StepContext, is_corrupt_or_missing};
+use super::{StepContext, StepResult, is_corrupt_or_missing};
+use crate::completion::StepOutcome;
+use crate::snapshot::RepositorySnapshot;
+use futures::future::join_all;
 use trued_db::inventory;
-use trued_db::removals::{self, RemovalDecision, QuarantineRecord};
+use trued_db::removals::{self, QuarantineRecord, RemovalDecision};
 use trued_db::replicas::WriteOutcome;
-use trued_rpc::CallError;
 use trued_model::fleet::{Health, Replica, ReplicaState};
 use trued_model::grant::Endpoint;
 use trued_model::id::FileserverId;
+use trued_model::units::format_rounded_size;
 use trued_model::wire::{ChecksumResponse, QuarantineRequest};
+use trued_rpc::CallError;
 use trued_runtime::shutdown::failpoint;
-use crate::snapshot::RepositorySnapshot;
-use crate::lease::format_size;
-use crate::outcome::StepOutcome;
-use futures::future::join_all;
 
 pub(super) async fn remove(ctx: &StepContext<'_>, snapshot: RepositorySnapshot) -> StepResult {
     let fileserver_id = ctx.destination_id();
-    if snapshot.replica(fileserver_id).is_some_and(|replica| replica.state == ReplicaState::Removing) {
+    if snapshot
+        .replica(fileserver_id)
+        .is_some_and(|replica| replica.state == ReplicaState::Removing)
+    {
         return finish(ctx, &snapshot).await;
     }
     let snapshot = begin(ctx, snapshot).await?;
@@ -36,20 +39,39 @@ pub(super) async fn remove(ctx: &StepContext<'_>, snapshot: RepositorySnapshot) 
 }
 
 /// Records the intent to remove, at the version of the returned snapshot.
-async fn begin(ctx: &StepContext<'_>, mut snapshot: RepositorySnapshot) -> Result<RepositorySnapshot, StepOutcome> {
+async fn begin(
+    ctx: &StepContext<'_>,
+    mut snapshot: RepositorySnapshot,
+) -> Result<RepositorySnapshot, StepOutcome> {
     let fileserver_id = ctx.destination_id();
     for round in 1..=ctx.worker.settings.max_rounds {
         check_target(ctx, &snapshot, fileserver_id).await?;
         let confirmed_replicas = confirmed_replicas(ctx, &snapshot, fileserver_id).await?;
         failpoint("removal.asked");
         let (db, version) = (&ctx.worker.database, snapshot.repository.version);
-        match removals::begin(db, ctx.repository(), fileserver_id, version, ctx.epoch(), &confirmed_replicas).await? {
+        match removals::begin(
+            db,
+            ctx.repository(),
+            fileserver_id,
+            version,
+            ctx.epoch(),
+            &confirmed_replicas,
+        )
+        .await?
+        {
             RemovalDecision::Marked => return Ok(snapshot),
-            RemovalDecision::StaleEpoch => return Err(StepOutcome::NotOwned("superseded by a newer attempt on the repository".into())),
-            RemovalDecision::NotFound => return Err(StepOutcome::Stale("the replica no longer exists".into())),
-            RemovalDecision::StillNeeded { others, replication_factor: wanted } => {
+            RemovalDecision::StaleEpoch => {
+                return Err(StepOutcome::NotOwned(
+                    "superseded by a newer attempt on the repository".into(),
+                ));
+            }
+            RemovalDecision::NotFound => {
+                return Err(StepOutcome::Stale("the replica no longer exists".into()));
+            }
+            RemovalDecision::StillNeeded { others, replication_factor } => {
                 return Err(StepOutcome::Stale(format!(
-                    "the replica is needed: {others} others are confirmed healthy, {wanted} are required"
+                    "the replica is needed: {others} others are confirmed healthy, \
+                     {replication_factor} are required"
                 )));
             }
             RemovalDecision::RepositoryChanged => ctx.pause_pushes(round).await?,
@@ -63,13 +85,18 @@ async fn begin(ctx: &StepContext<'_>, mut snapshot: RepositorySnapshot) -> Resul
     // The next evaluation counts this as an ineffective attempt, which eventually alerts an
     // operator.
     let message =
-        "nothing was removed: concurrent pushes interrupted every comparison of the other replicas".into();
+        "nothing was removed: concurrent pushes interrupted every comparison of the other replicas"
+            .into();
     Err(StepOutcome::Succeeded { message, bytes: 0 })
 }
 
 /// Blocks the removal if the replica's agent is unreachable or the replica is ahead of the
 /// database.
-async fn check_target(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot, fileserver_id: FileserverId) -> Result<(), StepOutcome> {
+async fn check_target(
+    ctx: &StepContext<'_>,
+    snapshot: &RepositorySnapshot,
+    fileserver_id: FileserverId,
+) -> Result<(), StepOutcome> {
     match ctx.checksum(&ctx.endpoints.destination, snapshot.fence).await {
         Ok(checksum) if checksum.journal_version > snapshot.repository.version => {
             Err(replica_ahead_outcome(ctx, snapshot, fileserver_id, checksum.journal_version).await)
@@ -81,14 +108,17 @@ async fn check_target(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot, file
     }
 }
 
-/// Returns the other countable replicas whose agents currently report the authoritative checksum.
+/// Returns the other replicas that count towards the replication factor and whose agents currently
+/// report the authoritative checksum.
 pub(super) async fn confirmed_replicas(
     ctx: &StepContext<'_>,
     snapshot: &RepositorySnapshot,
     fileserver_id: FileserverId,
 ) -> Result<Vec<FileserverId>, StepOutcome> {
     let others = snapshot.replicas.iter().filter(|replica| replica.fileserver_id != fileserver_id);
-    let endpoints = others.filter_map(|replica| Some((replica.fileserver_id, countable_endpoint(snapshot, replica)?)));
+    let endpoints = others.filter_map(|replica| {
+        Some((replica.fileserver_id, endpoint_if_counted(snapshot, replica)?))
+    });
     confirm_replicas(ctx, snapshot, endpoints.collect()).await
 }
 
@@ -99,17 +129,26 @@ pub(super) async fn confirm_replicas(
     snapshot: &RepositorySnapshot,
     replicas: Vec<(FileserverId, Endpoint)>,
 ) -> Result<Vec<FileserverId>, StepOutcome> {
-    let requests =
-        replicas.into_iter().map(|(id, endpoint)| async move { (id, ctx.checksum(&endpoint, snapshot.fence).await) });
+    let requests = replicas
+        .into_iter()
+        .map(|(id, endpoint)| async move { (id, ctx.checksum(&endpoint, snapshot.fence).await) });
     let mut confirmed_replicas = Vec::new();
     for (id, response) in join_all(requests).await {
         match response {
             Ok(checksum) if checksum.journal_version > snapshot.repository.version => {
-                return Err(replica_ahead_outcome(ctx, snapshot, id, checksum.journal_version).await);
+                return Err(
+                    replica_ahead_outcome(ctx, snapshot, id, checksum.journal_version).await
+                );
             }
-            Ok(checksum) if Some(checksum.checksum) == snapshot.repository.checksum => confirmed_replicas.push(id),
-            Ok(_) if snapshot.is_outdated(&ctx.worker.database).await? => return Err(StepOutcome::ConcurrentPush),
-            Ok(_) => inventory::request_verification(&ctx.worker.database, ctx.repository(), id).await?,
+            Ok(checksum) if Some(checksum.checksum) == snapshot.repository.checksum => {
+                confirmed_replicas.push(id);
+            }
+            Ok(_) if snapshot.is_outdated(&ctx.worker.database).await? => {
+                return Err(StepOutcome::ConcurrentPush);
+            }
+            Ok(_) => {
+                inventory::request_verification(&ctx.worker.database, ctx.repository(), id).await?;
+            }
             Err(CallError::Rejected(rejection)) if is_corrupt_or_missing(rejection.code) => {
                 inventory::request_verification(&ctx.worker.database, ctx.repository(), id).await?;
             }
@@ -125,11 +164,16 @@ pub(super) fn is_trusted(replica: &Replica) -> bool {
     replica.in_sync && replica.verified_at.is_some()
 }
 
-fn countable_endpoint(snapshot: &RepositorySnapshot, replica: &Replica) -> Option<Endpoint> {
+/// Returns the agent's endpoint if the replica is healthy, reachable and counts towards the
+/// replication factor.
+fn endpoint_if_counted(snapshot: &RepositorySnapshot, replica: &Replica) -> Option<Endpoint> {
     let fileserver = snapshot.fileservers.get(&replica.fileserver_id)?;
     let is_healthy = replica.state == ReplicaState::Live && is_trusted(replica);
-    let is_available = fileserver.counts_for_replication && fileserver.health != Health::Offline && fileserver.empty_since.is_none();
-    (is_healthy && is_available).then(|| Endpoint { name: fileserver.name.clone(), url: fileserver.url.clone() })
+    let is_available = fileserver.counts_for_replication
+        && fileserver.health != Health::Offline
+        && fileserver.empty_since.is_none();
+    (is_healthy && is_available)
+        .then(|| Endpoint { name: fileserver.name.clone(), url: fileserver.url.clone() })
 }
 
 /// Finishes an interrupted removal whose replica is already in state `removing`.
@@ -142,25 +186,36 @@ pub(super) async fn finish(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot)
     let fenced_checksum = match fenced_checksum(ctx, snapshot).await {
         Ok(checksum) => checksum.checksum,
         // The replica was quarantined before the previous worker died, or is unusable.
-        Err(CallError::Rejected(rejection)) if is_corrupt_or_missing(rejection.code) => return quarantine(ctx, snapshot).await,
+        Err(CallError::Rejected(rejection)) if is_corrupt_or_missing(rejection.code) => {
+            return quarantine(ctx, snapshot).await;
+        }
         Err(error) => return Err(StepOutcome::from_rpc_error(error, None)),
     };
     let (db, version, epoch) = (&ctx.worker.database, snapshot.repository.version, ctx.epoch());
-    match removals::cancel(db, ctx.repository(), fileserver_id, version, epoch, &fenced_checksum).await? {
+    match removals::cancel(db, ctx.repository(), fileserver_id, version, epoch, &fenced_checksum)
+        .await?
+    {
         WriteOutcome::Written => {
-            let message =
-                format!("kept: only {healthy} other replicas are healthy, {} are required", snapshot.repository.replication_factor);
+            let message = format!(
+                "kept: only {healthy} other replicas are healthy, {} are required",
+                snapshot.repository.replication_factor
+            );
             Ok(StepOutcome::Succeeded { message, bytes: 0 })
         }
         WriteOutcome::RepositoryChanged => Err(StepOutcome::ConcurrentPush),
-        WriteOutcome::StaleEpoch => Err(StepOutcome::NotOwned("superseded by a newer attempt on the repository".into())),
+        WriteOutcome::StaleEpoch => {
+            Err(StepOutcome::NotOwned("superseded by a newer attempt on the repository".into()))
+        }
     }
 }
 
 /// Returns the checksum of a replica that may be kept. Sends this attempt's epoch to the agent
 /// first. Otherwise a paused previous worker could resume and quarantine the replica after it
 /// counts again.
-async fn fenced_checksum(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot) -> Result<ChecksumResponse, CallError> {
+async fn fenced_checksum(
+    ctx: &StepContext<'_>,
+    snapshot: &RepositorySnapshot,
+) -> Result<ChecksumResponse, CallError> {
     let destination = &ctx.endpoints.destination;
     ctx.agents().put_identity(destination, ctx.epoch(), &snapshot.identity()).await?;
     ctx.checksum(destination, snapshot.fence).await
@@ -171,20 +226,34 @@ async fn quarantine(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot) -> Ste
     ctx.resume_pushes().await;
     let fileserver_id = ctx.destination_id();
     let reason = format!("{}: enough other replicas were healthy", ctx.attempt.repair);
-    let request = QuarantineRequest { reason: reason.clone(), version: Some(snapshot.repository.version) };
+    let request =
+        QuarantineRequest { reason: reason.clone(), version: Some(snapshot.repository.version) };
     let destination = &ctx.endpoints.destination;
-    let response = ctx.agents().quarantine(destination, ctx.repository(), ctx.epoch(), &request).await;
+    let response =
+        ctx.agents().quarantine(destination, ctx.repository(), ctx.epoch(), &request).await;
     let response = response.map_err(|error| StepOutcome::from_rpc_error(error, None))?;
     failpoint("removal.renamed");
-    let quarantined = response.path.map(|path| QuarantineRecord { path, bytes: response.bytes, reason });
+    let quarantined =
+        response.path.map(|path| QuarantineRecord { path, bytes: response.bytes, reason });
     let (db, epoch) = (&ctx.worker.database, ctx.epoch());
-    match removals::finish(db, ctx.repository(), fileserver_id, epoch, quarantined.as_ref()).await? {
+    match removals::finish(db, ctx.repository(), fileserver_id, epoch, quarantined.as_ref()).await?
+    {
         WriteOutcome::Written => {}
-        WriteOutcome::RepositoryChanged => return Err(StepOutcome::Stale("the replica's row is already deleted".into())),
-        WriteOutcome::StaleEpoch => return Err(StepOutcome::NotOwned("superseded by a newer attempt on the repository".into())),
+        WriteOutcome::RepositoryChanged => {
+            return Err(StepOutcome::Stale("the replica's row is already deleted".into()));
+        }
+        WriteOutcome::StaleEpoch => {
+            return Err(StepOutcome::NotOwned(
+                "superseded by a newer attempt on the repository".into(),
+            ));
+        }
     }
     let message = match &quarantined {
-        Some(quarantined) => format!("quarantined in {} ({})", quarantined.path, format_size(quarantined.bytes)),
+        Some(quarantined) => format!(
+            "quarantined in {} ({})",
+            quarantined.path,
+            format_rounded_size(quarantined.bytes)
+        ),
         None => "nothing was left to quarantine".to_owned(),
     };
     Ok(StepOutcome::Succeeded { message, bytes: 0 })

@@ -10,14 +10,16 @@
 use super::catch_up::catch_up;
 use super::compare::replica_ahead_outcome;
 use super::resync::{sync_from_source, with_size};
-use super::{StepResult, StepContext};
-use trued_db::replicas::{WriteOutcome, ReplicaMeasurement, abandon_copy, begin_copy, finish_move, reinstate};
+use super::{StepContext, StepResult};
+use crate::completion::{StepOutcome, rpc_error_code};
+use crate::snapshot::RepositorySnapshot;
 use trued_db::maintenance::record_source;
+use trued_db::replicas::{
+    ReplicaMeasurement, WriteOutcome, abandon_copy, begin_copy, finish_move, reinstate,
+};
 use trued_model::fleet::ReplicaState;
 use trued_model::id::FileserverId;
-use trued_model::wire::{CopyResponse, RpcErrorCode, ReplicateRequest};
-use crate::snapshot::RepositorySnapshot;
-use crate::outcome::{StepOutcome, rpc_error_code};
+use trued_model::wire::{CopyResponse, ReplicateRequest, RpcErrorCode};
 
 pub(super) async fn replicate(ctx: &StepContext<'_>, snapshot: RepositorySnapshot) -> StepResult {
     if ctx.attempt.plan.source_id.is_none() {
@@ -34,27 +36,41 @@ async fn retain_leaving(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot) ->
         match reinstate(db, id, destination, ctx.epoch()).await? {
             WriteOutcome::Written => {
                 let name = snapshot.name(destination);
-                let message = format!("kept the leaving replica on {name} because it is needed again");
+                let message =
+                    format!("kept the leaving replica on {name} because it is needed again");
                 return Ok(StepOutcome::Succeeded { message, bytes: 0 });
             }
-            WriteOutcome::StaleEpoch => return Err(StepOutcome::NotOwned("superseded by a newer attempt on the repository".into())),
+            WriteOutcome::StaleEpoch => {
+                return Err(StepOutcome::NotOwned(
+                    "superseded by a newer attempt on the repository".into(),
+                ));
+            }
             WriteOutcome::RepositoryChanged => {}
         }
         // Either a push is open or the replica no longer qualifies.
         let current = ctx.load_snapshot().await?;
-        let current = current.ok_or_else(|| StepOutcome::Stale("the repository no longer exists".into()))?;
+        let current =
+            current.ok_or_else(|| StepOutcome::Stale("the repository no longer exists".into()))?;
         current.validate_plan(&ctx.attempt.plan)?;
         ctx.pause_pushes(round).await?;
     }
-    let message = "concurrent pushes interrupted every try to keep the replica; the next evaluation will recheck".into();
+    let message =
+        "concurrent pushes interrupted every try to keep the replica; the next evaluation will \
+         recheck"
+            .into();
     Ok(StepOutcome::Succeeded { message, bytes: 0 })
 }
 
 /// Creates a replica. `leaving` is the replica that stops counting as soon as the new one counts.
-pub(super) async fn create_replica(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot, leaving: Option<FileserverId>) -> StepResult {
+pub(super) async fn create_replica(
+    ctx: &StepContext<'_>,
+    snapshot: &RepositorySnapshot,
+    leaving: Option<FileserverId>,
+) -> StepResult {
     abandon_incomplete(ctx, snapshot).await?;
     let destination = ctx.destination_id();
-    let recorded = begin_copy(&ctx.worker.database, ctx.repository(), destination, ctx.epoch()).await?;
+    let recorded =
+        begin_copy(&ctx.worker.database, ctx.repository(), destination, ctx.epoch()).await?;
     require_written(recorded, "the repository was removed")?;
     if let Some(source) = ctx.attempt.plan.source_id {
         record_source(&ctx.worker.database, ctx.repository(), destination, source).await?;
@@ -65,46 +81,73 @@ pub(super) async fn create_replica(ctx: &StepContext<'_>, snapshot: &RepositoryS
     if !in_sync {
         message.push_str("; a push arrived meanwhile, the next evaluation will recheck");
     }
-    Ok(StepOutcome::Succeeded { message: with_size(message, response.moved), bytes: response.moved })
+    Ok(StepOutcome::Succeeded {
+        message: with_size(message, response.moved),
+        bytes: response.moved,
+    })
 }
 
 /// Deletes the rows of incomplete replicas on other fileservers. Only one attempt runs per
 /// repository, so they belong to lost attempts.
-async fn abandon_incomplete(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot) -> Result<(), StepOutcome> {
+async fn abandon_incomplete(
+    ctx: &StepContext<'_>,
+    snapshot: &RepositorySnapshot,
+) -> Result<(), StepOutcome> {
     let destination = ctx.destination_id();
-    let incomplete = snapshot.replicas.iter().filter(|replica| replica.state == ReplicaState::Creating);
+    let incomplete =
+        snapshot.replicas.iter().filter(|replica| replica.state == ReplicaState::Creating);
     for replica in incomplete.filter(|replica| replica.fileserver_id != destination) {
         let fileserver_id = replica.fileserver_id;
         abandon_copy(&ctx.worker.database, ctx.repository(), fileserver_id, ctx.epoch()).await?;
-        tracing::info!(fileserver.name = snapshot.name(fileserver_id), "abandoned the incomplete replica of a lost attempt");
+        tracing::info!(
+            fileserver.name = snapshot.name(fileserver_id),
+            "abandoned the incomplete replica of a lost attempt"
+        );
     }
     Ok(())
 }
 
-async fn transfer(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot) -> Result<CopyResponse, StepOutcome> {
+/// Copies the repository from the confirmed source, or reuses a replica on the destination.
+async fn transfer(
+    ctx: &StepContext<'_>,
+    snapshot: &RepositorySnapshot,
+) -> Result<CopyResponse, StepOutcome> {
     let snapshot = &ctx.confirm_source(snapshot).await?;
-    let request =
-        ReplicateRequest { identity: snapshot.identity(), bytes_per_second: ctx.attempt.plan.bytes_per_second };
+    let request = ReplicateRequest {
+        identity: snapshot.identity(),
+        bytes_per_second: ctx.attempt.plan.bytes_per_second,
+    };
     let endpoint = &ctx.endpoints.destination;
-    let copied =
-        ctx.agents().replicate(endpoint, ctx.source()?, ctx.repository(), ctx.epoch(), &request, ctx.watch).await;
+    let copied = ctx
+        .agents()
+        .replicate(endpoint, ctx.source()?, ctx.repository(), ctx.epoch(), &request, ctx.control)
+        .await;
     match copied {
-        Err(error) if rpc_error_code(&error) == Some(RpcErrorCode::Exists) => adopt(ctx, snapshot).await,
+        Err(error) if rpc_error_code(&error) == Some(RpcErrorCode::Exists) => {
+            reuse_existing(ctx, snapshot).await
+        }
         other => other.map_err(|error| ctx.transfer_error(error)),
     }
 }
 
-/// Adopts a replica that already exists on the destination. Its checksum covers only refs, so a
+/// Reuses a replica that already exists on the destination. Its checksum covers only refs, so a
 /// resync checks its objects.
-async fn adopt(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot) -> Result<CopyResponse, StepOutcome> {
-    if let Some(name) = ctx.stored_repository_name().await?.filter(|name| *name != snapshot.repository.name) {
+async fn reuse_existing(
+    ctx: &StepContext<'_>,
+    snapshot: &RepositorySnapshot,
+) -> Result<CopyResponse, StepOutcome> {
+    if let Some(name) =
+        ctx.stored_repository_name().await?.filter(|name| *name != snapshot.repository.name)
+    {
         let (destination, id) = (snapshot.name(ctx.destination_id()), ctx.repository());
         return Err(StepOutcome::failed(format!(
-            "{destination} has a replica with ID {id} that belongs to {name}: nothing was overwritten; an operator must resolve this"
+            "{destination} has a replica with ID {id} that belongs to {name}: nothing was \
+             overwritten; an operator must resolve this"
         )));
     }
     let mut response = sync_from_source(ctx, snapshot).await?;
-    response.message = format!("updated the replica left by an earlier attempt: {}", response.message);
+    response.message =
+        format!("updated the replica left by an earlier attempt: {}", response.message);
     Ok(response)
 }
 
@@ -126,7 +169,13 @@ pub(super) async fn publish(
         let response = ctx.checksum(&ctx.endpoints.destination, snapshot.fence).await;
         let response = response.map_err(|error| StepOutcome::from_rpc_error(error, None))?;
         if response.journal_version > snapshot.repository.version {
-            return Err(replica_ahead_outcome(ctx, &snapshot, destination, response.journal_version).await);
+            return Err(replica_ahead_outcome(
+                ctx,
+                &snapshot,
+                destination,
+                response.journal_version,
+            )
+            .await);
         }
         let checksum_record = ReplicaMeasurement {
             fileserver_id: destination,
@@ -136,18 +185,32 @@ pub(super) async fn publish(
             verified_generation: Some(0),
         };
         let version = snapshot.repository.version;
-        let recorded =
-            finish_move(&ctx.worker.database, ctx.repository(), version, ctx.epoch(), &checksum_record, leaving)
-                .await?;
+        let recorded = finish_move(
+            &ctx.worker.database,
+            ctx.repository(),
+            version,
+            ctx.epoch(),
+            &checksum_record,
+            leaving,
+        )
+        .await?;
         match recorded {
-            WriteOutcome::Written => return Ok(Some(response.checksum) == snapshot.repository.checksum),
-            WriteOutcome::StaleEpoch => return Err(StepOutcome::NotOwned("superseded by a newer attempt on the repository".into())),
+            WriteOutcome::Written => {
+                return Ok(Some(response.checksum) == snapshot.repository.checksum);
+            }
+            WriteOutcome::StaleEpoch => {
+                return Err(StepOutcome::NotOwned(
+                    "superseded by a newer attempt on the repository".into(),
+                ));
+            }
             WriteOutcome::RepositoryChanged => ctx.pause_pushes(round).await?,
         }
     }
     if leaving.is_some() {
         // A move is optional, so abandon this replica and let another repository move.
-        return Err(StepOutcome::failed("concurrent pushes interrupted every try to publish the replica"));
+        return Err(StepOutcome::failed(
+            "concurrent pushes interrupted every try to publish the replica",
+        ));
     }
     Ok(false)
 }
@@ -156,6 +219,8 @@ fn require_written(recorded: WriteOutcome, stale_message: &str) -> Result<(), St
     match recorded {
         WriteOutcome::Written => Ok(()),
         WriteOutcome::RepositoryChanged => Err(StepOutcome::Stale(stale_message.into())),
-        WriteOutcome::StaleEpoch => Err(StepOutcome::NotOwned("superseded by a newer attempt on the repository".into())),
+        WriteOutcome::StaleEpoch => {
+            Err(StepOutcome::NotOwned("superseded by a newer attempt on the repository".into()))
+        }
     }
 }

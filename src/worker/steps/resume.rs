@@ -4,12 +4,12 @@
 //! complete on disk, including its objects, and has the authoritative checksum. Otherwise its row
 //! is deleted, which leaves an orphaned replica or a staging directory that the agent cleans up.
 
-use super::{StepResult, StepContext, is_corrupt_or_missing, remove, replicate, verify};
-use trued_db::replicas::abandon_copy;
-use trued_rpc::CallError;
-use trued_model::fleet::ReplicaState;
+use super::{StepContext, StepResult, is_corrupt_or_missing, remove, replicate, verify};
+use crate::completion::StepOutcome;
 use crate::snapshot::RepositorySnapshot;
-use crate::outcome::StepOutcome;
+use trued_db::replicas::abandon_copy;
+use trued_model::fleet::ReplicaState;
+use trued_rpc::CallError;
 
 pub(super) async fn resume(ctx: &StepContext<'_>, snapshot: RepositorySnapshot) -> StepResult {
     let fileserver_id = ctx.destination_id();
@@ -30,14 +30,24 @@ async fn resume_creation(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot) -
         return Ok(StepOutcome::Succeeded { message: message.into(), bytes: 0 });
     }
     let fileserver_id = ctx.destination_id();
-    super::scrub::require_written(abandon_copy(&ctx.worker.database, ctx.repository(), fileserver_id, ctx.epoch()).await?)?;
-    Ok(StepOutcome::Succeeded { message: "the replica was incomplete and has been abandoned".into(), bytes: 0 })
+    super::scrub::require_written(
+        abandon_copy(&ctx.worker.database, ctx.repository(), fileserver_id, ctx.epoch()).await?,
+    )?;
+    Ok(StepOutcome::Succeeded {
+        message: "the replica was incomplete and has been abandoned".into(),
+        bytes: 0,
+    })
 }
 
-async fn is_complete(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot) -> Result<bool, StepOutcome> {
+async fn is_complete(
+    ctx: &StepContext<'_>,
+    snapshot: &RepositorySnapshot,
+) -> Result<bool, StepOutcome> {
     let response = match ctx.checksum(&ctx.endpoints.destination, snapshot.fence).await {
         Ok(response) => response,
-        Err(CallError::Rejected(rejection)) if is_corrupt_or_missing(rejection.code) => return Ok(false),
+        Err(CallError::Rejected(rejection)) if is_corrupt_or_missing(rejection.code) => {
+            return Ok(false);
+        }
         Err(error) => return Err(StepOutcome::from_rpc_error(error, None)),
     };
     if Some(response.checksum) != snapshot.repository.checksum {

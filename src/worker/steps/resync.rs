@@ -4,30 +4,40 @@
 
 use super::compare::compare_all;
 use super::scrub::{record_scrub, require_written};
-use super::{StepResult, StepContext};
-use trued_db::maintenance;
-use trued_rpc::CallError;
-use trued_model::wire::{ChecksumRequest, CopyResponse, RpcErrorCode, ResyncRequest};
+use super::{StepContext, StepResult};
+use crate::completion::{StepOutcome, rpc_error_code};
 use crate::snapshot::RepositorySnapshot;
-use crate::lease::format_size;
-use crate::outcome::{StepOutcome, rpc_error_code};
+use trued_db::maintenance;
+use trued_model::units::format_rounded_size;
+use trued_model::wire::{ChecksumRequest, CopyResponse, ResyncRequest, RpcErrorCode};
+use trued_rpc::CallError;
 
 pub(super) async fn resync(ctx: &StepContext<'_>, snapshot: RepositorySnapshot) -> StepResult {
     let mut response = sync_from_source(ctx, &snapshot).await?;
     let in_sync = compare_all(ctx, &mut response).await?;
     let mut message = response.message;
     if !in_sync {
-        message.push_str("; the replica does not have the authoritative checksum yet, the next evaluation will recheck");
+        message.push_str(
+            "; the replica does not have the authoritative checksum yet, the next evaluation will \
+             recheck",
+        );
     }
-    Ok(StepOutcome::Succeeded { message: with_size(message, response.moved), bytes: response.moved })
+    Ok(StepOutcome::Succeeded {
+        message: with_size(message, response.moved),
+        bytes: response.moved,
+    })
 }
 
 /// Updates the destination from the source. Rebuilds it if it is known to be corrupt, or if the
 /// update fails again after the source has passed verification. The agent never rebuilds a replica
 /// that is ahead of the database.
-pub(super) async fn sync_from_source(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot) -> Result<CopyResponse, StepOutcome> {
+pub(super) async fn sync_from_source(
+    ctx: &StepContext<'_>,
+    snapshot: &RepositorySnapshot,
+) -> Result<CopyResponse, StepOutcome> {
     let snapshot = ctx.confirm_source(snapshot).await?;
-    let is_corrupt = snapshot.replica(ctx.destination_id()).is_some_and(|replica| replica.corruption.is_some());
+    let is_corrupt =
+        snapshot.replica(ctx.destination_id()).is_some_and(|replica| replica.corruption.is_some());
     if !is_corrupt && let Some(response) = try_in_place(ctx, &snapshot).await? {
         return Ok(response);
     }
@@ -39,11 +49,19 @@ pub(super) async fn sync_from_source(ctx: &StepContext<'_>, snapshot: &Repositor
 }
 
 /// Returns `None` if the resync failed in a way that a fault in either replica could explain.
-async fn try_in_place(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot) -> Result<Option<CopyResponse>, StepOutcome> {
+async fn try_in_place(
+    ctx: &StepContext<'_>,
+    snapshot: &RepositorySnapshot,
+) -> Result<Option<CopyResponse>, StepOutcome> {
     use RpcErrorCode::{Corrupt, Failed, NotFound, SourceFailed};
     match send_resync(ctx, snapshot, false).await {
         Ok(response) => Ok(Some(response)),
-        Err(error) if matches!(rpc_error_code(&error), Some(Corrupt | NotFound | SourceFailed | Failed)) => {
+        Err(error)
+            if matches!(
+                rpc_error_code(&error),
+                Some(Corrupt | NotFound | SourceFailed | Failed)
+            ) =>
+        {
             tracing::warn!(%error, "resync in place failed");
             Ok(None)
         }
@@ -52,27 +70,42 @@ async fn try_in_place(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot) -> R
 }
 
 /// Replaces the destination with a full copy of the source. The agent quarantines the old replica.
-async fn rebuild(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot) -> Result<CopyResponse, StepOutcome> {
+async fn rebuild(
+    ctx: &StepContext<'_>,
+    snapshot: &RepositorySnapshot,
+) -> Result<CopyResponse, StepOutcome> {
     let response = match send_resync(ctx, snapshot, true).await {
         Ok(response) => response,
         Err(error) => return Err(diagnose(ctx, snapshot, error).await),
     };
-    require_written(maintenance::record_rebuild(&ctx.worker.database, ctx.repository(), ctx.destination_id(), ctx.epoch()).await?)?;
+    require_written(
+        maintenance::record_rebuild(
+            &ctx.worker.database,
+            ctx.repository(),
+            ctx.destination_id(),
+            ctx.epoch(),
+        )
+        .await?,
+    )?;
     Ok(response)
 }
 
 /// Maps a failed transfer to an outcome. The source is blamed only if its own verification fails:
 /// the network or the destination's disk can also corrupt data.
-async fn diagnose(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot, error: CallError) -> StepOutcome {
+async fn diagnose(
+    ctx: &StepContext<'_>,
+    snapshot: &RepositorySnapshot,
+    error: CallError,
+) -> StepOutcome {
     let depth = match rpc_error_code(&error) {
         Some(RpcErrorCode::SourceCorrupt) => VerifyDepth::Full,
         Some(RpcErrorCode::SourceFailed) => VerifyDepth::Quick,
         _ => return StepOutcome::from_rpc_error(error, None),
     };
     match verify_source(ctx, snapshot, depth).await {
-        Ok(_) => {
-            StepOutcome::failed(format!("the transfer failed although the source passed verification: {error}"))
-        }
+        Ok(_) => StepOutcome::failed(format!(
+            "the transfer failed although the source passed verification: {error}"
+        )),
         Err(outcome) => outcome,
     }
 }
@@ -87,35 +120,54 @@ enum VerifyDepth {
     Full,
 }
 
-async fn send_resync(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot, rebuild: bool) -> Result<CopyResponse, CallError> {
+async fn send_resync(
+    ctx: &StepContext<'_>,
+    snapshot: &RepositorySnapshot,
+    rebuild: bool,
+) -> Result<CopyResponse, CallError> {
     let Some(source) = &ctx.endpoints.source else { return Err(CallError::Cancelled) };
-    let resync_request = request(ctx, snapshot, rebuild);
+    let resync_request = build_request(ctx, snapshot, rebuild);
     let destination = &ctx.endpoints.destination;
-    ctx.agents().resync(destination, source, ctx.repository(), ctx.epoch(), &resync_request, ctx.watch).await
+    ctx.agents()
+        .resync(destination, source, ctx.repository(), ctx.epoch(), &resync_request, ctx.control)
+        .await
 }
 
 /// Verifies the source before the destination is quarantined in its favour. Object corruption is
 /// recorded, which disqualifies the source and causes its own rebuild. Pushes continue during the
 /// check, so a fresh snapshot is returned.
-async fn verify_source(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot, depth: VerifyDepth) -> Result<RepositorySnapshot, StepOutcome> {
+async fn verify_source(
+    ctx: &StepContext<'_>,
+    snapshot: &RepositorySnapshot,
+    depth: VerifyDepth,
+) -> Result<RepositorySnapshot, StepOutcome> {
     let (source, blame) = (ctx.source()?, ctx.attempt.plan.source_id);
     // The agent rejects a fence older than its own, and pushes may have advanced it during the
     // transfer.
     let fence = ctx.load_snapshot().await?.map_or(snapshot.fence, |current| current.fence);
     let (id, request) = (ctx.repository(), ChecksumRequest { fence: Some(fence) });
     let response = match depth {
-        VerifyDepth::Quick => ctx.agents().verify(source, id, ctx.epoch(), &request, ctx.watch).await,
-        VerifyDepth::Full => ctx.agents().scrub(source, id, ctx.epoch(), &request, ctx.watch).await,
+        VerifyDepth::Quick => {
+            ctx.agents().verify(source, id, ctx.epoch(), &request, ctx.control).await
+        }
+        VerifyDepth::Full => {
+            ctx.agents().scrub(source, id, ctx.epoch(), &request, ctx.control).await
+        }
     };
     let response = response.map_err(|error| StepOutcome::from_rpc_error(error, blame))?;
     if let Some(source_id) = blame {
         record_scrub(ctx, source_id, &response).await?;
     }
     if let Some(problem) = response.problem {
-        return Err(StepOutcome::BadSource { message: format!("source replica on {}: {problem}", source.name), blame });
+        return Err(StepOutcome::BadSource {
+            message: format!("source replica on {}: {problem}", source.name),
+            blame,
+        });
     }
-    let current =
-        ctx.load_snapshot().await?.ok_or_else(|| StepOutcome::Stale("the repository no longer exists".into()))?;
+    let current = ctx
+        .load_snapshot()
+        .await?
+        .ok_or_else(|| StepOutcome::Stale("the repository no longer exists".into()))?;
     current.validate_plan(&ctx.attempt.plan)?;
     if response.checksum.is_none() || response.checksum != current.repository.checksum {
         return ctx.confirm_source(&current).await;
@@ -124,7 +176,11 @@ async fn verify_source(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot, dep
 }
 
 /// Builds the request for a full resync at the snapshot's version.
-pub(super) fn request(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot, rebuild: bool) -> ResyncRequest {
+pub(super) fn build_request(
+    ctx: &StepContext<'_>,
+    snapshot: &RepositorySnapshot,
+    rebuild: bool,
+) -> ResyncRequest {
     ResyncRequest {
         identity: snapshot.identity(),
         fence: Some(snapshot.fence),
@@ -136,5 +192,9 @@ pub(super) fn request(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot, rebu
 
 /// Appends the transferred size to a message, unless it is zero.
 pub(super) fn with_size(message: String, transferred: i64) -> String {
-    if transferred > 0 { format!("{message} ({})", format_size(transferred)) } else { message }
+    if transferred > 0 {
+        format!("{message} ({})", format_rounded_size(transferred))
+    } else {
+        message
+    }
 }

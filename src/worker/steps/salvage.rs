@@ -7,21 +7,22 @@ use super::compare::replica_ahead_outcome;
 use super::resync::with_size;
 use super::scrub::require_written;
 use super::verify::verify;
-use super::{StepResult, StepContext};
+use super::{StepContext, StepResult};
+use crate::completion::StepOutcome;
+use crate::snapshot::{RepositorySnapshot, reachable_endpoint};
 use trued_db::maintenance;
-use trued_rpc::CallError;
 use trued_model::grant::Endpoint;
 use trued_model::wire::{RpcErrorCode, SalvageRequest};
-use crate::snapshot::{RepositorySnapshot, reachable_endpoint};
-use crate::outcome::StepOutcome;
+use trued_rpc::CallError;
 
 pub(super) async fn salvage(ctx: &StepContext<'_>, snapshot: RepositorySnapshot) -> StepResult {
-    let has_source = snapshot.replicas.iter().any(|replica| snapshot.is_authoritative(replica.fileserver_id));
+    let has_source =
+        snapshot.replicas.iter().any(|replica| snapshot.is_authoritative(replica.fileserver_id));
     let Some(checksum) = snapshot.repository.checksum.filter(|_| !has_source) else {
         return Err(StepOutcome::Stale("the repository no longer needs to be salvaged".into()));
     };
     let (id, destination) = (ctx.repository(), &ctx.endpoints.destination);
-    let sources = sources(ctx, &snapshot).await?;
+    let sources = reachable_sources(ctx, &snapshot).await?;
     let request = SalvageRequest {
         identity: snapshot.identity(),
         checksum,
@@ -32,11 +33,12 @@ pub(super) async fn salvage(ctx: &StepContext<'_>, snapshot: RepositorySnapshot)
             .map(|from| ctx.agents().source_grant(destination, from, id, ctx.epoch()))
             .collect(),
     };
-    let response = match ctx.agents().salvage(destination, ctx.epoch(), &request, ctx.watch).await {
+    let response = match ctx.agents().salvage(destination, ctx.epoch(), &request, ctx.control).await
+    {
         Err(CallError::Rejected(error)) if error.code == RpcErrorCode::Corrupt => {
             return Err(StepOutcome::failed(format!(
-                "unrecoverable here: salvage from {} of {} replicas failed and changed nothing: {}; \
-                 bring offline fileservers back or restore a backup",
+                "unrecoverable here: salvage from {} of {} replicas failed and changed nothing: \
+                 {}; bring offline fileservers back or restore a backup",
                 sources.len() + 1,
                 snapshot.replicas.len(),
                 error.message
@@ -44,14 +46,23 @@ pub(super) async fn salvage(ctx: &StepContext<'_>, snapshot: RepositorySnapshot)
         }
         result => result.map_err(|error| StepOutcome::from_rpc_error(error, None))?,
     };
-    require_written(maintenance::record_rebuild(&ctx.worker.database, id, ctx.destination_id(), ctx.epoch()).await?)?;
+    require_written(
+        maintenance::record_rebuild(&ctx.worker.database, id, ctx.destination_id(), ctx.epoch())
+            .await?,
+    )?;
     verify(ctx, snapshot).await?;
-    Ok(StepOutcome::Succeeded { message: with_size(response.message, response.moved), bytes: response.moved })
+    Ok(StepOutcome::Succeeded {
+        message: with_size(response.message, response.moved),
+        bytes: response.moved,
+    })
 }
 
 /// Returns the other reachable replicas. Fails if one is ahead of the database, whose checksum is
 /// then out of date.
-async fn sources(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot) -> Result<Vec<Endpoint>, StepOutcome> {
+async fn reachable_sources(
+    ctx: &StepContext<'_>,
+    snapshot: &RepositorySnapshot,
+) -> Result<Vec<Endpoint>, StepOutcome> {
     let mut sources = Vec::new();
     for replica in &snapshot.replicas {
         let id = replica.fileserver_id;

@@ -3,15 +3,15 @@
 //! A scrub can take hours and runs alongside pushes. Corruption is recorded regardless of version.
 //! A clean result is recorded too, and the checksum is then compared as in the verify step.
 
-use super::verify::{unreadable_response, record_verification};
-use super::{StepResult, StepContext, is_corrupt_or_missing};
-use trued_db::replicas::WriteOutcome;
+use super::verify::{record_verification, unreadable_response};
+use super::{StepContext, StepResult, is_corrupt_or_missing};
+use crate::completion::StepOutcome;
+use crate::snapshot::RepositorySnapshot;
 use trued_db::maintenance;
-use trued_rpc::CallError;
+use trued_db::replicas::WriteOutcome;
 use trued_model::id::FileserverId;
 use trued_model::wire::{ChecksumRequest, VerifyResponse};
-use crate::snapshot::RepositorySnapshot;
-use crate::outcome::StepOutcome;
+use trued_rpc::CallError;
 
 pub(super) async fn scrub(ctx: &StepContext<'_>, snapshot: RepositorySnapshot) -> StepResult {
     let mut response = request_scrub(ctx, &snapshot).await?;
@@ -22,11 +22,20 @@ pub(super) async fn scrub(ctx: &StepContext<'_>, snapshot: RepositorySnapshot) -
     record_verification(ctx, snapshot, response).await
 }
 
-async fn request_scrub(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot) -> Result<VerifyResponse, StepOutcome> {
+async fn request_scrub(
+    ctx: &StepContext<'_>,
+    snapshot: &RepositorySnapshot,
+) -> Result<VerifyResponse, StepOutcome> {
     let request = ChecksumRequest { fence: Some(snapshot.fence) };
     let destination = &ctx.endpoints.destination;
-    match ctx.agents().scrub(destination, ctx.repository(), ctx.epoch(), &request, ctx.watch).await {
-        Err(CallError::Rejected(rejection)) if is_corrupt_or_missing(rejection.code) => Ok(unreadable_response(rejection.message)),
+    match ctx
+        .agents()
+        .scrub(destination, ctx.repository(), ctx.epoch(), &request, ctx.control)
+        .await
+    {
+        Err(CallError::Rejected(rejection)) if is_corrupt_or_missing(rejection.code) => {
+            Ok(unreadable_response(rejection.message))
+        }
         other => other.map_err(|error| StepOutcome::from_rpc_error(error, None)),
     }
 }
@@ -43,16 +52,34 @@ pub(super) async fn record_scrub(
     }
     let (db, repository) = (&ctx.worker.database, ctx.repository());
     let Some(problem) = &response.problem else {
-        return require_written(maintenance::record_scrub(db, repository, fileserver_id, ctx.epoch()).await?).map(|()| None);
+        return require_written(
+            maintenance::record_scrub(db, repository, fileserver_id, ctx.epoch()).await?,
+        )
+        .map(|()| None);
     };
-    require_written(maintenance::record_corruption(db, repository, fileserver_id, ctx.epoch(), problem, response.generation).await?)?;
+    require_written(
+        maintenance::record_corruption(
+            db,
+            repository,
+            fileserver_id,
+            ctx.epoch(),
+            problem,
+            response.generation,
+        )
+        .await?,
+    )?;
     Ok(Some(StepOutcome::Succeeded { message: format!("corrupt: {problem}"), bytes: 0 }))
 }
 
+/// Converts a rejected database write to the outcome that ends the attempt.
 pub(super) fn require_written(recorded: WriteOutcome) -> Result<(), StepOutcome> {
     match recorded {
         WriteOutcome::Written => Ok(()),
-        WriteOutcome::RepositoryChanged => Err(StepOutcome::Stale("the repository was removed".into())),
-        WriteOutcome::StaleEpoch => Err(StepOutcome::NotOwned("superseded by a newer attempt on the repository".into())),
+        WriteOutcome::RepositoryChanged => {
+            Err(StepOutcome::Stale("the repository was removed".into()))
+        }
+        WriteOutcome::StaleEpoch => {
+            Err(StepOutcome::NotOwned("superseded by a newer attempt on the repository".into()))
+        }
     }
 }

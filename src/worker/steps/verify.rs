@@ -2,12 +2,12 @@
 
 use super::compare::is_outdated;
 use super::scrub::record_scrub;
-use super::{StepResult, StepContext, is_corrupt_or_missing};
-use trued_db::replicas::{PackStats, WriteOutcome, ReplicaMeasurement, record};
-use trued_rpc::CallError;
-use trued_model::wire::{ChecksumRequest, VerifyResponse};
+use super::{StepContext, StepResult, is_corrupt_or_missing};
+use crate::completion::StepOutcome;
 use crate::snapshot::RepositorySnapshot;
-use crate::outcome::StepOutcome;
+use trued_db::replicas::{PackStats, ReplicaMeasurement, WriteOutcome, record};
+use trued_model::wire::{ChecksumRequest, VerifyResponse};
+use trued_rpc::CallError;
 
 pub(super) async fn verify(ctx: &StepContext<'_>, snapshot: RepositorySnapshot) -> StepResult {
     let response = request_verify(ctx, &snapshot).await?;
@@ -16,24 +16,37 @@ pub(super) async fn verify(ctx: &StepContext<'_>, snapshot: RepositorySnapshot) 
 
 /// Records a verification that ran after the snapshot was taken. Verifies again if a push
 /// intervened.
-pub(super) async fn record_verification(ctx: &StepContext<'_>, mut snapshot: RepositorySnapshot, mut response: VerifyResponse) -> StepResult {
+pub(super) async fn record_verification(
+    ctx: &StepContext<'_>,
+    mut snapshot: RepositorySnapshot,
+    mut response: VerifyResponse,
+) -> StepResult {
     for round in 1..=ctx.worker.settings.max_rounds {
         if let Some(outcome) = record_scrub(ctx, ctx.destination_id(), &response).await? {
             return Ok(outcome);
         }
         let version = snapshot.repository.version;
-        let checksum_record = [checksum_record(ctx, &response)];
-        let recorded = if is_outdated(ctx, &snapshot, ctx.destination_id(), response.journal_version).await? {
-            WriteOutcome::RepositoryChanged
-        } else {
-            record(&ctx.worker.database, ctx.repository(), version, ctx.epoch(), &checksum_record).await?
-        };
+        let measurements = [build_measurement(ctx, &response)];
+        let recorded =
+            if is_outdated(ctx, &snapshot, ctx.destination_id(), response.journal_version).await? {
+                WriteOutcome::RepositoryChanged
+            } else {
+                record(&ctx.worker.database, ctx.repository(), version, ctx.epoch(), &measurements)
+                    .await?
+            };
         match recorded {
             WriteOutcome::Written => {
                 update_identity(ctx, &snapshot).await;
-                return Ok(StepOutcome::Succeeded { message: result_message(&snapshot, &response), bytes: 0 });
+                return Ok(StepOutcome::Succeeded {
+                    message: result_message(&snapshot, &response),
+                    bytes: 0,
+                });
             }
-            WriteOutcome::StaleEpoch => return Err(StepOutcome::NotOwned("superseded by a newer attempt on the repository".into())),
+            WriteOutcome::StaleEpoch => {
+                return Err(StepOutcome::NotOwned(
+                    "superseded by a newer attempt on the repository".into(),
+                ));
+            }
             WriteOutcome::RepositoryChanged => ctx.pause_pushes(round).await?,
         }
         snapshot = ctx
@@ -50,18 +63,33 @@ pub(super) async fn record_verification(ctx: &StepContext<'_>, mut snapshot: Rep
 /// Updates the identity stored next to the replica, for example after a rename. The database may
 /// have to be rebuilt from it. On failure, the next verification tries again.
 async fn update_identity(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot) {
-    let result = ctx.agents().put_identity(&ctx.endpoints.destination, ctx.epoch(), &snapshot.identity()).await;
+    let result = ctx
+        .agents()
+        .put_identity(&ctx.endpoints.destination, ctx.epoch(), &snapshot.identity())
+        .await;
     if let Err(error) = result {
-        tracing::debug!(error = &error as &dyn std::error::Error, "cannot update the replica's identity");
+        tracing::debug!(
+            error = &error as &dyn std::error::Error,
+            "cannot update the replica's identity"
+        );
     }
 }
 
 /// Requests a verification from the agent. A corrupt or missing replica is a result, not an error.
-pub(super) async fn request_verify(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot) -> Result<VerifyResponse, StepOutcome> {
+pub(super) async fn request_verify(
+    ctx: &StepContext<'_>,
+    snapshot: &RepositorySnapshot,
+) -> Result<VerifyResponse, StepOutcome> {
     let request = ChecksumRequest { fence: Some(snapshot.fence) };
     let destination = &ctx.endpoints.destination;
-    match ctx.agents().verify(destination, ctx.repository(), ctx.epoch(), &request, ctx.watch).await {
-        Err(CallError::Rejected(rejection)) if is_corrupt_or_missing(rejection.code) => Ok(unreadable_response(rejection.message)),
+    match ctx
+        .agents()
+        .verify(destination, ctx.repository(), ctx.epoch(), &request, ctx.control)
+        .await
+    {
+        Err(CallError::Rejected(rejection)) if is_corrupt_or_missing(rejection.code) => {
+            Ok(unreadable_response(rejection.message))
+        }
         other => other.map_err(|error| StepOutcome::from_rpc_error(error, None)),
     }
 }
@@ -82,7 +110,7 @@ pub(super) fn unreadable_response(problem: String) -> VerifyResponse {
     }
 }
 
-fn checksum_record(ctx: &StepContext<'_>, response: &VerifyResponse) -> ReplicaMeasurement {
+fn build_measurement(ctx: &StepContext<'_>, response: &VerifyResponse) -> ReplicaMeasurement {
     ReplicaMeasurement {
         fileserver_id: ctx.destination_id(),
         // A corrupt replica gets no checksum, even if its refs are readable.
@@ -100,7 +128,9 @@ fn checksum_record(ctx: &StepContext<'_>, response: &VerifyResponse) -> ReplicaM
 fn result_message(snapshot: &RepositorySnapshot, response: &VerifyResponse) -> String {
     match (&response.problem, response.checksum) {
         (Some(problem), _) => format!("corrupt: {problem}"),
-        (None, checksum) if checksum.is_some() && checksum == snapshot.repository.checksum => "healthy".into(),
+        (None, checksum) if checksum.is_some() && checksum == snapshot.repository.checksum => {
+            "healthy".into()
+        }
         _ => "refs differ from the authoritative refs".into(),
     }
 }

@@ -1,15 +1,15 @@
 //! Simulated replica corruption and loss, and the matching inventory reports.
 
-use super::{FakeAgent, FakeAgentState, WorkerTestFleet, GENERATION, SECRET};
+use super::{FakeAgent, FakeAgentState, GENERATION, SECRET, WorkerTestFleet};
+use axum::extract::{Query, State};
+use axum::http::HeaderMap;
+use std::collections::BTreeMap;
 use trued_db::inventory::{InventoryDiff, record};
 use trued_model::contents::{ContentsPage, EpochsResponse, StoredReplica};
 use trued_model::fleet::ObjectFormat;
 use trued_model::grant::{GRANT_HEADER, Grant};
 use trued_model::id::RepositoryId;
 use trued_model::wire::{ReplicaIdentity, VerifyResponse};
-use axum::extract::{Query, State};
-use axum::http::HeaderMap;
-use std::collections::BTreeMap;
 
 /// Returns the replica that follows the `after` ID, if the test has set a name for it.
 pub(super) async fn contents(
@@ -20,7 +20,8 @@ pub(super) async fn contents(
     let key = ed25519_dalek::SigningKey::from_bytes(&SECRET).verifying_key();
     let grant = Grant::verify(headers[GRANT_HEADER].to_str().unwrap(), |_| Some(key)).unwrap();
     let repository = RepositoryId(query["after"] + 1);
-    let name = agent.disks.lock().unwrap().names.get(&(grant.destination.name, repository)).cloned();
+    let name =
+        agent.disks.lock().unwrap().names.get(&(grant.destination.name, repository)).cloned();
     let entries = name.map(|name| StoredReplica {
         repository,
         identity: Some(ReplicaIdentity {
@@ -37,13 +38,24 @@ pub(super) async fn contents(
         removal: None,
     });
     let (entries, start_id) = (entries.into_iter().collect(), String::new());
-    axum::Json(ContentsPage { start_id, replicas: entries, through: repository, more: false, highest: repository })
+    axum::Json(ContentsPage {
+        start_id,
+        replicas: entries,
+        through: repository,
+        more: false,
+        highest: repository,
+    })
 }
 
 /// Builds the verification result for a replica.
-pub(super) fn verify_response(disks: &FakeAgentState, replica_key: &(String, RepositoryId), every_object: bool) -> VerifyResponse {
+pub(super) fn verify_response(
+    disks: &FakeAgentState,
+    replica_key: &(String, RepositoryId),
+    every_object: bool,
+) -> VerifyResponse {
     let checksum = disks.replicas.get(replica_key).copied().flatten();
-    let corruption = disks.corrupt_objects.contains(&replica_key.0).then(|| "missing blob 12ab".to_owned());
+    let corruption =
+        disks.corrupt_objects.contains(&replica_key.0).then(|| "missing blob 12ab".to_owned());
     VerifyResponse {
         checksum,
         deep: every_object || corruption.is_some(),

@@ -2,15 +2,9 @@
 //! workers.
 
 use super::super::Worker;
-use super::{FakeAgent, FakeAgentState, WorkerTestFleet, OpenCallGuard, SECRET, handle_rpc, done_response, fast_settings, reject, eventually};
-use trued_db::{Database, attempts, fileservers};
-use trued_rpc::CallError;
-use trued_model::attempt::AttemptState;
-use trued_model::checksum::Checksum;
-use trued_model::grant::{Endpoint, GRANT_HEADER, Grant};
-use trued_model::id::RepositoryId;
-use trued_model::wire::{
-    PurgeResponse, PurgeRequest, PurgeTarget, QuarantineResponse, QuarantineRequest, RpcErrorCode,
+use super::{
+    FakeAgent, FakeAgentState, OpenCallGuard, SECRET, WorkerTestFleet, done_response, eventually,
+    fast_settings, handle_rpc, reject,
 };
 use axum::body::Bytes;
 use axum::extract::{Path, State};
@@ -20,6 +14,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
+use trued_db::{Database, attempts, fileservers};
+use trued_model::attempt::AttemptState;
+use trued_model::checksum::Checksum;
+use trued_model::grant::{Endpoint, GRANT_HEADER, Grant};
+use trued_model::id::RepositoryId;
+use trued_model::wire::{
+    PurgeRequest, PurgeResponse, PurgeTarget, QuarantineRequest, QuarantineResponse, RpcErrorCode,
+};
+use trued_rpc::CallError;
 
 /// Handles any call. A frozen call blocks until it is released, either before or after it takes
 /// effect.
@@ -33,8 +36,14 @@ pub(super) async fn handle_freezable(
     let grant = Grant::verify(headers[GRANT_HEADER].to_str().unwrap(), |_| Some(key)).unwrap();
     let call = format!("{} {operation}", grant.destination.name);
     let frozen = agent.disks.lock().unwrap().frozen.get(&call).copied();
-    let run =
-        |agent: &FakeAgent| handle_rpc(State(agent.clone()), Path((id, operation.clone())), headers.clone(), body.clone());
+    let run = |agent: &FakeAgent| {
+        handle_rpc(
+            State(agent.clone()),
+            Path((id, operation.clone())),
+            headers.clone(),
+            body.clone(),
+        )
+    };
     let Some(after_acting) = frozen else { return run(&agent).await };
     let response = if after_acting { Some(run(&agent).await) } else { None };
     agent.open.fetch_add(1, Ordering::SeqCst);
@@ -69,9 +78,13 @@ pub(super) async fn identify(
     }
 }
 
-pub(super) fn quarantine(disks: &mut FakeAgentState, replica_key: &(String, RepositoryId)) -> Response {
+pub(super) fn quarantine(
+    disks: &mut FakeAgentState,
+    replica_key: &(String, RepositoryId),
+) -> Response {
     let (fileserver, id) = replica_key;
-    let paths = disks.quarantined.keys().filter(|(on, _)| on == fileserver).map(|(_, path)| path.clone());
+    let paths =
+        disks.quarantined.keys().filter(|(on, _)| on == fileserver).map(|(_, path)| path.clone());
     let mut path: Option<String> = paths.max();
     if let Some(replica) = disks.replicas.remove(replica_key) {
         let new = format!("quarantine/{id}-{}.git", disks.quarantined.len());
@@ -81,11 +94,17 @@ pub(super) fn quarantine(disks: &mut FakeAgentState, replica_key: &(String, Repo
     axum::Json(QuarantineResponse { path, bytes: 100 }).into_response()
 }
 
-pub(super) fn purge(disks: &mut FakeAgentState, replica_key: &(String, RepositoryId), body: &Bytes) -> Response {
+pub(super) fn purge(
+    disks: &mut FakeAgentState,
+    replica_key: &(String, RepositoryId),
+    body: &Bytes,
+) -> Response {
     let request: PurgeRequest = serde_json::from_slice(body).unwrap();
     let existed = match request.target {
         PurgeTarget::Place { .. } => disks.replicas.remove(replica_key).is_some(),
-        PurgeTarget::Quarantined { path } => disks.quarantined.remove(&(replica_key.0.clone(), path)).is_some(),
+        PurgeTarget::Quarantined { path } => {
+            disks.quarantined.remove(&(replica_key.0.clone(), path)).is_some()
+        }
     };
     done_response(&PurgeResponse { existed, bytes: 100 })
 }
@@ -97,10 +116,16 @@ impl WorkerTestFleet {
     }
 
     /// Simulates a worker that was presumed dead and now quarantines a replica under its old epoch.
-    pub(crate) async fn quarantine_with_epoch(&self, number: usize, epoch: i64) -> Result<(), CallError> {
+    pub(crate) async fn quarantine_with_epoch(
+        &self,
+        number: usize,
+        epoch: i64,
+    ) -> Result<(), CallError> {
         let all = fileservers::all(self.db()).await.unwrap();
-        let fileserver = all.into_iter().find(|fileserver| fileserver.id == self.ids[number - 1]).unwrap();
-        let (endpoint, worker) = (Endpoint { name: fileserver.name, url: fileserver.url }, self.worker(fast_settings()));
+        let fileserver =
+            all.into_iter().find(|fileserver| fileserver.id == self.ids[number - 1]).unwrap();
+        let (endpoint, worker) =
+            (Endpoint { name: fileserver.name, url: fileserver.url }, self.worker(fast_settings()));
         let request = QuarantineRequest { reason: "late".into(), version: Some(1) };
         worker.agents.quarantine(&endpoint, self.repository.id, epoch, &request).await.map(drop)
     }
@@ -113,8 +138,10 @@ impl WorkerTestFleet {
     /// Runs a worker in its own runtime with its own connections, so that it can be killed
     /// abruptly.
     pub(crate) fn spawn_killable_worker(&mut self) {
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
-        let (runtime, worker, url) = (runtime.unwrap(), self.worker(fast_settings()), self.scratch.url().to_owned());
+        let runtime =
+            tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+        let (runtime, worker, url) =
+            (runtime.unwrap(), self.worker(fast_settings()), self.scratch.url().to_owned());
         runtime.spawn(async move {
             let database = Database::open(&url).await.unwrap();
             Worker { database, ..worker }.run(CancellationToken::new()).await;
@@ -138,7 +165,10 @@ impl WorkerTestFleet {
 
     /// Cancels the running attempt, which must be obsolete.
     pub(crate) async fn cancel(&self) {
-        self.repeat_until_none_running(async || _ = attempts::cancel_obsolete(self.db(), 10).await.unwrap()).await;
+        self.repeat_until_none_running(async || {
+            _ = attempts::cancel_obsolete(self.db(), 10).await.unwrap();
+        })
+        .await;
     }
 
     /// Repeats `round` until no attempt is running, as the dispatcher does. A single round skips
@@ -180,9 +210,10 @@ impl WorkerTestFleet {
     /// Sets the authoritative checksum, and that of every in-sync replica, in the database.
     pub(crate) async fn set_recorded_checksums(&self, byte: u8) {
         let sum = vec![byte; 32];
-        for sql in
-            ["UPDATE repositories SET checksum = $1", "UPDATE replicas SET checksum = $1 WHERE in_sync"]
-        {
+        for sql in [
+            "UPDATE repositories SET checksum = $1",
+            "UPDATE replicas SET checksum = $1 WHERE in_sync",
+        ] {
             if self.scratch.url().starts_with("sqlite:") {
                 let pool = sqlx::SqlitePool::connect(self.scratch.url()).await.unwrap();
                 sqlx::query(sql).bind(&sum).execute(&pool).await.unwrap();

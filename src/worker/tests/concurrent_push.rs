@@ -2,155 +2,211 @@
 
 use super::super::WorkerSettings;
 use super::super::snapshot::RepositorySnapshot;
-use super::super::testing::{fleet, fast_settings, sum};
+use super::super::testing::{fast_settings, fleet, sum};
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::Duration;
 use trued_db::attempts;
 use trued_db::scratch::ScratchDatabase;
 use trued_model::attempt::Step;
 use trued_model::fleet::ReplicaState;
 use trued_model::id::RepositoryId;
-use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicI64, Ordering};
-use std::time::Duration;
 
 /// Final version of a run of consecutive pushes.
 const LAST_VERSION: i64 = 120;
 
 on_each_engine! {
-async fn push_closing_between_queries_is_detected(scratch) {
-    let fleet = fleet(scratch, 3, 3).await;
-    // `committed` is the replicas' version. The database records it later, and the push stays open
-    // until then.
-    fleet.admit(Step::Verify, None, 1).await;
-    let attempt = trued_db::attempts::live(fleet.db()).await.unwrap().remove(0);
-    let committed = AtomicI64::new(1);
-    let pushing = async {
-        for version in 2..=LAST_VERSION {
-            fleet.query_i64(
-                "INSERT INTO pushes (repository_id, state, base_version, epoch, router, commands, voters, opened_at, \
-                        lease_until) VALUES (1, 'open', 1, 1, 'r', '[]', '[]', 1, 1) RETURNING id",
+    async fn push_closing_between_queries_is_detected(scratch) {
+        let fleet = fleet(scratch, 3, 3).await;
+        // `committed` is the replicas' version. The database records it later, and the push stays
+        // open until then.
+        fleet.admit(Step::Verify, None, 1).await;
+        let attempt = trued_db::attempts::live(fleet.db()).await.unwrap().remove(0);
+        let committed = AtomicI64::new(1);
+        let pushing = async {
+            for version in 2..=LAST_VERSION {
+                fleet.query_i64(
+                "INSERT INTO pushes (repository_id, state, base_version, epoch, router, commands, \
+                 voters, opened_at, lease_until) VALUES (1, 'open', 1, 1, 'r', '[]', '[]', 1, 1) \
+                 RETURNING id",
             ).await;
-            committed.store(version, Ordering::SeqCst);
-            fleet.query_i64("UPDATE repositories SET version = version + 1 RETURNING version").await;
-            fleet.query_i64("DELETE FROM pushes RETURNING id").await;
-        }
-    };
-    let checking = async {
-        while committed.load(Ordering::SeqCst) < LAST_VERSION {
-            let snapshot = RepositorySnapshot::load(fleet.db(), RepositoryId(1), &attempt).await.unwrap().unwrap();
-            let version = snapshot.repository.version;
-            if committed.load(Ordering::SeqCst) > version {
-                assert!(snapshot.is_outdated(fleet.db()).await.unwrap(), "version {version} should be detected as outdated");
+                committed.store(version, Ordering::SeqCst);
+                fleet
+                    .query_i64("UPDATE repositories SET version = version + 1 RETURNING version")
+                    .await;
+                fleet.query_i64("DELETE FROM pushes RETURNING id").await;
             }
-        }
-    };
-    tokio::join!(pushing, checking);
-}
-
-async fn resync_keeps_corrupt_sibling_out_of_sync(scratch) {
-    let mut fleet = fleet(scratch, 3, 3).await;
-    fleet.query_i64(
-        "UPDATE replicas SET in_sync = FALSE, checksum = NULL, checksum_key = NULL WHERE fileserver_id = 2 \
-         RETURNING fileserver_id",
-    ).await;
-    fleet.admit(Step::Resync, Some(1), 3).await;
-    let (outcome, message) = fleet.run_until_idle().await;
-    assert_eq!(outcome, "succeeded", "{message}");
-    assert!(!fleet.replica(2).await.unwrap().in_sync);
-}
-
-async fn push_during_source_verification_does_not_blame_source(scratch) {
-    let mut fleet = fleet(scratch, 3, 3).await;
-    fleet.query_i64("UPDATE replicas SET damage = 'a pack is cut off' WHERE fileserver_id = 3 RETURNING fileserver_id").await;
-    fleet.freeze("fs-1 verify", true);
-    fleet.admit(Step::Resync, Some(1), 3).await;
-    let stop = fleet.spawn_worker(fast_settings());
-    fleet.wait_for_open_calls(1).await;
-    for number in [1, 2] {
-        fleet.set_checksum(number, Some(sum(2)));
+        };
+        let checking = async {
+            while committed.load(Ordering::SeqCst) < LAST_VERSION {
+                let snapshot = RepositorySnapshot::load(fleet.db(), RepositoryId(1), &attempt)
+                    .await
+                    .unwrap()
+                    .unwrap();
+                let version = snapshot.repository.version;
+                if committed.load(Ordering::SeqCst) > version {
+                    assert!(
+                        snapshot.is_outdated(fleet.db()).await.unwrap(),
+                        "version {version} should be detected as outdated"
+                    );
+                }
+            }
+        };
+        tokio::join!(pushing, checking);
     }
-    fleet.query_i64("UPDATE repositories SET version = 2, push_epoch = 1 RETURNING version").await;
-    fleet.set_recorded_checksums(2).await;
-    fleet.thaw();
-    fleet.wait_until_idle().await;
-    stop.cancel();
-    let (outcome, message) = fleet.last_result().await;
-    assert_eq!(outcome, "succeeded", "{message}");
-    assert_eq!(fleet.on_disk(3), Some(Some(sum(2))));
-    assert_eq!(fleet.query_i64("SELECT count(*) FROM inventory").await, 0, "no replica should be flagged");
-    assert_eq!(fleet.calls().iter().filter(|call| *call == "fs-1 verify").count(), 1, "once");
-}
 
-async fn repair_outrun_by_pushes_counts_as_ineffective(scratch) {
-    // With `committed`, the replicas already have the push, so the source check is inconclusive.
-    let steps = [(Step::Resync, 3), (Step::Replicate, 4)];
-    for ((step, destination), committed) in steps.into_iter().flat_map(|entry| [(entry, false), (entry, true)]) {
-        let mut fleet = fleet(ScratchDatabase::sibling(&scratch).await.unwrap(), 4, 3).await;
-        fleet.query_i64(
-            "INSERT INTO pushes (repository_id, state, base_version, epoch, router, commands, voters, opened_at, \
-                    lease_until) VALUES (1, 'open', 1, 1, 'r', '[]', '[]', 1, 1) RETURNING id",
-        ).await;
-        if committed {
-            fleet.set_checksum(1, Some(sum(2)));
-            fleet.set_checksum(2, Some(sum(2)));
-        }
-        fleet.admit(step, Some(1), destination).await;
+    async fn resync_keeps_corrupt_sibling_out_of_sync(scratch) {
+        let mut fleet = fleet(scratch, 3, 3).await;
+        fleet
+            .query_i64(
+                "UPDATE replicas SET in_sync = FALSE, checksum = NULL, checksum_key = NULL \
+         WHERE fileserver_id = 2 RETURNING fileserver_id",
+            )
+            .await;
+        fleet.admit(Step::Resync, Some(1), 3).await;
         let (outcome, message) = fleet.run_until_idle().await;
-        assert!(outcome == "succeeded" && message.contains("the next evaluation will recheck"), "{message}");
-        let counted_sql = "SELECT count(*) FROM findings WHERE repaired_at IS NOT NULL AND tries = 0";
-        assert_eq!(fleet.query_i64(counted_sql).await, 1, "{step:?}, {committed}: the attempt should count as ineffective");
-        let state = fleet.replica(destination).await.unwrap().state;
-        assert_eq!(state == ReplicaState::Creating, step == Step::Replicate, "only a new replica should stay in state creating: {state}");
+        assert_eq!(outcome, "succeeded", "{message}");
+        assert!(!fleet.replica(2).await.unwrap().in_sync);
     }
-}
 
-async fn source_that_missed_push_is_not_blamed(scratch) {
-    let mut fleet = fleet(scratch, 3, 3).await;
-    fleet.query_i64(
-        "INSERT INTO pushes (repository_id, state, base_version, epoch, router, commands, voters, opened_at, \
-                lease_until) VALUES (1, 'open', 1, 1, 'r', '[]', '[]', 1, 1) RETURNING id",
-    ).await;
-    fleet.set_checksum(1, Some(sum(3)));
-    fleet.admit(Step::Resync, Some(1), 3).await;
-    let stop = fleet.spawn_worker(WorkerSettings { max_rounds: 10_000, ..fast_settings() });
-    let retried = async {
-        while attempts::live(fleet.db()).await.unwrap().iter().all(|entry| entry.progress.is_none()) {
-            tokio::time::sleep(Duration::from_millis(10)).await;
+    async fn push_during_source_verification_does_not_blame_source(scratch) {
+        let mut fleet = fleet(scratch, 3, 3).await;
+        fleet
+            .query_i64(
+                "UPDATE replicas SET corruption = 'a pack is cut off' WHERE fileserver_id = 3 \
+         RETURNING fileserver_id",
+            )
+            .await;
+        fleet.freeze("fs-1 verify", true);
+        fleet.admit(Step::Resync, Some(1), 3).await;
+        let stop = fleet.spawn_worker(fast_settings());
+        fleet.wait_for_open_calls(1).await;
+        for number in [1, 2] {
+            fleet.set_checksum(number, Some(sum(2)));
         }
-    };
-    tokio::time::timeout(Duration::from_secs(90), retried).await.expect("the step should retry");
-    fleet.query_i64("UPDATE replicas SET in_sync = FALSE WHERE fileserver_id = 1 RETURNING fileserver_id").await;
-    fleet.query_i64("UPDATE repositories SET version = 2, push_epoch = 1 RETURNING version").await;
-    fleet.query_i64("DELETE FROM pushes RETURNING id").await;
-    fleet.wait_until_idle().await;
-    stop.cancel();
-    let (outcome, message) = fleet.last_result().await;
-    assert_eq!(outcome, "stale", "{message}");
-    assert_eq!(fleet.query_i64("SELECT count(*) FROM inventory").await, 0, "no replica should be flagged");
-}
+        fleet
+            .query_i64("UPDATE repositories SET version = 2, push_epoch = 1 RETURNING version")
+            .await;
+        fleet.set_recorded_checksums(2).await;
+        fleet.thaw();
+        fleet.wait_until_idle().await;
+        stop.cancel();
+        let (outcome, message) = fleet.last_result().await;
+        assert_eq!(outcome, "succeeded", "{message}");
+        assert_eq!(fleet.on_disk(3), Some(Some(sum(2))));
+        assert_eq!(
+            fleet.query_i64("SELECT count(*) FROM inventory_drift").await,
+            0,
+            "no replica should be flagged"
+        );
+        assert_eq!(fleet.calls().iter().filter(|call| *call == "fs-1 verify").count(), 1, "once");
+    }
 
-async fn retries_after_push_report_progress(scratch) {
-    let mut fleet = fleet(scratch, 3, 3).await;
-    fleet.query_i64(
-        "INSERT INTO pushes (repository_id, state, base_version, epoch, router, commands, voters, opened_at, \
-                lease_until) VALUES (1, 'open', 1, 1, 'r', '[]', '[]', 1, 1) RETURNING id",
-    ).await;
-    fleet.admit(Step::Resync, Some(1), 3).await;
-    let stop = fleet.spawn_worker(WorkerSettings { max_rounds: 10_000, ..fast_settings() });
-    let three_retries = async {
-        let mut updates = BTreeSet::new();
-        while updates.len() < 3 {
-            let live = attempts::live(fleet.db()).await.unwrap();
-            updates.extend(live.into_iter().filter_map(|entry| entry.progress));
-            tokio::time::sleep(Duration::from_millis(10)).await;
+    async fn repair_outrun_by_pushes_counts_as_ineffective(scratch) {
+        // With `committed`, the replicas already have the push, so the source check is
+        // inconclusive.
+        let steps = [(Step::Resync, 3), (Step::Replicate, 4)];
+        for ((step, destination), committed) in
+            steps.into_iter().flat_map(|entry| [(entry, false), (entry, true)])
+        {
+            let mut fleet = fleet(ScratchDatabase::sibling(&scratch).await.unwrap(), 4, 3).await;
+            fleet.query_i64(
+            "INSERT INTO pushes (repository_id, state, base_version, epoch, router, commands, \
+             voters, opened_at, lease_until) VALUES (1, 'open', 1, 1, 'r', '[]', '[]', 1, 1) \
+             RETURNING id",
+        ).await;
+            if committed {
+                fleet.set_checksum(1, Some(sum(2)));
+                fleet.set_checksum(2, Some(sum(2)));
+            }
+            fleet.admit(step, Some(1), destination).await;
+            let (outcome, message) = fleet.run_until_idle().await;
+            assert!(
+                outcome == "succeeded" && message.contains("the next evaluation will recheck"),
+                "{message}"
+            );
+            let counted_sql =
+                "SELECT count(*) FROM findings WHERE repaired_at IS NOT NULL AND tries = 0";
+            assert_eq!(
+                fleet.query_i64(counted_sql).await,
+                1,
+                "{step:?}, {committed}: the attempt should count as ineffective"
+            );
+            let state = fleet.replica(destination).await.unwrap().state;
+            assert_eq!(
+                state == ReplicaState::Creating,
+                step == Step::Replicate,
+                "only a new replica should stay in state creating: {state}"
+            );
         }
-        updates
-    };
-    let updates = tokio::time::timeout(Duration::from_secs(90), three_retries).await.expect("each retry should report progress");
-    assert!(updates.iter().all(|update| update.contains("after a concurrent push")), "{updates:?}");
-    fleet.query_i64("DELETE FROM pushes RETURNING id").await;
-    fleet.wait_until_idle().await;
-    stop.cancel();
-    let (outcome, message) = fleet.last_result().await;
-    assert!(outcome == "succeeded" && !message.contains("will recheck"), "{message}");
-}
+    }
+
+    async fn source_that_missed_push_is_not_blamed(scratch) {
+        let mut fleet = fleet(scratch, 3, 3).await;
+        fleet.query_i64(
+        "INSERT INTO pushes (repository_id, state, base_version, epoch, router, commands, voters, \
+         opened_at, lease_until) VALUES (1, 'open', 1, 1, 'r', '[]', '[]', 1, 1) RETURNING id",
+    ).await;
+        fleet.set_checksum(1, Some(sum(3)));
+        fleet.admit(Step::Resync, Some(1), 3).await;
+        let stop = fleet.spawn_worker(WorkerSettings { max_rounds: 10_000, ..fast_settings() });
+        let retried = async {
+            while attempts::live(fleet.db())
+                .await
+                .unwrap()
+                .iter()
+                .all(|entry| entry.progress.is_none())
+            {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(90), retried)
+            .await
+            .expect("the step should retry");
+        fleet.query_i64("UPDATE replicas SET in_sync = FALSE WHERE fileserver_id = 1 RETURNING fileserver_id").await;
+        fleet
+            .query_i64("UPDATE repositories SET version = 2, push_epoch = 1 RETURNING version")
+            .await;
+        fleet.query_i64("DELETE FROM pushes RETURNING id").await;
+        fleet.wait_until_idle().await;
+        stop.cancel();
+        let (outcome, message) = fleet.last_result().await;
+        assert_eq!(outcome, "stale", "{message}");
+        assert_eq!(
+            fleet.query_i64("SELECT count(*) FROM inventory_drift").await,
+            0,
+            "no replica should be flagged"
+        );
+    }
+
+    async fn retries_after_push_report_progress(scratch) {
+        let mut fleet = fleet(scratch, 3, 3).await;
+        fleet.query_i64(
+        "INSERT INTO pushes (repository_id, state, base_version, epoch, router, commands, voters, \
+         opened_at, lease_until) VALUES (1, 'open', 1, 1, 'r', '[]', '[]', 1, 1) RETURNING id",
+    ).await;
+        fleet.admit(Step::Resync, Some(1), 3).await;
+        let stop = fleet.spawn_worker(WorkerSettings { max_rounds: 10_000, ..fast_settings() });
+        let three_retries = async {
+            let mut updates = BTreeSet::new();
+            while updates.len() < 3 {
+                let live = attempts::live(fleet.db()).await.unwrap();
+                updates.extend(live.into_iter().filter_map(|entry| entry.progress));
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+            updates
+        };
+        let updates = tokio::time::timeout(Duration::from_secs(90), three_retries)
+            .await
+            .expect("each retry should report progress");
+        assert!(
+            updates.iter().all(|update| update.contains("after a concurrent push")),
+            "{updates:?}"
+        );
+        fleet.query_i64("DELETE FROM pushes RETURNING id").await;
+        fleet.wait_until_idle().await;
+        stop.cancel();
+        let (outcome, message) = fleet.last_result().await;
+        assert!(outcome == "succeeded" && !message.contains("will recheck"), "{message}");
+    }
 }

@@ -18,8 +18,8 @@ async fn evacuating_fleet(scratch: ScratchDatabase) -> WorkerTestFleet {
     fleet.admit_for(fleet.replica_subject(2), Step::Move, Some(1), 4).await;
     assert_eq!(fleet.run_until_idle().await.0, "succeeded");
     assert_eq!(fleet.replica(2).await.unwrap().state, ReplicaState::Leaving);
-    let evacuate_sql =
-        "UPDATE fileservers SET intent = 'evacuate', counts = false WHERE name = 'fs-1' RETURNING id";
+    let evacuate_sql = "UPDATE fileservers SET intent = 'evacuate', counts_for_replication = false \
+         WHERE name = 'fs-1' RETURNING id";
     fleet.query_i64(evacuate_sql).await;
     fleet
 }
@@ -41,37 +41,56 @@ async fn plan_replicate(fleet: &WorkerTestFleet) -> Plan {
 }
 
 on_each_engine! {
-async fn drain_completes_by_retaining_leaving_replica(scratch) {
-    let mut fleet = evacuating_fleet(scratch).await;
-    let (plan, before) = (plan_replicate(&fleet).await, fleet.calls());
-    assert_eq!((plan.source_id, plan.destination_id, plan.bytes), (None, Some(fleet.ids[1]), 0));
-    fleet.admit_plan("one-more", Subject::Repository(fleet.repository.id), plan).await;
-    let (outcome, message) = fleet.run_until_idle().await;
-    assert_eq!(
-        (outcome.as_str(), message.as_str()),
-        ("succeeded", "kept the leaving replica on fs-2 because it is needed again")
-    );
-    assert_eq!(fleet.replica(2).await.unwrap().state, ReplicaState::Live);
-    assert_eq!(fleet.calls(), before, "no agent should be called");
-    fleet.admit(Step::Remove, None, 1).await;
-    assert_eq!(fleet.run_until_idle().await.0, "succeeded");
-    assert!(fleet.replica(1).await.is_none(), "the evacuated fileserver should be empty");
-}
-
-async fn ineligible_leaving_replica_is_unchanged(scratch) {
-    let changes = [
-        ("UPDATE replicas SET state = 'removing' WHERE state = 'leaving' RETURNING fileserver_id", ReplicaState::Removing),
-        ("UPDATE replicas SET in_sync = false WHERE state = 'leaving' RETURNING fileserver_id", ReplicaState::Leaving),
-        ("UPDATE fileservers SET intent = 'evacuate' WHERE name = 'fs-2' RETURNING id", ReplicaState::Leaving),
-    ];
-    for (change, state) in changes {
-        let mut fleet = evacuating_fleet(ScratchDatabase::sibling(&scratch).await.unwrap()).await;
-        let plan = plan_replicate(&fleet).await;
+    async fn drain_completes_by_retaining_leaving_replica(scratch) {
+        let mut fleet = evacuating_fleet(scratch).await;
+        let (plan, before) = (plan_replicate(&fleet).await, fleet.calls());
+        assert_eq!(
+            (plan.source_id, plan.destination_id, plan.bytes),
+            (None, Some(fleet.ids[1]), 0)
+        );
         fleet.admit_plan("one-more", Subject::Repository(fleet.repository.id), plan).await;
-        fleet.query_i64(change).await;
         let (outcome, message) = fleet.run_until_idle().await;
-        assert_eq!((outcome.as_str(), message.as_str()), ("stale", "the replica on fs-2 can no longer be kept"), "{change}");
-        assert_eq!(fleet.replica(2).await.unwrap().state, state, "{change}");
+        assert_eq!(
+            (outcome.as_str(), message.as_str()),
+            ("succeeded", "kept the leaving replica on fs-2 because it is needed again")
+        );
+        assert_eq!(fleet.replica(2).await.unwrap().state, ReplicaState::Live);
+        assert_eq!(fleet.calls(), before, "no agent should be called");
+        fleet.admit(Step::Remove, None, 1).await;
+        assert_eq!(fleet.run_until_idle().await.0, "succeeded");
+        assert!(fleet.replica(1).await.is_none(), "the evacuated fileserver should be empty");
     }
-}
+
+    async fn ineligible_leaving_replica_is_unchanged(scratch) {
+        let changes = [
+            (
+                "UPDATE replicas SET state = 'removing' WHERE state = 'leaving' \
+             RETURNING fileserver_id",
+                ReplicaState::Removing,
+            ),
+            (
+                "UPDATE replicas SET in_sync = false WHERE state = 'leaving' \
+                 RETURNING fileserver_id",
+                ReplicaState::Leaving,
+            ),
+            (
+                "UPDATE fileservers SET intent = 'evacuate' WHERE name = 'fs-2' RETURNING id",
+                ReplicaState::Leaving,
+            ),
+        ];
+        for (change, state) in changes {
+            let mut fleet =
+                evacuating_fleet(ScratchDatabase::sibling(&scratch).await.unwrap()).await;
+            let plan = plan_replicate(&fleet).await;
+            fleet.admit_plan("one-more", Subject::Repository(fleet.repository.id), plan).await;
+            fleet.query_i64(change).await;
+            let (outcome, message) = fleet.run_until_idle().await;
+            assert_eq!(
+                (outcome.as_str(), message.as_str()),
+                ("stale", "the replica on fs-2 can no longer be kept"),
+                "{change}"
+            );
+            assert_eq!(fleet.replica(2).await.unwrap().state, state, "{change}");
+        }
+    }
 }

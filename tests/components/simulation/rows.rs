@@ -1,10 +1,12 @@
 //! Builders for database rows, with defaults for fields that the simulation ignores.
 
-use trued_model::Millis;
+use trued_model::Timestamp;
 use trued_model::attempt::Step;
 use trued_model::checksum::Checksum;
 use trued_model::finding::{Finding, FindingState, PlanHints, PriorityClass, Subject};
-use trued_model::fleet::{Fileserver, Health, Intent, ObjectFormat, Replica, ReplicaState, Repository};
+use trued_model::fleet::{
+    Fileserver, Health, Intent, ObjectFormat, Replica, ReplicaState, Repository,
+};
 use trued_model::id::{EvaluationId, FileserverId, FindingId, RackId, RepositoryId};
 
 /// Checksum of a replica that has every push up to `version`.
@@ -62,7 +64,12 @@ pub fn repository(id: i64, replication_factor: u32) -> Repository {
     }
 }
 
-pub fn replica(repository: RepositoryId, fileserver: FileserverId, version: i64, in_sync: bool) -> Replica {
+pub fn replica(
+    repository: RepositoryId,
+    fileserver: FileserverId,
+    version: i64,
+    in_sync: bool,
+) -> Replica {
     Replica {
         repository_id: repository,
         fileserver_id: fileserver,
@@ -87,11 +94,13 @@ pub fn repair_of(step: Step) -> &'static str {
     }
 }
 
-pub fn finding(id: i64, step: Step, subject: Subject, now: Millis) -> Finding {
+pub fn finding(id: i64, step: Step, subject: Subject, now: Timestamp) -> Finding {
     Finding {
         id: FindingId(id),
         goal: step.to_string(),
-        priority_class: subject.fileserver().map_or(PriorityClass::Common, PriorityClass::Fileserver),
+        priority_class: subject
+            .fileserver()
+            .map_or(PriorityClass::Common, PriorityClass::Fileserver),
         subject,
         repair: Some(repair_of(step).to_owned()),
         priority: 100,

@@ -5,16 +5,16 @@ use super::rows::{checksum, replica};
 use super::rules::SafetyRule;
 use super::world::{DiskReplica, GRACE, InvariantResult, World};
 use std::collections::BTreeMap;
-use trued_planner::scheduler::admit::{Admission, SchedulerInput, admit};
-use trued_model::Millis;
+use trued_model::Timestamp;
 use trued_model::attempt::{Attempt, AttemptEvent, AttemptState, Plan, Step};
 use trued_model::finding::Finding;
 use trued_model::fleet::{Health, ReplicaState};
 use trued_model::id::{AttemptId, FileserverId, RackId, RepositoryId};
 use trued_planner::safety;
+use trued_planner::scheduler::admit::{Admission, SchedulerInput, admit};
 use trued_planner::view::RepositoryView;
 
-const LEASE: Millis = 30_000;
+const LEASE: Timestamp = 30_000;
 
 /// An attempt claimed by a worker.
 #[derive(Debug, Clone)]
@@ -45,7 +45,11 @@ impl World {
         if self.is_disabled(SafetyRule::ExcludeRemoving) {
             fleet.repositories.values_mut().for_each(treat_removing_as_live);
         }
-        let running = if self.is_disabled(SafetyRule::ExclusiveAttempts) { Vec::new() } else { self.attempts.clone() };
+        let running = if self.is_disabled(SafetyRule::ExclusiveAttempts) {
+            Vec::new()
+        } else {
+            self.attempts.clone()
+        };
         let facts = SchedulerInput {
             findings: &self.findings,
             fleet: &fleet,
@@ -62,8 +66,13 @@ impl World {
                 self.check_rack_diversity(&plan)?;
                 let busy = |item: &Attempt| item.plan.repository_id == plan.repository_id;
                 // When this rule is disabled, the global invariants must detect the problem.
-                if !self.is_disabled(SafetyRule::ExclusiveAttempts) && self.attempts.iter().any(busy) {
-                    return Err(format!("tick {}: {plan:?} was admitted for a busy repository", self.tick));
+                if !self.is_disabled(SafetyRule::ExclusiveAttempts)
+                    && self.attempts.iter().any(busy)
+                {
+                    return Err(format!(
+                        "tick {}: {plan:?} was admitted for a busy repository",
+                        self.tick
+                    ));
                 }
                 self.last_id += 1;
                 self.attempts.push(attempt(self.last_id, &finding, plan, self.now));
@@ -74,14 +83,17 @@ impl World {
 
     /// Checks that a new replica goes to an unused rack when one is available.
     fn check_rack_diversity(&self, plan: &Plan) -> InvariantResult {
-        let (Some(id), Some(destination), Step::Replicate) = (plan.repository_id, plan.destination_id, plan.step)
+        let (Some(id), Some(destination), Step::Replicate) =
+            (plan.repository_id, plan.destination_id, plan.step)
         else {
             return Ok(());
         };
         let used_racks = self.racks(id);
         let view = &self.database.repositories[&id];
         let free = |item: &&trued_model::fleet::Fileserver| {
-            item.health == Health::Online && !used_racks.contains(&item.rack_id) && view.replica_on(item.id).is_none()
+            item.health == Health::Online
+                && !used_racks.contains(&item.rack_id)
+                && view.replica_on(item.id).is_none()
         };
         if used_racks.contains(&self.database.fileservers[&destination].rack_id)
             && self.database.fileservers.values().any(|item| free(&item))
@@ -102,7 +114,10 @@ impl World {
             self.downtime(item.fileserver_id).max(offline) < GRACE
         });
         if within_grace.count() >= view.repository.replication_factor as usize {
-            return Err(format!("tick {}: repository {id} was re-replicated within the grace period", self.tick));
+            return Err(format!(
+                "tick {}: repository {id} was re-replicated within the grace period",
+                self.tick
+            ));
         }
         Ok(())
     }
@@ -136,7 +151,9 @@ impl World {
 
     fn renew_lease(&mut self, job: &SimJob) -> bool {
         let holds_lease = self.holds_lease(job);
-        if let Some(item) = self.attempts.iter_mut().find(|item| holds_lease && item.id == job.attempt.id) {
+        if let Some(item) =
+            self.attempts.iter_mut().find(|item| holds_lease && item.id == job.attempt.id)
+        {
             item.lease_until = Some(self.now + LEASE);
         }
         holds_lease
@@ -144,11 +161,15 @@ impl World {
 
     fn claim(&mut self, worker: usize) -> InvariantResult {
         let finish_tick = self.tick + 1 + u32::try_from(self.random_below(8)).unwrap();
-        let Some(index) = self.attempts.iter().position(|item| item.state == AttemptState::Queued) else {
+        let Some(index) = self.attempts.iter().position(|item| item.state == AttemptState::Queued)
+        else {
             return Ok(());
         };
         // Recheck the goal, which may no longer return the subject.
-        if !self.violations().contains(&(self.attempts[index].plan.step, self.attempts[index].subject.clone())) {
+        if !self
+            .violations()
+            .contains(&(self.attempts[index].plan.step, self.attempts[index].subject.clone()))
+        {
             self.attempts.remove(index);
             return Ok(());
         }
@@ -174,19 +195,26 @@ impl World {
         let (Some(id), Some(source)) = (plan.repository_id, plan.source_id) else { return 0 };
         let view = &self.database.repositories[&id];
         let agent = &self.agents[&source];
-        let is_healthy = view.replica_on(source).is_some_and(|item| view.is_authoritative(item)) && agent.up;
-        agent.disk.get(&id).filter(|on_disk| is_healthy && on_disk.intact).map_or(0, |on_disk| on_disk.version)
+        let is_healthy =
+            view.replica_on(source).is_some_and(|item| view.is_authoritative(item)) && agent.up;
+        agent
+            .disk
+            .get(&id)
+            .filter(|on_disk| is_healthy && on_disk.intact)
+            .map_or(0, |on_disk| on_disk.version)
     }
 
     /// Marks attempts with expired leases as lost so that they can be retried.
     fn take_over(&mut self) -> InvariantResult {
         let (now, early) = (self.now, self.is_disabled(SafetyRule::Leases));
-        let is_expired = |item: &Attempt| item.lease_until.is_some_and(|until| until <= now || early);
+        let is_expired =
+            |item: &Attempt| item.lease_until.is_some_and(|until| until <= now || early);
         for lost in self.attempts.extract_if(.., |item| is_expired(item)).collect::<Vec<_>>() {
             assert_eq!(lost.state.transition(AttemptEvent::ExpireLease), Some(AttemptState::Lost));
             self.ended.insert(lost.id);
             let awake = self.workers.iter().filter(|worker| worker.paused_until <= self.tick);
-            let is_active = awake.flat_map(|worker| &worker.jobs).any(|job| job.attempt.id == lost.id);
+            let is_active =
+                awake.flat_map(|worker| &worker.jobs).any(|job| job.attempt.id == lost.id);
             if is_active {
                 return Err(format!(
                     "tick {}: {:?} was taken from a worker that renews its lease",
@@ -199,7 +227,9 @@ impl World {
             if self.attempts.iter().all(|item| item.plan.repository_id != Some(*id))
                 && self.tick.is_multiple_of(7)
             {
-                for removed in view.replicas.extract_if(.., |item| item.state == ReplicaState::Removing) {
+                for removed in
+                    view.replicas.extract_if(.., |item| item.state == ReplicaState::Removing)
+                {
                     self.agents.get_mut(&removed.fileserver_id).unwrap().disk.remove(id);
                 }
             }
@@ -210,7 +240,8 @@ impl World {
     /// Verifies the other replicas and marks this one as removing. Returns false if it is still
     /// needed.
     fn begin_removal(&mut self, attempt: &Attempt) -> Result<bool, String> {
-        let (id, target) = (attempt.plan.repository_id.unwrap(), attempt.plan.destination_id.unwrap());
+        let (id, target) =
+            (attempt.plan.repository_id.unwrap(), attempt.plan.destination_id.unwrap());
         let mut verified = self.database.repositories[&id].clone();
         for item in &mut verified.replicas {
             let agent = &self.agents[&item.fileserver_id];
@@ -233,7 +264,10 @@ impl World {
         }
         let after = self.healthy_replicas(id).len();
         if after < before.min(replication_factor) {
-            return Err(format!("tick {}: a removal leaves {after} of {before} healthy replicas", self.tick));
+            return Err(format!(
+                "tick {}: a removal leaves {after} of {before} healthy replicas",
+                self.tick
+            ));
         }
         Ok(true)
     }
@@ -258,13 +292,18 @@ impl World {
                 self.remove_attempt(job);
                 return Ok(());
             }
-            _ => drop(agent.disk.insert(id, DiskReplica { version: job.source_version, intact: true })),
+            _ => drop(
+                agent.disk.insert(id, DiskReplica { version: job.source_version, intact: true }),
+            ),
         }
         *self.completed_steps.entry(plan.step.to_string()).or_default() += 1;
         if self.holds_lease(job) || !epochs {
             self.record(id, target, job);
             if !self.ended.insert(job.attempt.id) {
-                return Err(format!("tick {}: {plan:?} was lost, but its outcome was recorded", self.tick));
+                return Err(format!(
+                    "tick {}: {plan:?} was lost, but its outcome was recorded",
+                    self.tick
+                ));
             }
         }
         self.remove_attempt(job);
@@ -293,7 +332,7 @@ fn treat_removing_as_live(view: &mut RepositoryView) {
     }
 }
 
-fn attempt(id: i64, finding: &Finding, plan: Plan, now: Millis) -> Attempt {
+fn attempt(id: i64, finding: &Finding, plan: Plan, now: Timestamp) -> Attempt {
     Attempt {
         id: AttemptId(id),
         finding_id: finding.id,

@@ -4,9 +4,9 @@ use super::rows::{checksum, fileserver, finding, replica, repository};
 use super::rules::SafetyRule;
 use super::work::{SimJob, SimWorker};
 use std::collections::{BTreeMap, BTreeSet};
+use trued_controller::assessment;
 use trued_controller::detector::{FailureDetector, HeartbeatOutcome};
-use trued_controller::verdict;
-use trued_model::Millis;
+use trued_model::Timestamp;
 use trued_model::attempt::{Attempt, Step};
 use trued_model::finding::{Finding, Subject};
 use trued_model::fleet::{Health, ReplicaState, quorum};
@@ -14,8 +14,8 @@ use trued_model::id::{AttemptId, FileserverId, RackId, RepositoryId};
 use trued_planner::RepairSet;
 use trued_planner::view::{FleetView, RepositoryView};
 
-pub const TICK: Millis = 5_000;
-pub const GRACE: Millis = 60_000;
+pub const TICK: Timestamp = 5_000;
+pub const GRACE: Timestamp = 60_000;
 /// Number of ticks with fault injection. The next constant limits the ticks allowed for recovery.
 const FAULT_TICKS: u32 = 60;
 const RECOVERY_TICKS: u32 = 300;
@@ -38,14 +38,14 @@ pub struct SimAgent {
     pub epochs: BTreeMap<RepositoryId, i64>,
     detector: FailureDetector,
     /// Actual duration of the current outage.
-    downtime: Millis,
+    downtime: Timestamp,
 }
 
 pub struct World {
     pub disabled_rule: Option<SafetyRule>,
     rng_state: u64,
     pub tick: u32,
-    pub now: Millis,
+    pub now: Timestamp,
     pub agents: BTreeMap<FileserverId, SimAgent>,
     /// The database's view of the fleet.
     pub database: FleetView,
@@ -68,7 +68,7 @@ impl World {
             tick: 0,
             now: 0,
             agents: BTreeMap::new(),
-            database: FleetView { fill_limit: 90, ..FleetView::default() },
+            database: FleetView { max_utilization: 90, ..FleetView::default() },
             repairs: trued_planner::library::shipped().unwrap(),
             findings: Vec::new(),
             attempts: Vec::new(),
@@ -88,12 +88,21 @@ impl World {
         for id in 1..=2 + world.random_below(4) {
             let row = repository(id, 3);
             // One replica in each of three racks, and sometimes an extra one.
-            let on: Vec<FileserverId> = (1..=3 + i64::from(world.one_in(3))).map(FileserverId).collect();
+            let on: Vec<FileserverId> =
+                (1..=3 + i64::from(world.one_in(3))).map(FileserverId).collect();
             for server in &on {
-                world.agents.get_mut(server).unwrap().disk.insert(row.id, DiskReplica { version: 1, intact: true });
+                world
+                    .agents
+                    .get_mut(server)
+                    .unwrap()
+                    .disk
+                    .insert(row.id, DiskReplica { version: 1, intact: true });
             }
             let replicas = on.iter().map(|server| replica(row.id, *server, 1, true)).collect();
-            world.database.repositories.insert(row.id, RepositoryView { repository: row, replicas });
+            world
+                .database
+                .repositories
+                .insert(row.id, RepositoryView { repository: row, replicas });
         }
         world
     }
@@ -133,7 +142,11 @@ impl World {
             self.dispatch()?;
             self.work(faults_stopped)?;
             self.check_invariants()?;
-            if faults_stopped && self.findings.is_empty() && self.attempts.is_empty() && self.is_healthy() {
+            if faults_stopped
+                && self.findings.is_empty()
+                && self.attempts.is_empty()
+                && self.is_healthy()
+            {
                 return Ok(());
             }
         }
@@ -151,14 +164,17 @@ impl World {
             // Never corrupt either of the last two healthy replicas: a push may have reached only
             // those.
             if servers.len() > 2 && self.one_in(15) {
-                let server =
-                    servers[usize::try_from(self.random_below(i64::try_from(servers.len()).unwrap())).unwrap()];
+                let server = servers[usize::try_from(
+                    self.random_below(i64::try_from(servers.len()).unwrap()),
+                )
+                .unwrap()];
                 self.agents.get_mut(&server).unwrap().disk.get_mut(&id).unwrap().intact = false;
             }
             // Operators sometimes change the replication factor.
             if self.one_in(5) {
                 let replication_factor = u32::try_from(3 + self.random_below(3)).unwrap();
-                self.database.repositories.get_mut(&id).unwrap().repository.replication_factor = replication_factor;
+                self.database.repositories.get_mut(&id).unwrap().repository.replication_factor =
+                    replication_factor;
             }
         }
         for n in 0..self.workers.len() {
@@ -166,7 +182,8 @@ impl World {
                 self.workers[n].jobs.clear();
             }
             if self.one_in(8) && self.workers[n].paused_until < self.tick {
-                self.workers[n].paused_until = self.tick + 2 + u32::try_from(self.random_below(30)).unwrap();
+                self.workers[n].paused_until =
+                    self.tick + 2 + u32::try_from(self.random_below(30)).unwrap();
             }
         }
     }
@@ -188,11 +205,15 @@ impl World {
         let next = view.repository.version + 1;
         let accepts = |server: &FileserverId, agents: &BTreeMap<FileserverId, SimAgent>| {
             let agent = &agents[server];
-            agent.up && agent.disk.get(&id) == Some(&DiskReplica { version: next - 1, intact: true })
+            agent.up
+                && agent.disk.get(&id) == Some(&DiskReplica { version: next - 1, intact: true })
         };
-        let voters = view.replicas.iter().filter(|item| item.in_sync && item.state == ReplicaState::Live);
-        let voters: Vec<_> =
-            voters.map(|item| item.fileserver_id).filter(|server| accepts(server, &self.agents)).collect();
+        let voters =
+            view.replicas.iter().filter(|item| item.in_sync && item.state == ReplicaState::Live);
+        let voters: Vec<_> = voters
+            .map(|item| item.fileserver_id)
+            .filter(|server| accepts(server, &self.agents))
+            .collect();
         if voters.len() < quorum(view.repository.voter_count) as usize {
             return;
         }
@@ -201,7 +222,13 @@ impl World {
             item.in_sync = voters.contains(&item.fileserver_id);
             if item.in_sync {
                 (item.version, item.checksum) = (Some(next), Some(checksum(next)));
-                self.agents.get_mut(&item.fileserver_id).unwrap().disk.get_mut(&id).unwrap().version = next;
+                self.agents
+                    .get_mut(&item.fileserver_id)
+                    .unwrap()
+                    .disk
+                    .get_mut(&id)
+                    .unwrap()
+                    .version = next;
             }
         }
     }
@@ -211,10 +238,12 @@ impl World {
         for (id, agent) in &mut self.agents {
             let row = self.database.fileservers.get_mut(id).unwrap();
             agent.downtime = if agent.up { 0 } else { agent.downtime + TICK };
-            let heartbeat = if agent.up { HeartbeatOutcome::Healthy } else { HeartbeatOutcome::Missed };
+            let heartbeat =
+                if agent.up { HeartbeatOutcome::Healthy } else { HeartbeatOutcome::Missed };
             agent.detector.observe(heartbeat, self.now, std::time::Duration::from_mins(1));
             let grace = if self.disabled_rule == Some(SafetyRule::GracePeriod) { 0 } else { GRACE };
-            row.counts_for_replication = verdict::counts(row, &agent.detector, false, agent.up, grace);
+            row.counts_for_replication =
+                assessment::counts_for_replication(row, &agent.detector, false, agent.up, grace);
             (row.health, row.offline_ms) = (agent.detector.health, agent.detector.offline_ms);
         }
         if !self.tick.is_multiple_of(4) {
@@ -244,14 +273,24 @@ impl World {
         let mut violations = Vec::new();
         for (id, view) in &self.database.repositories {
             let live = view.replicas.iter().filter(|item| item.state == ReplicaState::Live);
-            let counted = live.filter(|item| self.database.fileservers[&item.fileserver_id].counts_for_replication);
-            let (counted, replication_factor) = (counted.collect::<Vec<_>>(), view.repository.replication_factor as usize);
+            let counted = live.filter(|item| {
+                self.database.fileservers[&item.fileserver_id].counts_for_replication
+            });
+            let (counted, replication_factor) =
+                (counted.collect::<Vec<_>>(), view.repository.replication_factor as usize);
             if counted.len() < replication_factor {
                 violations.push((Step::Replicate, Subject::Repository(*id)));
             } else if counted.len() > replication_factor {
-                violations.push((Step::Remove, Subject::Replica(*id, counted[replication_factor].fileserver_id)));
+                violations.push((
+                    Step::Remove,
+                    Subject::Replica(*id, counted[replication_factor].fileserver_id),
+                ));
             }
-            for item in view.replicas.iter().filter(|item| item.state == ReplicaState::Live && !item.in_sync) {
+            for item in view
+                .replicas
+                .iter()
+                .filter(|item| item.state == ReplicaState::Live && !item.in_sync)
+            {
                 if self.database.fileservers[&item.fileserver_id].health == Health::Online {
                     violations.push((Step::Resync, Subject::Replica(*id, item.fileserver_id)));
                 }
@@ -273,7 +312,10 @@ impl World {
         for (id, view) in &self.database.repositories {
             let newest = view.repository.version;
             if self.healthy_replicas(*id).is_empty() {
-                return Err(format!("tick {}: repository {id} has no replica at version {newest}", self.tick));
+                return Err(format!(
+                    "tick {}: repository {id} has no replica at version {newest}",
+                    self.tick
+                ));
             }
             for item in view.replicas.iter().filter(|item| item.in_sync) {
                 let on_disk = self.agents[&item.fileserver_id].disk.get(id);
@@ -285,8 +327,9 @@ impl World {
                 }
             }
             let jobs = self.workers.iter().flat_map(|worker| &worker.jobs);
-            let held =
-                jobs.filter(|job: &&SimJob| self.holds_lease(job) && job.attempt.plan.repository_id == Some(*id));
+            let held = jobs.filter(|job: &&SimJob| {
+                self.holds_lease(job) && job.attempt.plan.repository_id == Some(*id)
+            });
             if held.count() > 1 {
                 return Err(format!("tick {}: two attempts on repository {id}", self.tick));
             }
@@ -296,13 +339,19 @@ impl World {
 
     /// Returns the actual racks of a repository's countable replicas.
     pub fn racks(&self, id: RepositoryId) -> Vec<RackId> {
-        let live = self.database.repositories[&id].replicas.iter().filter(|item| item.state == ReplicaState::Live);
+        let live = self.database.repositories[&id]
+            .replicas
+            .iter()
+            .filter(|item| item.state == ReplicaState::Live);
         let servers = live.map(|item| &self.database.fileservers[&item.fileserver_id]);
-        servers.filter(|server| server.counts_for_replication).map(|server| server.rack_id).collect()
+        servers
+            .filter(|server| server.counts_for_replication)
+            .map(|server| server.rack_id)
+            .collect()
     }
 
     /// Returns how long a fileserver has actually been down.
-    pub fn downtime(&self, id: FileserverId) -> Millis {
+    pub fn downtime(&self, id: FileserverId) -> Timestamp {
         self.agents[&id].downtime
     }
 }

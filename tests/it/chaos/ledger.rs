@@ -20,7 +20,7 @@ impl RefOutcome {
     pub fn read(text: &str, name: &str) -> Self {
         let to = format!(":{name}\t");
         let Some(line) = text.lines().find(|line| line.contains(&to)) else { return Self::Unknown };
-        let is_known = !line.contains("not known") && !line.contains("remote failure");
+        let is_known = !line.contains("push outcome unknown") && !line.contains("remote failure");
         match line.chars().next() {
             Some('!') if is_known => Self::Rejected,
             Some('!') | None => Self::Unknown,
@@ -80,22 +80,36 @@ impl Ledger {
     }
 
     /// Asserts that a read is not older than the pushes acknowledged before it.
-    pub fn assert_not_stale(&mut self, repository: &str, before: &AcknowledgedDepths, now: &BTreeMap<String, String>) {
+    pub fn assert_not_stale(
+        &mut self,
+        repository: &str,
+        before: &AcknowledgedDepths,
+        now: &BTreeMap<String, String>,
+    ) {
         self.reads += 1;
         for (name, depth) in before {
             let read = now.get(name).map_or(0, |oid| self.depths.get(oid).copied().unwrap_or(0));
             assert!(
                 read >= *depth,
-                "{repository} {name}: {depth} pushes were acknowledged, but only {read} were read: {now:#?}"
+                "{repository} {name}: {depth} pushes were acknowledged, but only {read} were \
+                 read: {now:#?}"
             );
         }
     }
 
     /// Asserts that the final history has every acknowledged update, no rejected one, and all or
     /// none of each atomic push.
-    pub fn assert_final_state(&self, repository: &str, work_dir: &Path, now: &BTreeMap<String, String>) {
+    pub fn assert_final_state(
+        &self,
+        repository: &str,
+        work_dir: &Path,
+        now: &BTreeMap<String, String>,
+    ) {
         let history = |oid: &String| -> HashSet<String> {
-            git(work_dir, &["rev-list", "--first-parent", oid]).lines().map(ToOwned::to_owned).collect()
+            git(work_dir, &["rev-list", "--first-parent", oid])
+                .lines()
+                .map(ToOwned::to_owned)
+                .collect()
         };
         let histories: HashMap<&str, HashSet<String>> =
             now.iter().map(|(name, oid)| (name.as_str(), history(oid))).collect();
@@ -105,13 +119,20 @@ impl Ledger {
         for (_, changes, atomic) in self.pushes.iter().filter(|(of, ..)| of == repository) {
             for change in changes {
                 match change.outcome {
-                    RefOutcome::Acknowledged => assert!(has(change), "acknowledged but lost: {change:?}"),
-                    RefOutcome::Rejected => assert!(!has(change), "rejected but committed: {change:?}"),
+                    RefOutcome::Acknowledged => {
+                        assert!(has(change), "acknowledged but lost: {change:?}");
+                    }
+                    RefOutcome::Rejected => {
+                        assert!(!has(change), "rejected but committed: {change:?}");
+                    }
                     RefOutcome::Unknown => {}
                 }
             }
             let applied = changes.iter().filter(|change| has(change)).count();
-            assert!(!atomic || applied == 0 || applied == changes.len(), "atomic push partially applied: {changes:?}");
+            assert!(
+                !atomic || applied == 0 || applied == changes.len(),
+                "atomic push partially applied: {changes:?}"
+            );
         }
     }
 

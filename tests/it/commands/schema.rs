@@ -8,13 +8,20 @@ pub struct ApiSchema(pub Value);
 
 impl ApiSchema {
     /// Validates a response. Returns `None` if no API response has exactly these fields.
-    pub fn validate(&self, fields: &BTreeSet<String>, response: &Value) -> Option<Result<(), String>> {
+    pub fn validate(
+        &self,
+        fields: &BTreeSet<String>,
+        response: &Value,
+    ) -> Option<Result<(), String>> {
         let paths = self.0["paths"].as_object().into_iter().flatten();
         let operations = paths.flat_map(|(_, path)| path.as_object().into_iter().flatten());
-        let schemas =
-            operations.map(|(_, item)| &item["responses"]["200"]["content"]["application/json"]["schema"]);
-        let same = |schema: &&Value| self.fields(schema).0.into_keys().eq(fields.iter().map(String::as_str));
-        let all: Vec<_> = schemas.filter(same).map(|schema| self.validate_value(schema, response)).collect();
+        let schemas = operations
+            .map(|(_, item)| &item["responses"]["200"]["content"]["application/json"]["schema"]);
+        let same = |schema: &&Value| {
+            self.fields(schema).0.into_keys().eq(fields.iter().map(String::as_str))
+        };
+        let all: Vec<_> =
+            schemas.filter(same).map(|schema| self.validate_value(schema, response)).collect();
         all.iter().find(|item| item.is_ok()).or(all.first()).cloned()
     }
 
@@ -30,7 +37,8 @@ impl ApiSchema {
     fn fields<'a>(&'a self, schema: &'a Value) -> (BTreeMap<&'a str, &'a Value>, Vec<&'a str>) {
         let schema = self.resolve(schema);
         let known = schema["properties"].as_object().into_iter().flatten();
-        let mut known: BTreeMap<_, _> = known.map(|(name, field_schema)| (name.as_str(), field_schema)).collect();
+        let mut known: BTreeMap<_, _> =
+            known.map(|(name, field_schema)| (name.as_str(), field_schema)).collect();
         let required = schema["required"].as_array().into_iter().flatten();
         let mut required: Vec<_> = required.filter_map(Value::as_str).collect();
         for part in schema["allOf"].as_array().into_iter().flatten() {
@@ -44,20 +52,31 @@ impl ApiSchema {
     fn validate_value(&self, schema: &Value, value: &Value) -> Result<(), String> {
         let schema = self.resolve(schema);
         if let Some(choice) = schema["oneOf"].as_array() {
-            let tried: Vec<_> = choice.iter().map(|item| self.validate_value(item, value)).collect();
-            return if tried.iter().any(Result::is_ok) { Ok(()) } else { tried.into_iter().collect() };
+            let tried: Vec<_> =
+                choice.iter().map(|item| self.validate_value(item, value)).collect();
+            return if tried.iter().any(Result::is_ok) {
+                Ok(())
+            } else {
+                tried.into_iter().collect()
+            };
         }
         if !has_type(&schema["type"], value) {
             return Err(format!("{value} is not of type {}", schema["type"]));
         }
         match value {
-            Value::Array(all) => all.iter().try_for_each(|item| self.validate_value(&schema["items"], item)),
+            Value::Array(all) => {
+                all.iter().try_for_each(|item| self.validate_value(&schema["items"], item))
+            }
             Value::Object(all) => self.validate_object(schema, all),
             _ => Ok(()),
         }
     }
 
-    fn validate_object(&self, schema: &Value, all: &serde_json::Map<String, Value>) -> Result<(), String> {
+    fn validate_object(
+        &self,
+        schema: &Value,
+        all: &serde_json::Map<String, Value>,
+    ) -> Result<(), String> {
         let (known, required) = self.fields(schema);
         if let Some(name) = required.iter().find(|name| !all.contains_key(**name)) {
             return Err(format!("{name} is missing"));
@@ -67,7 +86,8 @@ impl ApiSchema {
             return Ok(());
         }
         all.iter().try_for_each(|(name, value)| {
-            let field_schema = known.get(name.as_str()).ok_or_else(|| format!("{name} is not documented"))?;
+            let field_schema =
+                known.get(name.as_str()).ok_or_else(|| format!("{name} is not documented"))?;
             self.validate_value(field_schema, value).map_err(|why| format!("{name}: {why}"))
         })
     }

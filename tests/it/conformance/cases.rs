@@ -54,7 +54,12 @@ const fn case(name: &'static str, seeds: &'static str, commands: &'static str, p
     Case { name, seeds, commands, pack, capabilities: PLAIN }
 }
 
-const fn atomic(name: &'static str, seeds: &'static str, commands: &'static str, pack: Pack) -> Case {
+const fn atomic(
+    name: &'static str,
+    seeds: &'static str,
+    commands: &'static str,
+    pack: Pack,
+) -> Case {
     Case { name, seeds, commands, pack, capabilities: ATOMIC }
 }
 
@@ -70,7 +75,10 @@ const fn raw(
     Case { name, seeds: "", commands, pack: Pack::Raw(body), capabilities: PLAIN }
 }
 
-use Pack::{CommitsOnly, Truncated, Empty, Flipped, Garbage, ExtraObjects, Nothing, ParentMissing, Thin, FullHistory};
+use Pack::{
+    CommitsOnly, Empty, ExtraObjects, Flipped, FullHistory, Garbage, Nothing, ParentMissing, Thin,
+    Truncated,
+};
 
 pub const CASES: &[Case] = &[
     // Valid pushes.
@@ -170,7 +178,9 @@ pub const CASES: &[Case] = &[
     raw("non-hex packet length", "0 B x", |labels| {
         [first_command(labels, "refs/heads/raw"), b"zzzz".to_vec()].concat()
     }),
-    raw("packet length too small", "0 B x", |labels| [first_command(labels, "refs/heads/raw"), b"0003".to_vec()].concat()),
+    raw("packet length too small", "0 B x", |labels| {
+        [first_command(labels, "refs/heads/raw"), b"0003".to_vec()].concat()
+    }),
     raw("invalid command line", "0 B x", |_| {
         [packet(b"hello there\0report-status"), b"0000".to_vec()].concat()
     }),
@@ -186,5 +196,4 @@ pub const CASES: &[Case] = &[
 ];
 
 /// Git applies the valid command here even though the push is atomic. The router rejects both.
-pub const STRICTER: Case =
-    atomic("atomic with one missing object", "", "0 gone x;0 B y", Empty);
+pub const STRICTER: Case = atomic("atomic with one missing object", "", "0 gone x;0 B y", Empty);

@@ -47,9 +47,12 @@ impl PushReport {
             let mut fields = line.splitn(3, ' ');
             match (fields.next(), fields.next(), fields.next()) {
                 (Some("unpack"), Some(first), rest) => {
-                    report.unpack = Some([first, rest.unwrap_or_default()].join(" ").trim().to_owned());
+                    report.unpack =
+                        Some([first, rest.unwrap_or_default()].join(" ").trim().to_owned());
                 }
-                (Some("ok"), Some(name), _) => drop(report.references.insert(name.to_owned(), None)),
+                (Some("ok"), Some(name), _) => {
+                    drop(report.references.insert(name.to_owned(), None));
+                }
                 (Some("ng"), Some(name), reason) => {
                     let reason = reason.unwrap_or_default().to_owned();
                     report.references.insert(name.to_owned(), Some(reason));
@@ -65,7 +68,11 @@ impl PushReport {
         match self.references.get(name) {
             Some(reason) => reason.as_deref(),
             // Parsing truncates a name at its first space.
-            None => match self.references.iter().find(|(short, _)| name.starts_with(&format!("{short} "))) {
+            None => match self
+                .references
+                .iter()
+                .find(|(short, _)| name.starts_with(&format!("{short} ")))
+            {
                 Some((_, reason)) => reason.as_deref(),
                 None => Some("no report"),
             },
@@ -82,7 +89,9 @@ impl PushReport {
 fn packets(mut text: &[u8]) -> Vec<Vec<u8>> {
     let mut all = Vec::new();
     while text.len() >= 4 {
-        let length = std::str::from_utf8(&text[..4]).ok().and_then(|hex| usize::from_str_radix(hex, 16).ok());
+        let length = std::str::from_utf8(&text[..4])
+            .ok()
+            .and_then(|hex| usize::from_str_radix(hex, 16).ok());
         match length {
             Some(0..=3) => text = &text[4..],
             Some(length) if length <= text.len() => {
@@ -110,7 +119,8 @@ pub fn post(url: &str, body: &[u8]) -> Vec<u8> {
     let mut response = Vec::new();
     stream.read_to_end(&mut response).expect("read response");
     let end = response.windows(4).position(|window| window == b"\r\n\r\n").expect("headers");
-    let status = String::from_utf8_lossy(&response[..end]).lines().next().unwrap_or_default().to_owned();
+    let status =
+        String::from_utf8_lossy(&response[..end]).lines().next().unwrap_or_default().to_owned();
     assert!(!status.contains(" 5"), "{status}: {}", String::from_utf8_lossy(&response[end..]));
     response.split_off(end + 4)
 }

@@ -53,7 +53,11 @@ async fn run_cgi(State(root): State<PathBuf>, request: Request) -> Response {
     for (name, value) in
         std::str::from_utf8(&output).unwrap().lines().filter_map(|line| line.split_once(": "))
     {
-        response = if name == "Status" { response.status(&value[..3]) } else { response.header(name, value) };
+        response = if name == "Status" {
+            response.status(&value[..3])
+        } else {
+            response.header(name, value)
+        };
     }
     response.body(Body::from(body)).unwrap()
 }

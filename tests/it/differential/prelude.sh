@@ -1,5 +1,6 @@
 # shellcheck shell=bash
-# Fixtures and helpers for operations.txt. Identities and dates are fixed, so both runs create the same objects.
+# Fixtures and helpers for operations.txt. Identities and dates are fixed, so both runs create the
+# same objects.
 set -euo pipefail
 export GIT_{AUTHOR,COMMITTER}_NAME=Tester GIT_{AUTHOR,COMMITTER}_EMAIL=tester@example.org
 export GIT_{AUTHOR,COMMITTER}_DATE=2020-02-01T00:00:00Z GIT_TERMINAL_PROMPT=0
@@ -21,7 +22,8 @@ config() { GIT_CONFIG_PARAMETERS+=" '$1'"; }
 oid() { git -C "$FIXTURES/project" rev-parse "$1"; }
 commit() { mkdir -p src; echo "${1:-change}" | tee -a log >"src/${1:-change}"; git add .; git commit -qm "${1:-change}"; }
 missing_objects() { git rev-list --objects --all --missing=print | grep -c '^?'; }
-# Prints the status of each ref. Reasons go only to stderr, because a router is sometimes more specific than git.
+# Prints the status of each ref. Reasons go only to stderr, because a router is sometimes more
+# specific than git.
 push() { git push --porcelain "$@" | awk '{ print | "cat >&2"; sub(/ \(.*/, ""); print }'; }
 # branches COUNT: creates branches that each have their own commit.
 branches() {

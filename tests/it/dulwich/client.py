@@ -1,4 +1,4 @@
-"""What dulwich can do as a client, through a router. Prints the commit that it pushed."""
+"""Exercises a router with the dulwich client. Prints the ID of the pushed commit."""
 
 import io
 import os
@@ -12,8 +12,8 @@ url, sha256, many, references = sys.argv[1:]
 SOMEONE = b"Someone <someone@example.org>"
 
 
-def clone(name, source=url, **how):
-    return porcelain.clone(source, name, errstream=io.BytesIO(), **how)
+def clone(name, source=url, **options):
+    return porcelain.clone(source, name, errstream=io.BytesIO(), **options)
 
 
 def commit(repository, name):
@@ -24,14 +24,14 @@ def commit(repository, name):
     return porcelain.commit(repository, message=name.encode(), author=SOMEONE, committer=SOMEONE)
 
 
-def refused(repository, what, **how):
-    result = porcelain.push(repository, url, what, outstream=io.BytesIO(), errstream=io.BytesIO(), **how)
-    return {name: why for name, why in result.ref_status.items() if why}
+def rejected_refs(repository, refspecs, **options):
+    result = porcelain.push(repository, url, refspecs, outstream=io.BytesIO(), errstream=io.BytesIO(), **options)
+    return {name: reason for name, reason in result.ref_status.items() if reason}
 
 
-def push(repository, what, **how):
-    wrong = refused(repository, what, **how)
-    assert not wrong, wrong
+def push(repository, refspecs, **options):
+    errors = rejected_refs(repository, refspecs, **options)
+    assert not errors, errors
 
 
 one, two, _ = (clone(f"v{version}", protocol_version=version) for version in (0, 1, 2))
@@ -49,16 +49,16 @@ commit(two, "other")
 push(two, b"+HEAD:refs/heads/gone")
 
 
-def overtaken(seen):
-    """It has no --force-with-lease, but sends the old value that it saw: that is the lease."""
+def concurrent_update(seen):
+    """Emulates --force-with-lease: the ref changes after dulwich has read its old value."""
     push(one, b"+HEAD:refs/heads/gone")
     return {b"refs/heads/gone": commit(two, "late")}
 
 
 client, path = get_transport_and_path(url)
-assert client.send_pack(path, overtaken, two.generate_pack_data).ref_status[b"refs/heads/gone"]
+assert client.send_pack(path, concurrent_update, two.generate_pack_data).ref_status[b"refs/heads/gone"]
 push(one, b":refs/heads/gone")
-assert len(refused(one, [b"HEAD:refs/heads/gone", b"HEAD:refs/heads/dulwich/below"], atomic=True)) == 2
+assert len(rejected_refs(one, [b"HEAD:refs/heads/gone", b"HEAD:refs/heads/dulwich/below"], atomic=True)) == 2
 
 porcelain.tag_create(one, b"dulwich-tag")
 push(one, [b"HEAD:refs/heads/many/%d" % n for n in range(1000)] + [b"refs/tags/dulwich-tag"], atomic=True)

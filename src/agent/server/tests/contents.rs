@@ -21,9 +21,18 @@ async fn corrupt_journal_affects_only_its_repository() {
     let response = agent.request(Method::GET, "/v1/contents?after=0&limit=10", &observe, "").await;
     assert_eq!(response.status(), 200);
     let page: ContentsPage = response.json().await.unwrap();
-    let [corrupt, healthy] = page.replicas.as_slice() else { panic!("expected both replicas: {page:?}") };
-    assert!(corrupt.checksum.is_none() && corrupt.problem.as_ref().unwrap().contains("journal"), "{corrupt:?}");
-    assert_eq!(corrupt.epochs, EpochsResponse { repair: 41, push: 40 }, "should fall back to the highest epochs");
+    let [corrupt, healthy] = page.replicas.as_slice() else {
+        panic!("expected both replicas: {page:?}")
+    };
+    assert!(
+        corrupt.checksum.is_none() && corrupt.problem.as_ref().unwrap().contains("journal"),
+        "{corrupt:?}"
+    );
+    assert_eq!(
+        corrupt.epochs,
+        EpochsResponse { repair: 41, push: 40 },
+        "should fall back to the highest epochs"
+    );
     assert!(healthy.checksum.is_some() && healthy.problem.is_none(), "{healthy:?}");
     assert_eq!(healthy.epochs, EpochsResponse::default());
     agent.stop().await;

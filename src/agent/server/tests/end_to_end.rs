@@ -1,17 +1,17 @@
 //! End-to-end tests with two agents: import, replication, corruption, repair and verification.
 
 use super::*;
-use trued_model::checksum::{Checksum, RefTarget};
-use trued_model::fleet::ObjectFormat;
-use trued_model::wire::{
-    ChecksumRequest, CopyResponse, ReplicaIdentity, ImportResponse, ImportRequest, StreamMessage, ReplicateRequest,
-    ResyncRequest, VerifyResponse,
-};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use trued_model::checksum::{Checksum, RefTarget};
+use trued_model::fleet::ObjectFormat;
+use trued_model::wire::{
+    ChecksumRequest, CopyResponse, ImportRequest, ImportResponse, ReplicaIdentity,
+    ReplicateRequest, ResyncRequest, StreamMessage, VerifyResponse,
+};
 
 struct AgentPair {
     alpha: TestAgent,
@@ -70,30 +70,42 @@ impl AgentPair {
         let response = put.send().await.unwrap();
         assert_eq!(response.status(), 200, "{}", response.text().await.unwrap());
         let git_dir = format!("--git-dir={}", origin.display());
-        let tip = Command::new("git").args([&git_dir, "rev-parse", "main"]).output().unwrap().stdout;
+        let tip =
+            Command::new("git").args([&git_dir, "rev-parse", "main"]).output().unwrap().stdout;
         let tip = String::from_utf8(tip).unwrap();
         let tip = tip.trim();
-        let references = format!("HEAD ref:refs/heads/main\n{tip} refs/heads/loose\n{tip} refs/heads/main\n");
+        let ref_snapshot =
+            format!("HEAD ref:refs/heads/main\n{tip} refs/heads/loose\n{tip} refs/heads/main\n");
         let request = ImportRequest {
             identity: identity(),
             head: RefTarget::Symbolic("refs/heads/main".into()),
-            refs: STANDARD.encode(references),
+            refs: STANDARD.encode(ref_snapshot),
         };
         let body = serde_json::to_string(&request).unwrap();
-        let response = self.alpha.request(Method::POST, "/v1/repositories/7/import", &import, &body).await;
+        let response =
+            self.alpha.request(Method::POST, "/v1/repositories/7/import", &import, &body).await;
         assert_eq!(response.status(), 200, "{}", response.text().await.unwrap());
         response.json::<ImportResponse>().await.unwrap().checksum
     }
 }
 
 fn identity() -> ReplicaIdentity {
-    ReplicaIdentity { repository: ID, name: "a/b".into(), object_format: ObjectFormat::Sha1, replication_factor: 2, version: 1 }
+    ReplicaIdentity {
+        repository: ID,
+        name: "a/b".into(),
+        object_format: ObjectFormat::Sha1,
+        replication_factor: 2,
+        version: 1,
+    }
 }
 
 /// Returns the path of a repository's only pack.
 fn pack_of(repository: &Path) -> PathBuf {
     let files = std::fs::read_dir(repository.join("objects/pack")).unwrap();
-    files.map(|entry| entry.unwrap().path()).find(|path| path.extension().unwrap() == "pack").unwrap()
+    files
+        .map(|entry| entry.unwrap().path())
+        .find(|path| path.extension().unwrap() == "pack")
+        .unwrap()
 }
 
 /// Runs a long operation and returns its result.
@@ -104,7 +116,8 @@ async fn run_operation<T: serde::de::DeserializeOwned>(
     request: &impl Serialize,
 ) -> T {
     let body = serde_json::to_string(request).unwrap();
-    let response = agent.request(Method::POST, &format!("/v1/repositories/7/{operation}"), grant, &body).await;
+    let response =
+        agent.request(Method::POST, &format!("/v1/repositories/7/{operation}"), grant, &body).await;
     let text = response.text().await.unwrap();
     match serde_json::from_str(text.lines().last().unwrap()).unwrap() {
         StreamMessage::Done(response) => response,
@@ -140,15 +153,23 @@ async fn detects_and_repairs_corrupt_replica() {
     let authoritative = fleet.import().await;
 
     let request = ReplicateRequest { identity: identity(), bytes_per_second: 0 };
-    let replicated: CopyResponse = run_operation(&fleet.beta, "replicate", &fleet.to_beta(Action::Repair, 1), &request).await;
+    let replicated: CopyResponse =
+        run_operation(&fleet.beta, "replicate", &fleet.to_beta(Action::Repair, 1), &request).await;
     assert_eq!(replicated.checksum, authoritative);
     let verified = fleet.verify(2).await;
     assert_eq!((verified.checksum, verified.problem), (Some(authoritative), None));
-    let healthy = wait_for(async || Some(fleet.entry().await).filter(|entry| entry.bytes > 0)).await;
-    assert!(healthy.present && !healthy.changed, "the agent's own writes must not be flagged: {healthy:?}");
+    let healthy =
+        wait_for(async || Some(fleet.entry().await).filter(|entry| entry.bytes > 0)).await;
+    assert!(
+        healthy.present && !healthy.changed,
+        "the agent's own writes must not be flagged: {healthy:?}"
+    );
 
-    std::fs::write(fleet.replica_path().join("refs/heads/stray"), "0123456789012345678901234567890123456789\n")
-        .unwrap();
+    std::fs::write(
+        fleet.replica_path().join("refs/heads/stray"),
+        "0123456789012345678901234567890123456789\n",
+    )
+    .unwrap();
     let flagged = wait_for(async || Some(fleet.entry().await).filter(|entry| entry.changed)).await;
     let verified = fleet.verify(3).await;
     assert!(verified.checksum != Some(authoritative) && verified.generation >= flagged.generation);
@@ -160,20 +181,23 @@ async fn detects_and_repairs_corrupt_replica() {
         rebuild: false,
         incremental: false,
     };
-    let repaired: CopyResponse = run_operation(&fleet.beta, "resync", &fleet.to_beta(Action::Repair, 4), &request).await;
+    let repaired: CopyResponse =
+        run_operation(&fleet.beta, "resync", &fleet.to_beta(Action::Repair, 4), &request).await;
     assert_eq!(repaired.checksum, authoritative);
     assert_eq!(fleet.verify(5).await.checksum, Some(authoritative));
     assert!(!fleet.entry().await.changed);
 
     std::fs::remove_dir_all(fleet.replica_path()).unwrap();
     wait_for(async || Some(fleet.entry().await).filter(|entry| !entry.present)).await;
-    let repaired: CopyResponse = run_operation(&fleet.beta, "resync", &fleet.to_beta(Action::Repair, 6), &request).await;
+    let repaired: CopyResponse =
+        run_operation(&fleet.beta, "resync", &fleet.to_beta(Action::Repair, 6), &request).await;
     assert_eq!(repaired.checksum, authoritative);
     assert!(fleet.entry().await.present);
 
     let late = fleet.to_beta(Action::Repair, 5);
     let body = serde_json::to_string(&request).unwrap();
-    let response = fleet.beta.request(Method::POST, "/v1/repositories/7/resync", &late, &body).await;
+    let response =
+        fleet.beta.request(Method::POST, "/v1/repositories/7/resync", &late, &body).await;
     assert_eq!(response.json::<RpcError>().await.unwrap().code, RpcErrorCode::StaleEpoch);
     fleet.stop().await;
 }
@@ -190,14 +214,23 @@ async fn corrupt_transfer_triggers_full_check_of_source() {
     let verify = Grant { epoch: Some(1), ..grant(Role::Worker, Action::Verify, Some(ID), "alpha") };
     let request = ChecksumRequest { fence: None };
     let verified: VerifyResponse = run_operation(&fleet.alpha, "verify", &verify, &request).await;
-    assert!(verified.problem.is_none() && !verified.deep, "a shallow verification should miss this: {verified:?}");
+    assert!(
+        verified.problem.is_none() && !verified.deep,
+        "a shallow verification should miss this: {verified:?}"
+    );
 
     let replicate = ReplicateRequest { identity: identity(), bytes_per_second: 0 };
-    let (replicate, repair) = (serde_json::to_string(&replicate).unwrap(), fleet.to_beta(Action::Repair, 1));
-    let response = fleet.beta.request(Method::POST, "/v1/repositories/7/replicate", &repair, &replicate).await;
+    let (replicate, repair) =
+        (serde_json::to_string(&replicate).unwrap(), fleet.to_beta(Action::Repair, 1));
+    let response =
+        fleet.beta.request(Method::POST, "/v1/repositories/7/replicate", &repair, &replicate).await;
     let text = response.text().await.unwrap();
-    let last: StreamMessage<CopyResponse> = serde_json::from_str(text.lines().last().unwrap()).unwrap();
-    assert!(matches!(&last, StreamMessage::Error(error) if error.code == RpcErrorCode::SourceCorrupt), "{last:?}");
+    let last: StreamMessage<CopyResponse> =
+        serde_json::from_str(text.lines().last().unwrap()).unwrap();
+    assert!(
+        matches!(&last, StreamMessage::Error(error) if error.code == RpcErrorCode::SourceCorrupt),
+        "{last:?}"
+    );
     let verify = Grant { epoch: Some(2), ..verify };
     let verified: VerifyResponse = run_operation(&fleet.alpha, "verify", &verify, &request).await;
     assert!(verified.deep && verified.problem.is_some(), "{verified:?}");
@@ -209,37 +242,45 @@ async fn failed_read_triggers_full_check() {
     let fleet = AgentPair::start().await;
     let authoritative = fleet.import().await;
     let request = ReplicateRequest { identity: identity(), bytes_per_second: 0 };
-    let _: CopyResponse = run_operation(&fleet.beta, "replicate", &fleet.to_beta(Action::Repair, 1), &request).await;
+    let _: CopyResponse =
+        run_operation(&fleet.beta, "replicate", &fleet.to_beta(Action::Repair, 1), &request).await;
     // Unpack the objects, then truncate one that no ref points to directly.
-    let (replica, aside) = (fleet.replica_path(), fleet.root.path().join("aside.pack"));
+    let (replica, moved_path) = (fleet.replica_path(), fleet.root.path().join("aside.pack"));
     let packs = replica.join("objects/pack");
     for file in std::fs::read_dir(&packs).unwrap() {
         let path = file.unwrap().path();
         if path.extension().is_some_and(|extension| extension == "pack") {
-            std::fs::rename(&path, &aside).unwrap();
+            std::fs::rename(&path, &moved_path).unwrap();
         } else {
             std::fs::remove_file(&path).unwrap();
         }
     }
     let git = |arguments: &[&str], input: std::process::Stdio| {
         let git_dir = format!("--git-dir={}", replica.display());
-        let output = Command::new("git").arg(git_dir).args(arguments).stdin(input).output().unwrap();
+        let output =
+            Command::new("git").arg(git_dir).args(arguments).stdin(input).output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8(output.stdout).unwrap()
     };
-    git(&["unpack-objects", "-q"], std::fs::File::open(&aside).unwrap().into());
+    git(&["unpack-objects", "-q"], std::fs::File::open(&moved_path).unwrap().into());
     let tree = git(&["ls-tree", "main"], std::process::Stdio::null());
     let blob = tree.split_whitespace().nth(2).unwrap();
     let blob = replica.join(format!("objects/{}/{}", &blob[..2], &blob[2..]));
     std::fs::remove_file(&blob).unwrap();
     std::fs::write(&blob, "").unwrap();
     let verified = fleet.verify(2).await;
-    assert!(verified.problem.is_none() && !verified.deep, "a shallow verification should miss this");
+    assert!(
+        verified.problem.is_none() && !verified.deep,
+        "a shallow verification should miss this"
+    );
 
     let read = grant(Role::Worker, Action::Read, Some(ID), "beta");
     let mut clone = Command::new("git");
     clone
-        .args(["-c", &format!("http.extraHeader={GRANT_HEADER}: {}", read.sign(&key(&read.component)))])
+        .args([
+            "-c",
+            &format!("http.extraHeader={GRANT_HEADER}: {}", read.sign(&key(&read.component))),
+        ])
         .args(["clone", "-q", "--bare", &format!("{}/v1/repositories/{ID}/git", fleet.beta.url)])
         .arg(fleet.root.path().join("clone.git"))
         .env("GIT_CONFIG_GLOBAL", "/dev/null");
@@ -249,7 +290,10 @@ async fn failed_read_triggers_full_check() {
     let verified = fleet.verify(3).await;
     assert!(verified.deep && verified.problem.is_some(), "{verified:?}");
     let verified = fleet.verify(4).await;
-    assert!(verified.deep && verified.problem.is_some(), "the corruption must be reported again: {verified:?}");
+    assert!(
+        verified.deep && verified.problem.is_some(),
+        "the corruption must be reported again: {verified:?}"
+    );
 
     let request = ResyncRequest {
         identity: identity(),
@@ -258,7 +302,8 @@ async fn failed_read_triggers_full_check() {
         rebuild: true,
         incremental: false,
     };
-    let repaired: CopyResponse = run_operation(&fleet.beta, "resync", &fleet.to_beta(Action::Repair, 5), &request).await;
+    let repaired: CopyResponse =
+        run_operation(&fleet.beta, "resync", &fleet.to_beta(Action::Repair, 5), &request).await;
     assert!(repaired.rebuilt && repaired.checksum == authoritative);
     assert!(!fleet.verify(6).await.deep, "a rebuilt replica needs no full check");
     fleet.stop().await;

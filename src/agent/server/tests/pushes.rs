@@ -1,21 +1,13 @@
 //! Push tests that act as a router: over a socket, with real packs, against an imported repository.
 
-mod finish;
 mod fenced;
-mod killed;
+mod finish;
 mod ingest;
+mod killed;
 mod waiting;
 
 use super::*;
 use crate::PushSettings;
-use trued_model::checksum::{Checksum, RefTarget};
-use trued_model::fleet::ObjectFormat;
-use trued_model::push::{self, RefListing};
-use trued_model::wire::push::{
-    RefCommand as Change, FenceResponse, FenceRequest, FinishResponse, FinishRequest, IngestResponse, IngestRequest,
-    PrepareRequest, IngestResult, RefName, Vote,
-};
-use trued_model::wire::{ChecksumResponse, ChecksumRequest, ReplicaIdentity, ImportResponse, ImportRequest, StreamMessage};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
@@ -23,6 +15,17 @@ use serde::de::DeserializeOwned;
 use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::Stdio;
+use trued_model::checksum::{Checksum, RefTarget};
+use trued_model::fleet::ObjectFormat;
+use trued_model::push::{self, RefListing};
+use trued_model::wire::push::{
+    FenceRequest, FenceResponse, FinishRequest, FinishResponse, IngestRequest, IngestResponse,
+    IngestResult, PrepareRequest, RefCommand as Change, RefName, Vote,
+};
+use trued_model::wire::{
+    ChecksumRequest, ChecksumResponse, ImportRequest, ImportResponse, ReplicaIdentity,
+    StreamMessage,
+};
 
 /// An agent with one repository, and the work tree that it was imported from.
 struct PushFixture {
@@ -38,7 +41,14 @@ fn git_in(work: &Path, arguments: &[&str], input: &[u8]) -> Vec<u8> {
         .current_dir(work)
         .env("GIT_CONFIG_GLOBAL", "/dev/null")
         .env("GIT_CONFIG_NOSYSTEM", "1")
-        .args(["-c", "user.name=n", "-c", "user.email=e@localhost", "-c", "init.defaultBranch=main"])
+        .args([
+            "-c",
+            "user.name=n",
+            "-c",
+            "user.email=e@localhost",
+            "-c",
+            "init.defaultBranch=main",
+        ])
         .args(arguments)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -47,7 +57,11 @@ fn git_in(work: &Path, arguments: &[&str], input: &[u8]) -> Vec<u8> {
         .unwrap();
     child.stdin.take().unwrap().write_all(input).unwrap();
     let output = child.wait_with_output().unwrap();
-    assert!(output.status.success(), "git {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+    assert!(
+        output.status.success(),
+        "git {arguments:?}: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     output.stdout
 }
 
@@ -55,9 +69,9 @@ fn name(text: &str) -> RefName {
     RefName(text.as_bytes().to_vec())
 }
 
-fn change(reference: &str, old: Option<&str>, new: Option<&str>) -> Change {
+fn change(ref_name: &str, old: Option<&str>, new: Option<&str>) -> Change {
     let target = |oid: &str| RefTarget::Object(oid.to_owned());
-    Change { name: name(reference), old: old.map(target), new: new.map(target) }
+    Change { name: name(ref_name), old: old.map(target), new: new.map(target) }
 }
 
 impl PushFixture {
@@ -128,7 +142,13 @@ impl PushFixture {
         let _: ImportResponse = self.post(&path, &grant, &request).await.unwrap();
     }
 
-    async fn send(&self, method: Method, path: &str, grant: &Grant, body: Vec<u8>) -> reqwest::Response {
+    async fn send(
+        &self,
+        method: Method,
+        path: &str,
+        grant: &Grant,
+        body: Vec<u8>,
+    ) -> reqwest::Response {
         reqwest::Client::new()
             .request(method, format!("{}{path}", self.agent.url))
             .header(GRANT_HEADER, grant.sign(&key(&grant.component)))
@@ -144,7 +164,8 @@ impl PushFixture {
         grant: &Grant,
         request: &impl Serialize,
     ) -> Result<T, RpcError> {
-        let response = self.send(Method::POST, path, grant, serde_json::to_vec(request).unwrap()).await;
+        let response =
+            self.send(Method::POST, path, grant, serde_json::to_vec(request).unwrap()).await;
         if response.status().is_success() {
             Ok(response.json().await.unwrap())
         } else {
@@ -159,8 +180,10 @@ impl PushFixture {
     }
 
     async fn begin_as(&self, request: &IngestRequest) -> String {
-        let response: IngestResponse =
-            self.post(&format!("/v1/repositories/{ID}/pushes"), &push_grant(None), request).await.unwrap();
+        let response: IngestResponse = self
+            .post(&format!("/v1/repositories/{ID}/pushes"), &push_grant(None), request)
+            .await
+            .unwrap();
         response.ingest
     }
 
@@ -186,13 +209,23 @@ impl PushFixture {
         (ingest, ready)
     }
 
-    async fn prepare(&self, ingest: &str, epoch: i64, commands: &[Change]) -> Result<Vote, RpcError> {
+    async fn prepare(
+        &self,
+        ingest: &str,
+        epoch: i64,
+        commands: &[Change],
+    ) -> Result<Vote, RpcError> {
         let request = PrepareRequest { base_version: epoch, commands: commands.to_vec() };
         let path = format!("/v1/repositories/{ID}/pushes/{ingest}/prepare");
         self.post(&path, &push_grant(Some(epoch)), &request).await
     }
 
-    async fn finish(&self, ingest: &str, epoch: i64, commit: bool) -> Result<FinishResponse, RpcError> {
+    async fn finish(
+        &self,
+        ingest: &str,
+        epoch: i64,
+        commit: bool,
+    ) -> Result<FinishResponse, RpcError> {
         let path = format!("/v1/repositories/{ID}/pushes/{ingest}/finish");
         self.post(&path, &push_grant(Some(epoch)), &FinishRequest { commit }).await
     }
@@ -206,7 +239,11 @@ impl PushFixture {
         assert_eq!(vote.before, self.checksum_of(&before));
         let mut expected = before;
         expected.apply(commands);
-        assert_eq!(vote.after, self.checksum_of(&expected), "the vote should predict the new checksum");
+        assert_eq!(
+            vote.after,
+            self.checksum_of(&expected),
+            "the vote should predict the new checksum"
+        );
         assert_eq!(Some(vote.after), push::checksum_after(&checksum_key(), &vote.before, commands));
         let done = self.finish(&ingest, epoch, true).await.unwrap();
         assert!(done.committed && done.checksum == vote.after && done.bytes > 0, "{done:?}");
@@ -215,13 +252,17 @@ impl PushFixture {
     }
 
     async fn fence(&self, recovery_epoch: i64, epoch: i64) -> Result<FenceResponse, RpcError> {
-        let grant = Grant { epoch: Some(recovery_epoch), ..grant(Role::Router, Action::RecoverPush, Some(ID), "alpha") };
+        let grant = Grant {
+            epoch: Some(recovery_epoch),
+            ..grant(Role::Router, Action::RecoverPush, Some(ID), "alpha")
+        };
         self.post(&format!("/v1/repositories/{ID}/fence"), &grant, &FenceRequest { epoch }).await
     }
 
     async fn listing(&self) -> RefListing {
         let grant = grant(Role::Router, Action::Read, Some(ID), "alpha");
-        let response = self.agent.request(Method::GET, "/v1/repositories/7/references", &grant, "").await;
+        let response =
+            self.agent.request(Method::GET, "/v1/repositories/7/references", &grant, "").await;
         RefListing::parse(&response.bytes().await.unwrap(), self.format).unwrap()
     }
 
@@ -258,7 +299,11 @@ impl PushFixture {
         let mut leftovers = locks(&self.replica_path());
         for directory in [self.layout().staging(), self.layout().prepared_pushes()] {
             leftovers.extend(
-                std::fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()),
+                std::fs::read_dir(directory)
+                    .into_iter()
+                    .flatten()
+                    .flatten()
+                    .map(|entry| entry.path()),
             );
         }
         leftovers
@@ -272,10 +317,16 @@ impl PushFixture {
 }
 
 /// Runs a long operation as a worker and returns its result.
-async fn run_operation<T: DeserializeOwned>(fixture: &PushFixture, action: Action, operation: &str) -> T {
+async fn run_operation<T: DeserializeOwned>(
+    fixture: &PushFixture,
+    action: Action,
+    operation: &str,
+) -> T {
     let grant = Grant { epoch: Some(1), ..grant(Role::Worker, action, Some(ID), "alpha") };
     let request = serde_json::to_vec(&ChecksumRequest::default()).unwrap();
-    let response = fixture.send(Method::POST, &format!("/v1/repositories/{ID}/{operation}"), &grant, request).await;
+    let response = fixture
+        .send(Method::POST, &format!("/v1/repositories/{ID}/{operation}"), &grant, request)
+        .await;
     let text = response.text().await.unwrap();
     match serde_json::from_str(text.lines().last().unwrap()).unwrap() {
         StreamMessage::Done(response) => response,

@@ -34,7 +34,9 @@ async fn empty_probe_request_succeeds() {
     for version in ["protocol.version=0", "protocol.version=2"] {
         let to = root.path().join(version);
         let settings = [version, "http.postBuffer=65536"];
-        let cloned = git(&agent, &read, &["clone", "--mirror", "URL", to.to_str().unwrap()], &settings).await;
+        let cloned =
+            git(&agent, &read, &["clone", "--mirror", "URL", to.to_str().unwrap()], &settings)
+                .await;
         assert!(cloned.status.success(), "{version}: {}", String::from_utf8_lossy(&cloned.stderr));
     }
     agent.stop().await;
@@ -57,8 +59,9 @@ async fn reads_git_output_while_writing_request() {
     for haves in [10_000, 30_000] {
         let request = format!("{want}0000{}0009done\n", have.repeat(haves));
         let fetch = async { upload_pack(&agent, request).await.bytes().await.unwrap() };
-        let response =
-            tokio::time::timeout(Duration::from_mins(1), fetch).await.expect("the request should not deadlock");
+        let response = tokio::time::timeout(Duration::from_mins(1), fetch)
+            .await
+            .expect("the request should not deadlock");
         assert_eq!(String::from_utf8_lossy(&response).matches(" common\n").count(), haves);
     }
     agent.stop().await;
@@ -75,8 +78,9 @@ async fn flags_replica_when_another_served_the_request() {
     // If the inventory scan sees the rewrite during a verification, the flag stays until the next
     // one.
     wait_for(async || {
-        let verified =
-            agent.request(Method::POST, "/v1/repositories/7/verify", &verify, r#"{"fence":null}"#).await;
+        let verified = agent
+            .request(Method::POST, "/v1/repositories/7/verify", &verify, r#"{"fence":null}"#)
+            .await;
         verified.text().await.unwrap();
         (!agent.inventory().await.entries[0].changed).then_some(())
     })
@@ -86,7 +90,10 @@ async fn flags_replica_when_another_served_the_request() {
     let read = grant(Role::Router, Action::Read, Some(ID), "alpha");
     let report = r#"{"evidence":"served-elsewhere"}"#;
     assert_eq!(
-        agent.request(Method::POST, "/v1/repositories/7/read-failures", &read, report).await.status(),
+        agent
+            .request(Method::POST, "/v1/repositories/7/read-failures", &read, report)
+            .await
+            .status(),
         204
     );
     assert!(agent.inventory().await.entries[0].changed);

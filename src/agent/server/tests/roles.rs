@@ -41,7 +41,11 @@ const ROUTES: [(Method, &str, Action); 38] = [
     (Method::POST, "/v1/repositories/7/purge", Action::Repair),
     (Method::POST, "/v1/repositories/7/repack", Action::Repair),
     (Method::POST, "/v1/repositories/7/scrub", Action::Verify),
-    (Method::GET, "/v1/repositories/7/pushes/x/git/info/refs?service=git-upload-pack", Action::Read),
+    (
+        Method::GET,
+        "/v1/repositories/7/pushes/x/git/info/refs?service=git-upload-pack",
+        Action::Read,
+    ),
     (Method::POST, "/v1/repositories/7/pushes/x/git/git-upload-pack", Action::Read),
 ];
 
@@ -67,7 +71,8 @@ fn served() -> BTreeSet<String> {
 
 #[tokio::test]
 async fn every_route_requires_its_action() {
-    let listed = ROUTES.map(|(method, path, _)| format!("{method} {}", path.split('?').next().unwrap()));
+    let listed =
+        ROUTES.map(|(method, path, _)| format!("{method} {}", path.split('?').next().unwrap()));
     let listed = BTreeSet::from(listed);
     let mismatched: Vec<String> = served().symmetric_difference(&listed).cloned().collect();
     assert_eq!(mismatched, ["GET /livez"], "every other route must be both served and listed");
@@ -78,7 +83,8 @@ async fn every_route_requires_its_action() {
             for granted in Action::ALL {
                 let repository = path.contains("repositories").then_some(ID);
                 // A verify grant also permits observing that replica.
-                let is_implied = repository.is_some() && (*granted, required) == (Action::Verify, Action::Observe);
+                let is_implied = repository.is_some()
+                    && (*granted, required) == (Action::Verify, Action::Observe);
                 if role.allows(*granted) && (*granted == required || is_implied) {
                     continue;
                 }

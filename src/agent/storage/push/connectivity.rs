@@ -1,14 +1,14 @@
 //! Checks that all objects reachable from a push's new ref values exist. Checks all values at once
 //! and bisects on failure, so that one bad command does not fail the others.
 
-use super::super::objects::{GIT_TIMEOUT, process_error, exit_error};
+use super::super::objects::{GIT_TIMEOUT, exit_error, process_error};
 use super::ingest::StagedObjects;
 use crate::store::ReplicaStore;
+use std::collections::{BTreeMap, BTreeSet};
+use tokio_util::sync::CancellationToken;
 use trued_model::checksum::RefTarget;
 use trued_model::wire::push::{RefCommand, RejectedCommand};
 use trued_model::wire::{RpcError, RpcErrorCode};
-use std::collections::{BTreeMap, BTreeSet};
-use tokio_util::sync::CancellationToken;
 
 /// Maximum history walks per push. Values that are unresolved at the limit are rejected unchecked.
 const MAX_WALKS: usize = 200;
@@ -24,12 +24,12 @@ pub(super) async fn rejected_commands(
 ) -> Result<Vec<RejectedCommand>, RpcError> {
     let check = ConnectivityCheck { store, ingested, cancel };
     let oids: BTreeSet<&str> = commands.iter().filter_map(new_object).collect();
-    let kinds = check.kinds(&oids).await?;
+    let kinds = check.object_types(&oids).await?;
     let present: Vec<&str> = oids.into_iter().filter(|oid| kinds.contains_key(*oid)).collect();
-    let disconnected = check.disconnected(&present).await?;
+    let disconnected = check.find_disconnected(&present).await?;
     let rejected_commands = commands.iter().filter_map(|command| {
         let oid = new_object(command)?;
-        let why = match kinds.get(oid) {
+        let reason = match kinds.get(oid) {
             Some(_) if disconnected.contains(oid) => INCOMPLETE.to_owned(),
             Some(kind) if kind != "commit" && is_branch(command) => {
                 format!("trying to write non-commit object {oid} to branch '{}'", command.name)
@@ -37,7 +37,7 @@ pub(super) async fn rejected_commands(
             Some(_) => return None,
             None => INCOMPLETE.to_owned(),
         };
-        Some(RejectedCommand { name: command.name.clone(), reason: why })
+        Some(RejectedCommand { name: command.name.clone(), reason })
     });
     Ok(rejected_commands.collect())
 }
@@ -53,6 +53,7 @@ fn is_branch(command: &RefCommand) -> bool {
     command.name.0 == b"HEAD" || command.name.0.starts_with(b"refs/heads/")
 }
 
+/// Runs git queries against a replica together with a push's staged objects.
 struct ConnectivityCheck<'a> {
     store: &'a ReplicaStore,
     ingested: &'a StagedObjects,
@@ -61,26 +62,33 @@ struct ConnectivityCheck<'a> {
 
 impl ConnectivityCheck<'_> {
     /// Returns the type of each object. Missing objects are omitted.
-    async fn kinds(&self, oids: &BTreeSet<&str>) -> Result<BTreeMap<String, String>, RpcError> {
+    async fn object_types(
+        &self,
+        oids: &BTreeSet<&str>,
+    ) -> Result<BTreeMap<String, String>, RpcError> {
         if oids.is_empty() {
             return Ok(BTreeMap::new());
         }
         let arguments = ["cat-file", "--batch-check=%(objectname) %(objecttype)"];
         let max_output = oids.iter().map(|oid| oid.len() + 32).sum();
         let command = self.ingested.git(self.store, &arguments);
-        let output = command.run(&lines(oids.iter().copied()), max_output, GIT_TIMEOUT, self.cancel).await;
+        let output = command
+            .run(&format_lines(oids.iter().copied()), max_output, GIT_TIMEOUT, self.cancel)
+            .await;
         let output = output.map_err(|error| process_error(&error))?;
         if !output.ok() {
             return Err(exit_error(RpcErrorCode::Corrupt, &output));
         }
         let text = String::from_utf8_lossy(&output.stdout);
-        let known =
-            text.lines().filter_map(|line| line.split_once(' ')).filter(|(_, kind)| *kind != "missing");
+        let known = text
+            .lines()
+            .filter_map(|line| line.split_once(' '))
+            .filter(|(_, kind)| *kind != "missing");
         Ok(known.map(|(oid, kind)| (oid.to_owned(), kind.to_owned())).collect())
     }
 
     /// Returns the objects whose history is incomplete.
-    async fn disconnected(&self, oids: &[&str]) -> Result<BTreeSet<String>, RpcError> {
+    async fn find_disconnected(&self, oids: &[&str]) -> Result<BTreeSet<String>, RpcError> {
         let (mut disconnected, mut batches, mut walks) = (BTreeSet::new(), vec![oids], 0);
         while let Some(batch) = batches.pop() {
             if batch.is_empty() {
@@ -104,12 +112,14 @@ impl ConnectivityCheck<'_> {
     async fn is_connected(&self, oids: &[&str]) -> Result<bool, RpcError> {
         let arguments = ["rev-list", "--objects", "--stdin", "--not", "--all", "--quiet"];
         let command = self.ingested.git(self.store, &arguments);
-        let output = command.run(&lines(oids.iter().copied()), 1 << 20, GIT_TIMEOUT, self.cancel).await;
+        let output = command
+            .run(&format_lines(oids.iter().copied()), 1 << 20, GIT_TIMEOUT, self.cancel)
+            .await;
         output.map(|output| output.ok()).map_err(|error| process_error(&error))
     }
 }
 
-fn lines<'a>(oids: impl Iterator<Item = &'a str>) -> Vec<u8> {
+fn format_lines<'a>(oids: impl Iterator<Item = &'a str>) -> Vec<u8> {
     oids.fold(Vec::new(), |mut text, oid| {
         text.extend_from_slice(oid.as_bytes());
         text.push(b'\n');

@@ -4,21 +4,31 @@
 //! Even small packs are not unpacked: a pack is atomic, needs only two files synced, and repacking
 //! is a separate repair. If a repack may have deleted objects since the connectivity check, the
 //! check is repeated before the push is prepared.
+//!
+//! A push must pass git's strict fsck checks, except for harmless legacy faults and as overridden
+//! by `agent.fsck`.
+//!
+//! Only client pushes are checked. Replication and import accept objects unchanged, because old
+//! histories would otherwise be rejected.
 
-use super::super::objects::{GIT_TIMEOUT, process_error, exit_error};
-use super::super::{disk, pack_moves, replica_dir};
-use super::{connectivity, rejected};
-use crate::git::{GitCommand, RunningGit};
-use crate::pins::PackPin;
-use crate::store::{Reservation, ReplicaStore, OperationContext};
-use trued_model::id::RepositoryId;
-use trued_model::wire::push::{RefCommand, IngestRequest, IngestResult};
-use trued_model::wire::{OperationProgress, RpcError, RpcErrorCode};
 use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_util::sync::CancellationToken;
+use trued_git::{Git, GitCommand, RunningGit};
+use trued_model::id::RepositoryId;
+use trued_model::wire::push::{IngestRequest, IngestResult, RefCommand};
+use trued_model::wire::{OperationProgress, RpcError, RpcErrorCode};
+
+use super::super::objects::{GIT_TIMEOUT, exit_error, process_error};
+use super::super::{disk, pack_moves, replica_dir};
+use super::{connectivity, rejected};
+use crate::layout::RootLayout;
+use crate::pins::PackPin;
+use crate::store::{OperationContext, ReplicaStore, Reservation};
 
 /// Size of a pack header: `PACK`, the version and the object count.
 const PACK_HEADER_LEN: usize = 12;
@@ -61,17 +71,22 @@ pub async fn ingest(
     let mut staged = begin(store, id, name).await?;
     let objects = staged.receive_pack(store, request, pack, work).await?;
     report(work, "checking connectivity", staged.bytes);
-    let unfit = connectivity::rejected_commands(store, &staged, &request.commands, &work.cancel).await?;
+    let rejected =
+        connectivity::rejected_commands(store, &staged, &request.commands, &work.cancel).await?;
     if objects == 0 {
         staged.discard().await?;
     } else {
         staged.sync().await?;
     }
-    let ready = IngestResult { bytes: staged.bytes, objects, rejected: unfit };
+    let ready = IngestResult { bytes: staged.bytes, objects, rejected };
     Ok((staged, ready))
 }
 
-async fn begin(store: &ReplicaStore, id: RepositoryId, name: &str) -> Result<StagedObjects, RpcError> {
+async fn begin(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    name: &str,
+) -> Result<StagedObjects, RpcError> {
     let pin = store.pins.read(id).await;
     let replica = replica_dir::open(store, id).await?;
     let (objects, root) = (store.layout.ingest(id, name), store.layout.root().to_path_buf());
@@ -122,8 +137,11 @@ impl StagedObjects {
         };
         let (pin, recheck) =
             cancel.run_until_cancelled(blocked).await.ok_or_else(super::super::peer::cancelled)?;
-        if recheck && let Some(unfit) = connectivity::rejected_commands(store, self, commands, cancel).await?.first() {
-            return Err(rejected(format!("{}: {}", unfit.name, unfit.reason)));
+        if recheck
+            && let Some(command) =
+                connectivity::rejected_commands(store, self, commands, cancel).await?.first()
+        {
+            return Err(rejected(format!("{}: {}", command.name, command.reason)));
         }
         self.pin = Some(pin);
         Ok(())
@@ -154,34 +172,35 @@ impl StagedObjects {
         let head = tokio::select! {
             biased;
             () = work.cancel.cancelled() => return Err(super::super::peer::cancelled()),
-            head = header(&mut pack) => head?,
+            head = read_pack_header(&mut pack) => head?,
         };
         let Some(head) = head else { return Ok(0) };
         let [.., a, b, c, d] = head;
         let max_bytes = request.max_bytes;
         let size_limit = format!("--max-input-size={}", max_bytes.max(0));
-        let strict = super::fsck::strict(&store.fsck);
+        let strict = strict_option(&store.fsck);
         let mut arguments = vec!["index-pack", "--stdin", "--fix-thin", &size_limit];
         if !request.skip_fsck {
             arguments.push(&strict);
         }
         let command = self.git(store, &arguments).with_noise(|line| line.starts_with("warning: "));
         let mut git = command.spawn().map_err(|error| process_error(&error))?;
-        let fed = tokio::select! {
+        let feed_result = tokio::select! {
             biased;
             () = work.cancel.cancelled() => Err(super::super::peer::cancelled()),
-            fed = self.feed(&mut git, &head, pack, max_bytes, work) => fed,
+            feed_result = self.feed(&mut git, &head, pack, max_bytes, work) => feed_result,
         };
-        if let Err(refusal) = fed {
+        if let Err(failure) = feed_result {
             git.terminate().await;
-            return Err(refusal);
+            return Err(failure);
         }
         report(work, "indexing", self.bytes);
-        let output = git.finish(GIT_TIMEOUT, &work.cancel).await.map_err(|error| process_error(&error))?;
+        let output =
+            git.finish(GIT_TIMEOUT, &work.cancel).await.map_err(|error| process_error(&error))?;
         if output.ok() {
             Ok(i64::from(u32::from_be_bytes([a, b, c, d])))
         } else {
-            Err(super::fsck::with_setting_hint(exit_error(RpcErrorCode::Rejected, &output)))
+            Err(with_setting_hint(exit_error(RpcErrorCode::Rejected, &output)))
         }
     }
 
@@ -201,7 +220,9 @@ impl StagedObjects {
             let received = i64::try_from(count).unwrap_or(0);
             self.bytes = self.bytes.saturating_add(received);
             if max_bytes > 0 && self.bytes > max_bytes {
-                return Err(rejected(format!("pack exceeds maximum allowed size ({max_bytes} bytes)")));
+                return Err(rejected(format!(
+                    "pack exceeds maximum allowed size ({max_bytes} bytes)"
+                )));
             }
             self.reservation.reserve_and_record(received)?;
             if stdin.write_all(&buffer[..count]).await.is_err() {
@@ -242,7 +263,9 @@ impl StagedObjects {
 }
 
 /// Reads the pack header. Returns `None` if the stream is empty.
-async fn header(pack: &mut (impl AsyncRead + Unpin)) -> Result<Option<[u8; PACK_HEADER_LEN]>, RpcError> {
+async fn read_pack_header(
+    pack: &mut (impl AsyncRead + Unpin),
+) -> Result<Option<[u8; PACK_HEADER_LEN]>, RpcError> {
     let mut head = [0; PACK_HEADER_LEN];
     let mut filled = 0;
     while filled < PACK_HEADER_LEN {
@@ -264,4 +287,134 @@ fn upload_error(error: &std::io::Error) -> RpcError {
 
 fn report(work: &OperationContext, phase: &str, bytes: i64) {
     (work.progress)(OperationProgress { phase: phase.to_owned(), bytes, total: 0 });
+}
+
+/// Time allowed for git to validate the `agent.fsck` setting.
+const VALIDATION_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Formatting faults that old tools left in published histories. They cannot affect a checkout, and
+/// removing them would mean rewriting history. Every name must be known to the oldest supported
+/// git.
+const HARMLESS_FSCK_IDS: &[&str] = &[
+    "badDate",
+    "badEmail",
+    "badFilemode",
+    "badName",
+    "badTagName",
+    "badTimezone",
+    "missingNameBeforeEmail",
+    "missingSpaceBeforeDate",
+    "missingSpaceBeforeEmail",
+    "missingTaggerEntry",
+    "zeroPaddedDate",
+    "zeroPaddedFilemode",
+];
+
+/// Builds the `--strict` option of `index-pack`. The operator's `severities` come last and override
+/// the defaults.
+pub(super) fn strict_option(severities: &str) -> String {
+    let defaults = HARMLESS_FSCK_IDS.iter().map(|fault| format!("{fault}=ignore"));
+    let all: Vec<_> = defaults.chain(severities.split_terminator(',').map(str::to_owned)).collect();
+    format!("--strict={}", all.join(","))
+}
+
+/// Appends the setting that controls the check, if `index-pack` reported `error: object OID: FAULT:
+/// …`.
+pub(super) fn with_setting_hint(mut error: RpcError) -> RpcError {
+    let fault = error.message.lines().find_map(|line| {
+        let (_oid, rest) = line.strip_prefix("error: object ")?.split_once(": ")?;
+        Some(rest.split_once(": ")?.0)
+    });
+    let hint = match fault {
+        None => return error,
+        Some(fault @ ("nulInHeader" | "unterminatedHeader")) => {
+            format!(
+                "git does not allow the agent.fsck setting to ignore {fault}; rewrite the object"
+            )
+        }
+        Some(fault) => {
+            format!(
+                "to accept this object, an operator can add {fault}=ignore to the agent.fsck \
+                 setting"
+            )
+        }
+    };
+    error.message = format!("{}\n{hint}", error.message);
+    error
+}
+
+/// The reason fsck severities could not be validated.
+#[derive(Debug, PartialEq, Eq)]
+pub enum SeverityError {
+    /// A message ID or severity is invalid. Describes it or the expected format.
+    Invalid(String),
+    /// Git could not be run. Contains the error message.
+    Git(String),
+}
+
+/// Parses `msg-id=severity, …`, validates it with git and returns it in git's syntax.
+///
+/// # Errors
+/// Fails if git does not recognize an entry or cannot be run.
+pub async fn severities(
+    git: &Git,
+    layout: &RootLayout,
+    text: &str,
+) -> Result<String, SeverityError> {
+    let entries: Vec<&str> =
+        text.split(',').map(str::trim).filter(|entry| !entry.is_empty()).collect();
+    if entries.is_empty() {
+        return Ok(String::new());
+    }
+    let is_alphanumeric = |entry: &str| entry.bytes().all(|byte| byte.is_ascii_alphanumeric());
+    let is_well_formed = |entry: &&str| {
+        entry
+            .split_once('=')
+            .is_some_and(|(fault, severity)| is_alphanumeric(fault) && is_alphanumeric(severity))
+    };
+    if let Some(bad) = entries.iter().find(|entry| !is_well_formed(entry)) {
+        let form = format!("{bad:?} is not of the form fault=ignore, fault=warn or fault=error");
+        return Err(SeverityError::Invalid(form));
+    }
+    let severities = entries.join(",");
+    // Git parses the option before it opens the pack, which does not exist.
+    let missing_pack = layout.root().join("no-such.pack");
+    let arguments =
+        vec!["index-pack".into(), strict_option(&severities).into(), missing_pack.into()];
+    let result = git
+        .command(None, arguments)
+        .run(b"", 4_096, VALIDATION_TIMEOUT, &CancellationToken::new())
+        .await;
+    let message = result.map_err(|error| SeverityError::Git(error.to_string()))?.error_message();
+    if message.contains("no-such.pack") {
+        return Ok(severities);
+    }
+    let hint = "see `git help fsck` for message IDs; severities are ignore, warn and error";
+    Err(SeverityError::Invalid(format!("{message}; {hint}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn distinguishes_invalid_setting_from_git_failure() {
+        let root = tempfile::tempdir().unwrap();
+        let layout = RootLayout::new(root.path());
+        let git = Git::find(layout.root()).unwrap();
+        let good =
+            severities(&git, &layout, " zeroPaddedFilemode=ignore, missingEmail=warn ").await;
+        assert_eq!(good, Ok("zeroPaddedFilemode=ignore,missingEmail=warn".into()));
+        for (bad, expected) in
+            [("zero", "of the form"), ("noSuchFault=warn", "noSuchFault"), ("missingEmail=x", "x")]
+        {
+            let Err(SeverityError::Invalid(entries)) = severities(&git, &layout, bad).await else {
+                panic!("{bad}")
+            };
+            assert!(entries.to_lowercase().contains(&expected.to_lowercase()), "{entries}");
+        }
+        let gone = RootLayout::new(root.path().join("no-such-directory"));
+        let result = severities(&git, &gone, "missingEmail=warn").await;
+        assert!(matches!(result, Ok(_) | Err(SeverityError::Git(_))), "{result:?}");
+    }
 }

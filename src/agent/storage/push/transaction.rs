@@ -7,17 +7,10 @@
 //! the file system is synced once. Git never syncs symbolic refs or directories, so this module
 //! does that after the commit.
 
+use super::super::objects::{exit_error, process_error};
 use super::super::sanitize;
-use super::super::objects::{process_error, exit_error};
 use super::super::{disk, peer};
-use crate::git::{GitError, GitOutput, RunningGit};
 use crate::store::ReplicaStore;
-use trued_model::checksum::RefTarget;
-use trued_model::id::RepositoryId;
-use trued_model::push::HEAD;
-use trued_model::refname;
-use trued_model::wire::push::RefCommand;
-use trued_model::wire::{RpcError, RpcErrorCode};
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
@@ -26,6 +19,13 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{ChildStdin, ChildStdout};
 use tokio_util::sync::CancellationToken;
+use trued_git::{GitError, GitOutput, RunningGit};
+use trued_model::checksum::RefTarget;
+use trued_model::id::RepositoryId;
+use trued_model::push::HEAD;
+use trued_model::refname;
+use trued_model::wire::push::RefCommand;
+use trued_model::wire::{RpcError, RpcErrorCode};
 
 /// Base timeout of a transaction, followed by the extra time per command. Both exceed the caller's
 /// vote timeout.
@@ -80,7 +80,11 @@ pub(super) async fn prepare(
 }
 
 /// Prepares and immediately commits the commands.
-pub(super) async fn run(store: &ReplicaStore, target: &RefUpdateTarget, commands: &[RefCommand]) -> Result<(), RpcError> {
+pub(super) async fn run(
+    store: &ReplicaStore,
+    target: &RefUpdateTarget,
+    commands: &[RefCommand],
+) -> Result<(), RpcError> {
     let never = CancellationToken::new();
     match prepare(store, target, commands, &never).await? {
         Some(transaction) => transaction.commit().await,
@@ -89,13 +93,20 @@ pub(super) async fn run(store: &ReplicaStore, target: &RefUpdateTarget, commands
 }
 
 /// Writes symbolic refs, including HEAD. Runs after the transaction, under the same lock.
-pub(super) async fn write_symbolic_refs(store: &ReplicaStore, target: &RefUpdateTarget, commands: &[RefCommand]) -> Result<(), RpcError> {
+pub(super) async fn write_symbolic_refs(
+    store: &ReplicaStore,
+    target: &RefUpdateTarget,
+    commands: &[RefCommand],
+) -> Result<(), RpcError> {
     for command in commands {
         let Some(RefTarget::Symbolic(to)) = &command.new else { continue };
         let name = OsString::from_vec(command.name.0.clone());
-        let git = store.git.command(Some(&target.repository), vec!["symbolic-ref".into(), name, to.into()]);
+        let git = store
+            .git
+            .command(Some(&target.repository), vec!["symbolic-ref".into(), name, to.into()]);
         let never = CancellationToken::new();
-        let output = git.inherit_lock(target.lock.clone()).run(b"", 64 * 1024, BASE_TIMEOUT, &never).await;
+        let output =
+            git.inherit_lock(target.lock.clone()).run(b"", 64 * 1024, BASE_TIMEOUT, &never).await;
         let output = output.map_err(|error| process_error(&error))?;
         if !output.ok() {
             return Err(exit_error(RpcErrorCode::Failed, &output));
@@ -105,7 +116,10 @@ pub(super) async fn write_symbolic_refs(store: &ReplicaStore, target: &RefUpdate
 }
 
 /// Removes and logs stale git lock files.
-pub(super) async fn clear_locks(store: &ReplicaStore, target: &RefUpdateTarget) -> Result<(), RpcError> {
+pub(super) async fn clear_locks(
+    store: &ReplicaStore,
+    target: &RefUpdateTarget,
+) -> Result<(), RpcError> {
     let repository = target.repository.clone();
     let removed = disk::blocking(move || sanitize::remove_stale_locks(&repository)).await?;
     for path in &removed {
@@ -127,14 +141,15 @@ async fn begin(
     let verb = ["update-ref", "--no-deref", "--stdin", "-z"];
     let arguments = no_lock_wait.iter().chain(unsynced).chain(&verb).map(OsString::from).collect();
     let command = store.git.command(Some(&target.repository), arguments);
-    let mut git = command.inherit_lock(target.lock.clone()).spawn().map_err(|error| process_error(&error))?;
+    let mut git =
+        command.inherit_lock(target.lock.clone()).spawn().map_err(|error| process_error(&error))?;
     let (Some(stdin), Some(stdout)) = (git.stdin.take(), git.stdout.take()) else {
         return Err(process_error(&GitError::Start(std::io::Error::other("git has no pipes"))));
     };
     let count = u32::try_from(commands.len()).unwrap_or(u32::MAX);
     let timeout = BASE_TIMEOUT + TIMEOUT_PER_COMMAND.saturating_mul(count);
     let mut transaction = RefTransaction { git, stdin, stdout: BufReader::new(stdout), timeout };
-    let input = text(commands);
+    let input = format_input(commands);
     let exchange = transaction.send_and_expect(&input, "prepare: ok");
     let acknowledged = tokio::select! {
         biased;
@@ -148,9 +163,9 @@ async fn begin(
     match synced {
         Ok(true) => Ok(transaction),
         Ok(false) => Err(transaction.into_error().await),
-        Err(refusal) => {
+        Err(failure) => {
             transaction.terminate(store, target).await;
-            Err(refusal)
+            Err(failure)
         }
     }
 }
@@ -158,7 +173,8 @@ async fn begin(
 async fn sync_file_system(path: &Path) -> Result<(), RpcError> {
     let path = path.to_path_buf();
     disk::blocking(move || {
-        let synced = std::fs::File::open(&path).and_then(|directory| Ok(rustix::fs::syncfs(directory)?));
+        let synced =
+            std::fs::File::open(&path).and_then(|directory| Ok(rustix::fs::syncfs(directory)?));
         synced.map_err(|error| disk::io_error("cannot sync the file system of", &path, &error))
     })
     .await
@@ -183,7 +199,9 @@ impl RefTransaction {
 
     /// Aborts the transaction and waits for git to exit.
     pub(super) async fn abort(mut self, store: &ReplicaStore, target: &RefUpdateTarget) {
-        let aborted = tokio::time::timeout(ABORT_TIMEOUT, self.send_and_expect(b"abort\0", "abort: ok")).await;
+        let aborted =
+            tokio::time::timeout(ABORT_TIMEOUT, self.send_and_expect(b"abort\0", "abort: ok"))
+                .await;
         if !aborted.unwrap_or(false) || self.wait_for_exit(ABORT_TIMEOUT).await.is_err() {
             let _ = clear_locks(store, target).await;
         }
@@ -226,7 +244,7 @@ impl RefTransaction {
 }
 
 /// Builds the input for `update-ref --stdin -z`, up to and including `prepare`.
-fn text(commands: &[&RefCommand]) -> Vec<u8> {
+fn format_input(commands: &[&RefCommand]) -> Vec<u8> {
     let mut text = b"start\0".to_vec();
     for command in commands {
         let name = &command.name.0[..];
@@ -237,17 +255,19 @@ fn text(commands: &[&RefCommand]) -> Vec<u8> {
         };
         match (&command.old, &command.new) {
             (None, Some(RefTarget::Object(new))) if name != HEAD => {
-                push(&mut text, b"create ", &[name, new.as_bytes()]);
+                append_command(&mut text, b"create ", &[name, new.as_bytes()]);
             }
-            (_, Some(RefTarget::Object(new))) => push(&mut text, b"update ", &[name, new.as_bytes(), old]),
-            _ => push(&mut text, b"delete ", &[name, old]),
+            (_, Some(RefTarget::Object(new))) => {
+                append_command(&mut text, b"update ", &[name, new.as_bytes(), old]);
+            }
+            _ => append_command(&mut text, b"delete ", &[name, old]),
         }
     }
     text.extend_from_slice(b"prepare\0");
     text
 }
 
-fn push(text: &mut Vec<u8>, verb: &[u8], fields: &[&[u8]]) {
+fn append_command(text: &mut Vec<u8>, verb: &[u8], fields: &[&[u8]]) {
     text.extend_from_slice(verb);
     for field in fields {
         text.extend_from_slice(field);
@@ -257,7 +277,7 @@ fn push(text: &mut Vec<u8>, verb: &[u8], fields: &[&[u8]]) {
 
 /// Syncs the files and directories that git does not sync for these commands.
 pub(super) fn sync(repository: &Path, commands: &[RefCommand]) -> Result<(), RpcError> {
-    for path in unsynced(repository, commands) {
+    for path in unsynced_paths(repository, commands) {
         // Git removes empty directories.
         if path.exists() {
             disk::sync(&path)?;
@@ -271,7 +291,7 @@ pub(super) fn sync(repository: &Path, commands: &[RefCommand]) -> Result<(), Rpc
 }
 
 /// Returns the symbolic refs that the commands write, then the modified directories, deepest first.
-fn unsynced(repository: &Path, commands: &[RefCommand]) -> Vec<PathBuf> {
+fn unsynced_paths(repository: &Path, commands: &[RefCommand]) -> Vec<PathBuf> {
     let path = |name: &[u8]| repository.join(OsStr::from_bytes(name));
     let symbolic = commands.iter().filter(|command| !is_direct(command));
     let mut paths: Vec<PathBuf> = symbolic.map(|command| path(&command.name.0)).collect();
@@ -288,14 +308,15 @@ mod tests {
 
     #[test]
     fn syncs_symbolic_refs_before_their_directories() {
-        let command = |name: &str, new| RefCommand { name: RefName(name.into()), old: None, new: Some(new) };
+        let command =
+            |name: &str, new| RefCommand { name: RefName(name.into()), old: None, new: Some(new) };
         let to = || RefTarget::Symbolic("refs/heads/a/b".to_owned());
         let commands = [
             command("refs/heads/a/b", RefTarget::Object("1".repeat(40))),
             command("refs/heads/same", to()),
             command("HEAD", to()),
         ];
-        let paths = unsynced(Path::new("r"), &commands);
+        let paths = unsynced_paths(Path::new("r"), &commands);
         let expected = ["r/refs/heads/same", "r/HEAD", "r/refs/heads/a", "r/refs/heads", "r/refs"];
         assert_eq!(paths, expected.map(PathBuf::from));
     }

@@ -6,16 +6,16 @@
 //! copied without decompressing them. A delta is written only after its base, which may come from
 //! any replica. The result therefore has no missing bases or cycles.
 
-use crate::inventory::fingerprint::is_transient;
 use crate::store::OperationContext;
-use trued_model::fleet::ObjectFormat;
-use trued_model::wire::OperationProgress;
 use flate2::{Compression, CrcReader, read::ZlibDecoder, write::ZlibEncoder};
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, BufWriter, Read, Seek as _, SeekFrom, Write as _};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use trued_git::io_error::is_transient;
+use trued_model::fleet::ObjectFormat;
+use trued_model::wire::OperationProgress;
 
 /// Limits memory use, which is roughly 200 bytes per object.
 const MAX_OBJECTS: usize = 20_000_000;
@@ -57,7 +57,11 @@ pub(super) struct PackBuilder<'a> {
 }
 
 impl<'a> PackBuilder<'a> {
-    pub(super) fn create(path: &Path, format: ObjectFormat, work: &'a OperationContext) -> io::Result<Self> {
+    pub(super) fn create(
+        path: &Path,
+        format: ObjectFormat,
+        work: &'a OperationContext,
+    ) -> io::Result<Self> {
         let mut output = BufWriter::new(File::create_new(path)?);
         // `finish` fills in the object count.
         output.write_all(b"PACK\0\0\0\x02\0\0\0\0")?;
@@ -88,9 +92,9 @@ impl<'a> PackBuilder<'a> {
         self.write_entries(deltas)
     }
 
-    /// Adds every entry that is intact in at least one of `copies`. The caller has verified the
+    /// Adds every entry that is intact in at least one of `pack_paths`. The caller has verified the
     /// checksum of `index`.
-    pub(super) fn add_pack(&mut self, index: &Path, copies: &'a [PathBuf]) -> io::Result<()> {
+    pub(super) fn add_pack(&mut self, index: &Path, pack_paths: &'a [PathBuf]) -> io::Result<()> {
         let hash_len = self.format.hex_len() / 2;
         let Some(entries) = skip_corrupt(read_index(index, hash_len))? else { return Ok(()) };
         for (position, indexed) in entries.iter().enumerate() {
@@ -98,8 +102,10 @@ impl<'a> PackBuilder<'a> {
             if self.written.contains(&indexed.oid) {
                 continue;
             }
-            for pack in copies {
-                let Some(entry) = skip_corrupt(read_entry(pack, &entries, position))? else { continue };
+            for pack in pack_paths {
+                let Some(entry) = skip_corrupt(read_entry(pack, &entries, position))? else {
+                    continue;
+                };
                 if let Some(base) = entry.base.clone().filter(|base| !self.written.contains(base)) {
                     self.pending.entry(base).or_default().push(entry);
                     self.pending_count += 1;
@@ -172,7 +178,9 @@ fn check_limit(objects: usize) -> io::Result<()> {
 /// Maps a read error to `None`, unless the cause is resource exhaustion rather than the input.
 fn skip_corrupt<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
-        Err(error) if is_transient(&error) || error.kind() == io::ErrorKind::OutOfMemory => Err(error),
+        Err(error) if is_transient(&error) || error.kind() == io::ErrorKind::OutOfMemory => {
+            Err(error)
+        }
         result => Ok(result.ok()),
     }
 }
@@ -231,7 +239,11 @@ fn verified_end(pack: &Path, entry: &IndexEntry, next: Option<&IndexEntry>) -> i
 }
 
 /// Verifies the CRC of `entries[position]` in `pack` and parses its header.
-fn read_entry<'a>(pack: &'a Path, entries: &[IndexEntry], position: usize) -> io::Result<PackEntry<'a>> {
+fn read_entry<'a>(
+    pack: &'a Path,
+    entries: &[IndexEntry],
+    position: usize,
+) -> io::Result<PackEntry<'a>> {
     let IndexEntry { oid, offset, .. } = &entries[position];
     let end = verified_end(pack, &entries[position], entries.get(position + 1))?;
     let mut input = open_range(pack, &(*offset..end))?;
@@ -241,8 +253,10 @@ fn read_entry<'a>(pack: &'a Path, entries: &[IndexEntry], position: usize) -> io
             header[0] |= REF_DELTA << 4;
             let digits = read_varint(&mut input)?.into_iter().map(|byte| u64::from(byte & !MORE));
             let distance = digits.reduce(|high, low| ((high + 1) << 7) | low);
-            let base = distance.and_then(|distance| offset.checked_sub(distance)).ok_or_else(corrupt)?;
-            let base = entries.binary_search_by_key(&base, |entry| entry.offset).map_err(|_| corrupt())?;
+            let base =
+                distance.and_then(|distance| offset.checked_sub(distance)).ok_or_else(corrupt)?;
+            let base =
+                entries.binary_search_by_key(&base, |entry| entry.offset).map_err(|_| corrupt())?;
             Some(entries[base].oid.clone())
         }
         REF_DELTA => Some(read_oid(&mut input, oid.len())?),
@@ -254,7 +268,8 @@ fn read_entry<'a>(pack: &'a Path, entries: &[IndexEntry], position: usize) -> io
 /// Converts a loose object header, `<type> <size>\0`, to a pack entry header.
 fn pack_header(loose: &[u8]) -> Option<Vec<u8>> {
     let (name, size) = std::str::from_utf8(loose).ok()?.strip_suffix('\0')?.split_once(' ')?;
-    let (kind, _) = (1_u8..).zip(["commit", "tree", "blob", "tag"]).find(|(_, known)| *known == name)?;
+    let (kind, _) =
+        (1_u8..).zip(["commit", "tree", "blob", "tag"]).find(|(_, known)| *known == name)?;
     let size: u64 = size.parse().ok()?;
     let mut header = vec![(kind << 4) | u8::try_from(size & 0x0f).ok()?];
     let mut rest = size >> 4;

@@ -1,11 +1,13 @@
 //! Corrupt derived files and metadata, and salvage of repositories that have no healthy replica.
 
-use super::support::{TestFileserver, ID, Origin, git, identity, pair, ref_snapshot, operation_context};
+use super::support::{
+    ID, Origin, TestFileserver, git, identity, operation_context, pair, ref_snapshot,
+};
 use crate::storage;
-use trued_model::fleet::ObjectFormat::{self, Sha1, Sha256};
-use trued_model::wire::{CopyResponse, RpcError, RpcErrorCode, SalvageRequest};
 use std::fs;
 use std::path::{Path, PathBuf};
+use trued_model::fleet::ObjectFormat::{self, Sha1, Sha256};
+use trued_model::wire::{CopyResponse, RpcError, RpcErrorCode, SalvageRequest};
 
 fn edit(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
     let mut bytes = fs::read(path).unwrap();
@@ -19,16 +21,20 @@ fn find(bytes: &[u8], needle: &[u8]) -> usize {
 }
 
 fn pack_file(replica: &TestFileserver, extension: &str) -> PathBuf {
-    let mut files =
-        fs::read_dir(replica.path().join("objects/pack")).unwrap().map(|entry| entry.unwrap().path());
+    let mut files = fs::read_dir(replica.path().join("objects/pack"))
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
     files.find(|path| path.extension().is_some_and(|found| found == extension)).unwrap()
 }
 
 /// Offset and ID of each packed object, in pack order.
 fn entries(replica: &TestFileserver) -> Vec<(usize, String)> {
     let format = format!("--object-format={}", replica.identity().object_format);
-    let listed =
-        git(&replica.path(), &["show-index", &format], &fs::read(pack_file(replica, "idx")).unwrap());
+    let listed = git(
+        &replica.path(),
+        &["show-index", &format],
+        &fs::read(pack_file(replica, "idx")).unwrap(),
+    );
     let listed = String::from_utf8(listed).unwrap();
     let rows = listed.lines().map(|line| line.split(' ').collect::<Vec<_>>());
     let mut entries: Vec<(usize, String)> =
@@ -39,17 +45,22 @@ fn entries(replica: &TestFileserver) -> Vec<(usize, String)> {
 
 /// Adds a commit whose blob compresses to a delta against the blobs of other revisions.
 fn commit_revision(origin: &Origin, revision: usize) {
-    let content = (0..300 + 20 * revision).map(|line| line.to_string()).collect::<Vec<_>>().join("\n");
-    origin.reference("refs/heads/main", &origin.commit(&content, Some("main")));
+    let content =
+        (0..300 + 20 * revision).map(|line| line.to_string()).collect::<Vec<_>>().join("\n");
+    origin.set_ref("refs/heads/main", &origin.commit(&content, Some("main")));
 }
 
 /// Three replicas with the same pack, which contains offset deltas.
 async fn replicas(format: ObjectFormat) -> (Origin, [TestFileserver; 3]) {
     let origin = Origin::new(format);
     (0..4).for_each(|revision| commit_revision(&origin, revision));
-    let all =
-        [TestFileserver::start("fs1").await, TestFileserver::start("fs2").await, TestFileserver::start("fs3").await];
-    let pack = git(&origin.path, &["pack-objects", "-q", "--all", "--delta-base-offset", "--stdout"], b"");
+    let all = [
+        TestFileserver::start("fs1").await,
+        TestFileserver::start("fs2").await,
+        TestFileserver::start("fs3").await,
+    ];
+    let pack =
+        git(&origin.path, &["pack-objects", "-q", "--all", "--delta-base-offset", "--stdout"], b"");
     for replica in &all {
         replica.stream(format, &pack).await.unwrap();
         replica.finish(&origin).await.unwrap();
@@ -57,7 +68,10 @@ async fn replicas(format: ObjectFormat) -> (Origin, [TestFileserver; 3]) {
     (origin, all)
 }
 
-async fn salvage(origin: &Origin, [local, second, third]: &[TestFileserver; 3]) -> Result<CopyResponse, RpcError> {
+async fn salvage(
+    origin: &Origin,
+    [local, second, third]: &[TestFileserver; 3],
+) -> Result<CopyResponse, RpcError> {
     let refs = storage::RefSnapshot::read(&origin.path, origin.format).unwrap();
     let request = SalvageRequest {
         identity: identity(origin.format, 1),
@@ -66,7 +80,13 @@ async fn salvage(origin: &Origin, [local, second, third]: &[TestFileserver; 3]) 
         bytes_per_second: 0,
         source_grants: Vec::new(),
     };
-    storage::salvage(&local.store, &[second.source(), third.source()], &request, &operation_context()).await
+    storage::salvage(
+        &local.store,
+        &[second.source(), third.source()],
+        &request,
+        &operation_context(),
+    )
+    .await
 }
 
 fn quarantined(replica: &TestFileserver) -> bool {
@@ -155,7 +175,7 @@ async fn salvage_changes_nothing_if_objects_or_refs_are_lost_or_the_replica_is_a
     let before = fs::read(pack_file(&all[0], "pack")).unwrap();
     let error = salvage(&origin, &all).await.unwrap_err();
     assert!(error.code == RpcErrorCode::Corrupt && error.message.contains(&blob), "{error}");
-    origin.reference("refs/heads/lost", "main");
+    origin.set_ref("refs/heads/lost", "main");
     assert!(salvage(&origin, &all).await.unwrap_err().message.contains("authoritative checksum"));
     storage::identity::write(&all[0].store.layout.identity(ID), &identity(Sha1, 2)).unwrap();
     assert_eq!(salvage(&origin, &all).await.unwrap_err().code, RpcErrorCode::DatabaseBehind);
@@ -170,7 +190,8 @@ async fn resync_deletes_a_commit_graph_with_a_corrupt_parent_position() {
     replica.repack().await;
     edit(&replica.path().join("objects/info/commit-graph"), |bytes| {
         let chunk = find(bytes, b"CDAT") + 4;
-        let data = usize::try_from(u64::from_be_bytes(bytes[chunk..chunk + 8].try_into().unwrap())).unwrap();
+        let data = usize::try_from(u64::from_be_bytes(bytes[chunk..chunk + 8].try_into().unwrap()))
+            .unwrap();
         // Each 36-byte record starts with a tree ID, followed by the position of the first parent.
         (0..2).for_each(|commit| bytes[data + 36 * commit + 21] ^= 1);
     });
@@ -189,8 +210,10 @@ async fn resync_rebuilds_a_replica_whose_corrupt_delta_base_fails_the_fetch() {
     let (offset, _) = entries(&replica).into_iter().find(|(_, oid)| *oid == blob).unwrap();
     edit(&pack_file(&replica, "pack"), |bytes| bytes[offset + 30] ^= 1);
     commit_revision(&origin, 0);
-    origin
-        .reference("refs/heads/main", &origin.commit(&origin.git(&["show", &blob], b"")[4..], Some("main")));
+    origin.set_ref(
+        "refs/heads/main",
+        &origin.commit(&origin.git(&["show", &blob], b"")[4..], Some("main")),
+    );
     let source = TestFileserver::start("fs4").await;
     source.import(&origin).await.unwrap();
     assert!(replica.resync_from(&source).await.unwrap().rebuilt && quarantined(&replica));

@@ -1,10 +1,10 @@
 //! Tests that import, replication and resync reproduce the origin exactly.
 
-use super::support::{TestFileserver, Origin, assert_same_fsck_result, git, pair, ref_snapshot};
-use trued_model::fleet::ObjectFormat::{self, Sha1, Sha256};
-use trued_model::wire::RpcErrorCode;
+use super::support::{Origin, TestFileserver, assert_same_fsck_result, git, pair, ref_snapshot};
 use rustix::fs::inotify;
 use std::mem::MaybeUninit;
+use trued_model::fleet::ObjectFormat::{self, Sha1, Sha256};
+use trued_model::wire::RpcErrorCode;
 
 /// Imports, replicates, deletes the replica's refs and resyncs, comparing with the origin at each
 /// step.
@@ -69,14 +69,17 @@ async fn preserves_refs_to_tags_trees_and_blobs() {
     let main = origin.git(&["rev-parse", "main"], b"");
     let tree = origin.git(&["rev-parse", "main^{tree}"], b"");
     let blob = origin.blob("only a tag has this");
-    for (name, object, kind) in [("one", &main, "commit"), ("two", &tree, "tree"), ("three", &blob, "blob")] {
-        let text = format!("object {object}\ntype {kind}\ntag {name}\ntagger a <a@b> 1 +0000\n\nx\n");
+    for (name, object, kind) in
+        [("one", &main, "commit"), ("two", &tree, "tree"), ("three", &blob, "blob")]
+    {
+        let text =
+            format!("object {object}\ntype {kind}\ntag {name}\ntagger a <a@b> 1 +0000\n\nx\n");
         let tag = origin.git(&["hash-object", "-t", "tag", "-w", "--stdin"], text.as_bytes());
-        origin.reference(&format!("refs/tags/{name}"), &tag);
+        origin.set_ref(&format!("refs/tags/{name}"), &tag);
     }
-    origin.reference("refs/tags/tree", &tree);
-    origin.reference("refs/tags/blob", &origin.blob("only a reference has this"));
-    origin.reference("refs/notes/x", &main);
+    origin.set_ref("refs/tags/tree", &tree);
+    origin.set_ref("refs/tags/blob", &origin.blob("only a reference has this"));
+    origin.set_ref("refs/notes/x", &main);
     assert_exact(&origin).await;
 }
 
@@ -84,13 +87,17 @@ async fn preserves_refs_to_tags_trees_and_blobs() {
 async fn preserves_malformed_legacy_objects() {
     let origin = Origin::new(Sha1);
     let blob = origin.blob("x");
-    let raw: Vec<u8> = (0..20).map(|at| u8::from_str_radix(&blob[2 * at..2 * at + 2], 16).unwrap()).collect();
+    let raw: Vec<u8> =
+        (0..20).map(|at| u8::from_str_radix(&blob[2 * at..2 * at + 2], 16).unwrap()).collect();
     let old_tree = [&b"0100644 file\0"[..], &raw].concat();
-    let malformed = origin.git(&["hash-object", "-t", "tree", "--literally", "-w", "--stdin"], &old_tree);
-    let text = format!("tree {malformed}\nauthor a <a> b> 1 +0000\ncommitter  <> 99999999999999999999 +9999\n\nx");
-    let commit =
-        origin.git(&["hash-object", "-t", "commit", "--literally", "-w", "--stdin"], text.as_bytes());
-    origin.reference("refs/heads/odd", &commit);
+    let malformed =
+        origin.git(&["hash-object", "-t", "tree", "--literally", "-w", "--stdin"], &old_tree);
+    let text = format!(
+        "tree {malformed}\nauthor a <a> b> 1 +0000\ncommitter  <> 99999999999999999999 +9999\n\nx"
+    );
+    let commit = origin
+        .git(&["hash-object", "-t", "commit", "--literally", "-w", "--stdin"], text.as_bytes());
+    origin.set_ref("refs/heads/odd", &commit);
     let (one, two) = pair(&origin).await;
     for replica in [&one, &two] {
         assert_eq!(ref_snapshot(&replica.path()), ref_snapshot(&origin.path));
@@ -108,7 +115,8 @@ async fn preserves_non_utf8_ref_names() {
     let main = origin.git(&["rev-parse", "main"], b"");
     let mut input = b"create refs/heads/caf\xe9\0".to_vec();
     input.extend_from_slice(
-        format!("{main}\0create refs/heads/Ж-'\"$(x)\0{main}\0create refs/heads/-x\0{main}\0").as_bytes(),
+        format!("{main}\0create refs/heads/Ж-'\"$(x)\0{main}\0create refs/heads/-x\0{main}\0")
+            .as_bytes(),
     );
     git(&origin.path, &["update-ref", "--stdin", "-z"], &input);
     assert_exact(&origin).await;
@@ -118,8 +126,8 @@ async fn preserves_non_utf8_ref_names() {
 async fn preserves_twelve_thousand_refs() {
     let origin = Origin::new(Sha1);
     let main = origin.git(&["rev-parse", "main"], b"");
-    let names =
-        (0..12_000).map(|number| format!("create refs/changes/{:02}/{number}/head {main}\n", number % 100));
+    let names = (0..12_000)
+        .map(|number| format!("create refs/changes/{:02}/{number}/head {main}\n", number % 100));
     origin.git(&["update-ref", "--stdin"], names.collect::<String>().as_bytes());
     origin.git(&["pack-refs", "--all"], b"");
     assert_exact(&origin).await;
@@ -138,7 +146,7 @@ async fn import_is_idempotent_and_rejects_different_content() {
     assert_eq!(again.code, RpcErrorCode::Exists, "a second pack upload should be rejected");
     let again = one.finish(&origin).await.unwrap();
     assert!(again.existed && again.checksum == first.checksum);
-    origin.reference("refs/heads/more", &origin.git(&["rev-parse", "main"], b""));
+    origin.set_ref("refs/heads/more", &origin.git(&["rev-parse", "main"], b""));
     assert_eq!(one.finish(&origin).await.unwrap_err().code, RpcErrorCode::Exists);
 }
 
@@ -148,7 +156,8 @@ async fn repeated_import_syncs_directory() {
     let origin = Origin::new(Sha1);
     one.import(&origin).await.unwrap();
     // Syncing a directory opens it, and nothing else here does.
-    let watch = inotify::init(inotify::CreateFlags::NONBLOCK | inotify::CreateFlags::CLOEXEC).unwrap();
+    let watch =
+        inotify::init(inotify::CreateFlags::NONBLOCK | inotify::CreateFlags::CLOEXEC).unwrap();
     inotify::add_watch(&watch, one.path().parent().unwrap(), inotify::WatchFlags::OPEN).unwrap();
     assert!(one.finish(&origin).await.unwrap().existed);
     let mut buffer = [MaybeUninit::<u8>::uninit(); 4096];

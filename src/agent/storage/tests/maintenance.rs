@@ -1,17 +1,20 @@
 //! Tests that a scrub finds corruption that verification misses, and that a repack preserves refs,
 //! objects and running reads.
 
-use super::support::{TestFileserver, ID, Origin, assert_connected, git, pair, ref_snapshot, try_git, operation_context};
+use super::support::{
+    ID, Origin, TestFileserver, assert_connected, git, operation_context, pair, ref_snapshot,
+    try_git,
+};
 use crate::storage;
 use crate::store::OperationContext;
-use trued_model::fleet::ObjectFormat::{Sha1, Sha256};
-use trued_model::wire::OperationProgress;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
+use trued_model::fleet::ObjectFormat::{Sha1, Sha256};
+use trued_model::wire::OperationProgress;
 
 /// Unpacks the replica and returns the path of a reachable blob that is not a tip.
 fn loose_blob(replica: &Path) -> PathBuf {
@@ -19,16 +22,16 @@ fn loose_blob(replica: &Path) -> PathBuf {
     let oid = tree.split_whitespace().nth(2).unwrap().to_owned();
     // Unpack all packs so that the object becomes loose.
     let packs = replica.join("objects/pack");
-    let aside = replica.join("aside");
-    fs::rename(&packs, &aside).unwrap();
+    let moved_path = replica.join("aside");
+    fs::rename(&packs, &moved_path).unwrap();
     fs::create_dir(&packs).unwrap();
-    for entry in fs::read_dir(&aside).unwrap() {
+    for entry in fs::read_dir(&moved_path).unwrap() {
         let path = entry.unwrap().path();
         if path.extension().is_some_and(|extension| extension == "pack") {
             git(replica, &["unpack-objects", "-q"], &fs::read(path).unwrap());
         }
     }
-    fs::remove_dir_all(aside).unwrap();
+    fs::remove_dir_all(moved_path).unwrap();
     let path = replica.join(format!("objects/{}/{}", &oid[..2], &oid[2..]));
     fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
     path
@@ -57,7 +60,8 @@ async fn finds_corruption_among_many_warnings() {
     let pack = packs.join(&names(&packs, ".pack")[0]);
     let main = String::from_utf8(git(&replica, &["rev-parse", "main"], b"")).unwrap();
     // Legacy tags without a tagger. Git prints one warning for each.
-    let tags: Vec<String> = (0..400).map(|n| format!("tag old-{n}\nfrom {main}data 1\nx\n")).collect();
+    let tags: Vec<String> =
+        (0..400).map(|n| format!("tag old-{n}\nfrom {main}data 1\nx\n")).collect();
     let tags = tags.concat();
     git(&replica, &["-c", "fastimport.unpackLimit=0", "fast-import", "--quiet"], tags.as_bytes());
     assert_eq!(fileserver.scrub().await.problem, None, "warnings are not corruption");
@@ -81,7 +85,11 @@ async fn only_scrub_finds_truncated_loose_object() {
         let blob = loose_blob(&fileserver.path());
         let content = fs::read(&blob).unwrap();
         fs::write(&blob, &content[..keep]).unwrap();
-        assert_eq!(fileserver.verify().await.problem, None, "a shallow verification should miss this");
+        assert_eq!(
+            fileserver.verify().await.problem,
+            None,
+            "a shallow verification should miss this"
+        );
         let response = fileserver.scrub().await;
         assert!(response.deep && response.problem.is_some(), "{keep}: {response:?}");
     }
@@ -106,11 +114,15 @@ async fn malformed_history_is_not_corruption() {
     let origin = Origin::new(Sha1);
     let tree = origin.git(&["rev-parse", "main^{tree}"], b"");
     let commit = format!("tree {tree}\nauthor a <a@b> 1 +0000\n\nno committer\n");
-    let commit =
-        origin.git(&["hash-object", "-t", "commit", "-w", "--stdin", "--literally"], commit.as_bytes());
-    origin.reference("refs/heads/odd", &commit);
+    let commit = origin
+        .git(&["hash-object", "-t", "commit", "-w", "--stdin", "--literally"], commit.as_bytes());
+    origin.set_ref("refs/heads/odd", &commit);
     origin.symbolic("refs/s/nowhere", "refs/heads/nowhere");
-    assert_ne!(try_git(&origin.path, &["fsck"], b"").0, Some(0), "git fsck should fail on the origin");
+    assert_ne!(
+        try_git(&origin.path, &["fsck"], b"").0,
+        Some(0),
+        "git fsck should fail on the origin"
+    );
     let (_one, fileserver) = pair(&origin).await;
     assert_eq!(fileserver.scrub().await.problem, None);
 }
@@ -123,14 +135,17 @@ async fn legacy_faults_survive_import_replication_and_scrub() {
     };
     let subtree = origin.git(&["rev-parse", "main^{tree}"], b"");
     let mut entry = b"040000 padded\0".to_vec();
-    entry.extend((0..40).step_by(2).map(|at| u8::from_str_radix(&subtree[at..at + 2], 16).unwrap()));
+    entry
+        .extend((0..40).step_by(2).map(|at| u8::from_str_radix(&subtree[at..at + 2], 16).unwrap()));
     let tree = write("tree", &entry);
     for (number, ident) in
         ["n <e> 1 +051800", "n <e>1 +0000", "n <e> x +0000", "n <e 1 +0000"].iter().enumerate()
     {
-        let commit =
-            write("commit", format!("tree {tree}\nauthor {ident}\ncommitter {ident}\n\nx\n").as_bytes());
-        origin.reference(&format!("refs/heads/legacy{number}"), &commit);
+        let commit = write(
+            "commit",
+            format!("tree {tree}\nauthor {ident}\ncommitter {ident}\n\nx\n").as_bytes(),
+        );
+        origin.set_ref(&format!("refs/heads/legacy{number}"), &commit);
     }
     let (imported, replicated) = pair(&origin).await;
     assert_eq!(imported.scrub().await.problem, None);
@@ -142,11 +157,13 @@ async fn fragmented_replica() -> (Origin, TestFileserver, String) {
     let origin = Origin::new(Sha1);
     let (_one, fileserver) = pair(&origin).await;
     let replica = fileserver.path();
-    let mut parent = String::from_utf8(git(&replica, &["rev-parse", "main"], b"")).unwrap().trim().to_owned();
+    let mut parent =
+        String::from_utf8(git(&replica, &["rev-parse", "main"], b"")).unwrap().trim().to_owned();
     for number in 0..4 {
         let tree = String::from_utf8(git(&replica, &["rev-parse", "main^{tree}"], b"")).unwrap();
         let message = format!("more {number}");
-        let commit = git(&replica, &["commit-tree", "-m", &message, "-p", &parent, tree.trim()], b"");
+        let commit =
+            git(&replica, &["commit-tree", "-m", &message, "-p", &parent, tree.trim()], b"");
         parent = String::from_utf8(commit).unwrap().trim().to_owned();
         git(&replica, &["update-ref", "refs/heads/more", &parent], b"");
         git(&replica, &["repack", "-q", "-d"], b"");
@@ -160,7 +177,12 @@ async fn repack_writes_one_pack_cruft_pack_and_indexes() {
     let (_origin, fileserver, unreachable_oid) = fragmented_replica().await;
     let (before, checksum) = (ref_snapshot(&fileserver.path()), fileserver.verify().await.checksum);
     let repacked = fileserver.repack().await;
-    assert_eq!((repacked.packs, repacked.loose, repacked.indexed), (2, 0, true), "{}", repacked.message);
+    assert_eq!(
+        (repacked.packs, repacked.loose, repacked.indexed),
+        (2, 0, true),
+        "{}",
+        repacked.message
+    );
     assert_eq!(ref_snapshot(&fileserver.path()), before);
     assert_connected(&fileserver.path());
     git(&fileserver.path(), &["cat-file", "-e", &unreachable_oid], b"");
@@ -196,7 +218,10 @@ fn add_branch(replica: &Path, branch: &str) {
 /// Creates a commit that has been in a cruft pack for `days`.
 fn cruft_commit(replica: &Path, days: u64) -> String {
     let unreachable_oid = commit(replica, &format!("lost for {days} days"));
-    backdate(&replica.join(format!("objects/{}/{}", &unreachable_oid[..2], &unreachable_oid[2..])), days);
+    backdate(
+        &replica.join(format!("objects/{}/{}", &unreachable_oid[..2], &unreachable_oid[2..])),
+        days,
+    );
     git(replica, &["-c", "repack.writeBitmaps=false", "repack", "-q", "-d", "--cruft"], b"");
     unreachable_oid
 }
@@ -210,14 +235,18 @@ async fn prunes_objects_unreachable_for_thirty_days() {
     let (_origin, fileserver, young) = fragmented_replica().await;
     let [old, younger] = [31, 29].map(|days| cruft_commit(&fileserver.path(), days));
     fileserver.repack().await;
-    assert_eq!([&old, &younger, &young].map(|object| has_object(&fileserver.path(), object)), [false, true, true]);
+    assert_eq!(
+        [&old, &younger, &young].map(|object| has_object(&fileserver.path(), object)),
+        [false, true, true]
+    );
 }
 
 #[tokio::test]
 async fn keeps_newly_unreachable_objects_in_old_packs() {
     let (_origin, fileserver, _) = fragmented_replica().await;
     let (replica, packs) = (fileserver.path(), fileserver.path().join("objects/pack"));
-    let tip = String::from_utf8(git(&replica, &["rev-parse", "more"], b"")).unwrap().trim().to_owned();
+    let tip =
+        String::from_utf8(git(&replica, &["rev-parse", "more"], b"")).unwrap().trim().to_owned();
     for pack in names(&packs, ".pack") {
         backdate(&packs.join(pack), 400);
     }
@@ -228,7 +257,10 @@ async fn keeps_newly_unreachable_objects_in_old_packs() {
 
 /// Repacks a replica and applies `change` after the new packs are installed, before the old ones
 /// are deleted.
-async fn repack_with_change(fileserver: &TestFileserver, change: impl Fn(&Path) + Send + Sync + 'static) {
+async fn repack_with_change(
+    fileserver: &TestFileserver,
+    change: impl Fn(&Path) + Send + Sync + 'static,
+) {
     let pin = Mutex::new(Some(fileserver.store.pins.read(ID).await));
     let replica = fileserver.path();
     let progress = move |progress: OperationProgress| {
@@ -247,7 +279,8 @@ async fn repack_with_change(fileserver: &TestFileserver, change: impl Fn(&Path) 
 /// Repacks a replica while a new ref makes this commit reachable.
 async fn repack_while_restoring(fileserver: &TestFileserver, unreachable_oid: &str) {
     let oid = unreachable_oid.to_owned();
-    let change = move |replica: &Path| drop(git(replica, &["update-ref", "refs/heads/back", &oid], b""));
+    let change =
+        move |replica: &Path| drop(git(replica, &["update-ref", "refs/heads/back", &oid], b""));
     repack_with_change(fileserver, change).await;
     assert!(has_object(&fileserver.path(), unreachable_oid));
     assert_connected(&fileserver.path());
@@ -305,7 +338,12 @@ async fn skips_repack_while_replaced_packs_are_in_use() {
     assert_eq!(unindexed, None, "the multi-pack index should cover new packs");
     drop(pin);
     let repacked = fileserver.repack().await;
-    assert_eq!((repacked.packs, repacked.loose, repacked.indexed), (2, 0, true), "{}", repacked.message);
+    assert_eq!(
+        (repacked.packs, repacked.loose, repacked.indexed),
+        (2, 0, true),
+        "{}",
+        repacked.message
+    );
     assert_connected(&fileserver.path());
 }
 
@@ -316,7 +354,11 @@ async fn transfer_pin_prevents_deletion() {
     let repacked = fileserver.repack().await;
     assert!(repacked.message.contains("readers are still using them"), "{}", repacked.message);
     for file in &manifest.files {
-        assert!(fileserver.path().join(&file.path).is_file(), "pinned file {} was deleted", file.path);
+        assert!(
+            fileserver.path().join(&file.path).is_file(),
+            "pinned file {} was deleted",
+            file.path
+        );
     }
     storage::release_pin(&fileserver.store, ID, &manifest.hold).await.unwrap();
     assert_eq!(fileserver.repack().await.packs, 2);

@@ -17,14 +17,18 @@ fn purge_request(path: &str) -> PurgeRequest {
 #[tokio::test]
 async fn quarantined_replica_is_intact_and_not_served() {
     let (_, target) = pair(&Origin::new(Sha1)).await;
-    let response = storage::quarantine(&target.store, ID, &quarantine_request("because")).await.unwrap();
+    let response =
+        storage::quarantine(&target.store, ID, &quarantine_request("because")).await.unwrap();
     let path = response.path.clone().unwrap();
     assert_connected(&target.root.path().join(&path));
     assert!(response.bytes > 0 && !target.path().exists());
-    assert!(!target.store.layout.identity(ID).exists(), "the identity should move to the quarantine metadata");
+    assert!(
+        !target.store.layout.identity(ID).exists(),
+        "the identity should move to the quarantine metadata"
+    );
     let codes = [
         storage::checksum(&target.store, ID).await.unwrap_err().code,
-        storage::references(&target.store, ID).await.unwrap_err().code,
+        storage::list_refs(&target.store, ID).await.unwrap_err().code,
         storage::directory(&target.store, ID).await.unwrap_err().code,
         storage::pin(&target.store, ID, storage::PinOwner::Reader).await.unwrap_err().code,
     ];
@@ -41,29 +45,45 @@ async fn lists_quarantine_in_pages_with_reasons() {
     let (source, target) = pair(&Origin::new(Sha1)).await;
     let mut paths = Vec::new();
     for reason in ["first", "second", "third"] {
-        paths.extend(storage::quarantine(&target.store, ID, &quarantine_request(reason)).await.unwrap().path);
+        paths.extend(
+            storage::quarantine(&target.store, ID, &quarantine_request(reason)).await.unwrap().path,
+        );
         target.replicate_from(&source).await.unwrap();
     }
     let page = storage::list_quarantined(&target.store, String::new(), 2).await.unwrap();
     assert!(page.more && page.entries.len() == 2);
     assert_eq!((page.entries[0].reason.as_str(), page.entries[0].repository), ("first", ID));
     assert!(page.entries[0].bytes > 0 && page.entries[0].path == paths[0]);
-    let rest = storage::list_quarantined(&target.store, page.entries[1].path.clone(), 2).await.unwrap();
-    assert_eq!((rest.entries.len(), rest.entries[0].path.as_str(), rest.more), (1, paths[2].as_str(), false));
+    let rest =
+        storage::list_quarantined(&target.store, page.entries[1].path.clone(), 2).await.unwrap();
+    assert_eq!(
+        (rest.entries.len(), rest.entries[0].path.as_str(), rest.more),
+        (1, paths[2].as_str(), false)
+    );
 }
 
 #[tokio::test]
 async fn purge_deletes_only_target_and_is_idempotent() {
     let (source, target) = pair(&Origin::new(Sha1)).await;
-    let path = storage::quarantine(&target.store, ID, &quarantine_request("because")).await.unwrap().path.unwrap();
+    let path = storage::quarantine(&target.store, ID, &quarantine_request("because"))
+        .await
+        .unwrap()
+        .path
+        .unwrap();
     target.replicate_from(&source).await.unwrap();
     let response = storage::purge(&target.store, ID, &purge_request(&path)).await.unwrap();
     assert!(response.existed && response.bytes > 0);
-    assert_eq!(std::fs::read_dir(target.store.layout.quarantine()).unwrap().count(), 0, "the metadata should be deleted too");
+    assert_eq!(
+        std::fs::read_dir(target.store.layout.quarantine()).unwrap().count(),
+        0,
+        "the metadata should be deleted too"
+    );
     assert!(!storage::purge(&target.store, ID, &purge_request(&path)).await.unwrap().existed);
     assert_connected(target.path().as_ref());
     assert!(target.store.layout.identity(ID).exists(), "the live replica must be untouched");
-    for invalid in ["quarantine/../repositories/00/07/7.git", "quarantine/99-1.git", "staging/7-1.git"] {
+    for invalid in
+        ["quarantine/../repositories/00/07/7.git", "quarantine/99-1.git", "staging/7-1.git"]
+    {
         let error = storage::purge(&target.store, ID, &purge_request(invalid)).await.unwrap_err();
         assert_eq!(error.code, RpcErrorCode::BadRequest, "{invalid}");
     }
@@ -72,7 +92,10 @@ async fn purge_deletes_only_target_and_is_idempotent() {
 #[tokio::test]
 async fn purges_live_replica_and_identity() {
     let (_, target) = pair(&Origin::new(Sha1)).await;
-    let request = PurgeRequest { target: PurgeTarget::Place { reason: "removed".to_owned() }, version: Some(5) };
+    let request = PurgeRequest {
+        target: PurgeTarget::Place { reason: "removed".to_owned() },
+        version: Some(5),
+    };
     assert!(storage::purge(&target.store, ID, &request).await.unwrap().existed);
     assert!(!target.path().exists() && !target.store.layout.identity(ID).exists());
     assert_eq!(std::fs::read_dir(target.store.layout.quarantine()).unwrap().count(), 0);
@@ -86,7 +109,13 @@ async fn rejects_quarantine_and_purge_of_replica_ahead_of_database() {
     let request = QuarantineRequest { version: Some(6), ..quarantine_request("spare") };
     let error = storage::quarantine(&target.store, ID, &request).await.unwrap_err();
     assert_eq!(error.code, RpcErrorCode::DatabaseBehind);
-    let request = PurgeRequest { target: PurgeTarget::Place { reason: "untracked".to_owned() }, version: Some(6) };
-    assert_eq!(storage::purge(&target.store, ID, &request).await.unwrap_err().code, RpcErrorCode::DatabaseBehind);
+    let request = PurgeRequest {
+        target: PurgeTarget::Place { reason: "untracked".to_owned() },
+        version: Some(6),
+    };
+    assert_eq!(
+        storage::purge(&target.store, ID, &request).await.unwrap_err().code,
+        RpcErrorCode::DatabaseBehind
+    );
     assert_connected(target.path().as_ref());
 }

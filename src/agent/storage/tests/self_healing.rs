@@ -1,24 +1,29 @@
 //! Tests that verification detects each kind of corruption and that a resync repairs it from the
 //! source, never the reverse.
 
-use super::support::{TestFileserver, ID, Origin, assert_connected, git, identity, pair, ref_snapshot};
+use super::support::{
+    ID, Origin, TestFileserver, assert_connected, git, identity, pair, ref_snapshot,
+};
 use crate::storage;
-use trued_model::fleet::ObjectFormat::Sha1;
-use trued_model::wire::{CopyResponse, RpcErrorCode};
 use std::fs;
 use std::path::{Path, PathBuf};
+use trued_model::fleet::ObjectFormat::Sha1;
+use trued_model::wire::{CopyResponse, RpcErrorCode};
 
 /// Corrupts a replica, then checks that verification detects it and a resync repairs it.
 async fn corrupt_and_repair(corrupt: impl FnOnce(&Path)) -> (CopyResponse, TestFileserver) {
     let origin = Origin::new(Sha1);
     let main = origin.git(&["rev-parse", "main"], b"");
     for name in ["refs/heads/a", "refs/heads/b", "refs/tags/t"] {
-        origin.reference(name, &main);
+        origin.set_ref(name, &main);
     }
     corrupt_and_repair_from(&origin, corrupt).await
 }
 
-async fn corrupt_and_repair_from(origin: &Origin, corrupt: impl FnOnce(&Path)) -> (CopyResponse, TestFileserver) {
+async fn corrupt_and_repair_from(
+    origin: &Origin,
+    corrupt: impl FnOnce(&Path),
+) -> (CopyResponse, TestFileserver) {
     let (source, target) = pair(origin).await;
     let expected = source.verify().await.checksum;
     corrupt(&target.path());
@@ -36,7 +41,8 @@ async fn corrupt_and_repair_from(origin: &Origin, corrupt: impl FnOnce(&Path)) -
 }
 
 fn pack_of(repository: &Path, extension: &str) -> PathBuf {
-    let files = fs::read_dir(repository.join("objects/pack")).unwrap().map(|entry| entry.unwrap().path());
+    let files =
+        fs::read_dir(repository.join("objects/pack")).unwrap().map(|entry| entry.unwrap().path());
     files.into_iter().find(|path| path.extension().is_some_and(|found| found == extension)).unwrap()
 }
 
@@ -53,7 +59,10 @@ async fn rebuilds_missing_replica() {
 
 #[tokio::test]
 async fn restores_deleted_ref() {
-    let (response, target) = corrupt_and_repair(|replica| drop(git(replica, &["update-ref", "-d", "refs/heads/a"], b""))).await;
+    let (response, target) = corrupt_and_repair(|replica| {
+        drop(git(replica, &["update-ref", "-d", "refs/heads/a"], b""));
+    })
+    .await;
     assert!(!response.rebuilt);
     assert_eq!(response.refs_changed, 1);
     let backups = walk(&target.store.layout.journal().join("overwritten"));
@@ -68,7 +77,10 @@ fn walk(directory: &Path) -> Vec<PathBuf> {
 
 #[tokio::test]
 async fn restores_head() {
-    let (response, _) = corrupt_and_repair(|replica| drop(git(replica, &["symbolic-ref", "HEAD", "refs/heads/b"], b""))).await;
+    let (response, _) = corrupt_and_repair(|replica| {
+        drop(git(replica, &["symbolic-ref", "HEAD", "refs/heads/b"], b""));
+    })
+    .await;
     assert!(!response.rebuilt);
 }
 
@@ -87,14 +99,16 @@ async fn removes_stray_ref() {
 async fn restores_refs_with_changed_kind_or_path() {
     let origin = Origin::new(Sha1);
     let main = origin.git(&["rev-parse", "main"], b"");
-    origin.reference("refs/heads/a", &main);
-    origin.reference("refs/heads/x/y/z", &main);
+    origin.set_ref("refs/heads/a", &main);
+    origin.set_ref("refs/heads/x/y/z", &main);
     origin.symbolic("refs/s/one", "refs/heads/a");
-    origin.reference("refs/s/two", &main);
+    origin.set_ref("refs/s/two", &main);
     let (response, _) = corrupt_and_repair_from(&origin, |replica| {
-        let commands = "delete refs/heads/a\ndelete refs/heads/x/y/z\noption no-deref\ndelete refs/s/one\ndelete refs/s/two\n";
+        let commands = "delete refs/heads/a\ndelete refs/heads/x/y/z\noption no-deref\ndelete refs/s/one\n\
+             delete refs/s/two\n";
         git(replica, &["update-ref", "--stdin"], commands.as_bytes());
-        let commands = format!("create refs/heads/a/b/c {main}\ncreate refs/heads/x {main}\ncreate refs/s/one {main}\n");
+        let commands = format!("create refs/heads/a/b/c {main}\ncreate refs/heads/x {main}\n\
+             create refs/s/one {main}\n");
         git(replica, &["update-ref", "--stdin"], commands.as_bytes());
         git(replica, &["symbolic-ref", "refs/s/two", "refs/heads/nowhere"], b"");
     })
@@ -117,13 +131,18 @@ async fn restores_truncated_packed_refs() {
 
 #[tokio::test]
 async fn rebuilds_replica_with_truncated_pack() {
-    let (response, target) = corrupt_and_repair(|replica| truncate(&pack_of(replica, "pack"), 25)).await;
+    let (response, target) =
+        corrupt_and_repair(|replica| truncate(&pack_of(replica, "pack"), 25)).await;
     assert!(response.rebuilt && response.message.contains("quarantine/"), "{}", response.message);
-    let quarantined = fs::read_dir(target.store.layout.quarantine()).unwrap().map(|entry| entry.unwrap().file_name());
-    let mut quarantined: Vec<String> = quarantined.map(|name| name.into_string().unwrap()).collect();
+    let quarantined = fs::read_dir(target.store.layout.quarantine())
+        .unwrap()
+        .map(|entry| entry.unwrap().file_name());
+    let mut quarantined: Vec<String> =
+        quarantined.map(|name| name.into_string().unwrap()).collect();
     quarantined.sort();
     assert_eq!(quarantined.len(), 2, "{quarantined:?}");
-    let metadata = fs::read_to_string(target.store.layout.quarantine().join(&quarantined[1])).unwrap();
+    let metadata =
+        fs::read_to_string(target.store.layout.quarantine().join(&quarantined[1])).unwrap();
     assert!(metadata.contains("truncated"), "{metadata}");
 }
 
@@ -148,16 +167,24 @@ async fn detects_loss_of_all_packs() {
         fs::create_dir(replica.join("objects/pack")).unwrap();
     })
     .await;
-    assert_eq!(response.refs_changed == 0, !response.rebuilt, "either the objects are fetched or the replica is rebuilt");
+    assert_eq!(
+        response.refs_changed == 0,
+        !response.rebuilt,
+        "either the objects are fetched or the replica is rebuilt"
+    );
 }
 
 #[tokio::test]
 async fn detects_corrupt_ref_or_head() {
     corrupt_and_repair(|replica| fs::write(replica.join("refs/heads/a"), "").unwrap()).await;
-    corrupt_and_repair(|replica| fs::write(replica.join("refs/heads/a"), "x".repeat(40)).unwrap()).await;
+    corrupt_and_repair(|replica| fs::write(replica.join("refs/heads/a"), "x".repeat(40)).unwrap())
+        .await;
     corrupt_and_repair(|replica| fs::write(replica.join("HEAD"), "").unwrap()).await;
     corrupt_and_repair(|replica| fs::remove_file(replica.join("HEAD")).unwrap()).await;
-    corrupt_and_repair(|replica| std::os::unix::fs::symlink("/etc/passwd", replica.join("refs/heads/z")).unwrap()).await;
+    corrupt_and_repair(|replica| {
+        std::os::unix::fs::symlink("/etc/passwd", replica.join("refs/heads/z")).unwrap();
+    })
+    .await;
     corrupt_and_repair(|replica| fs::remove_dir_all(replica.join("objects")).unwrap()).await;
 }
 
@@ -183,8 +210,8 @@ async fn fetches_objects_for_stale_replica() {
     let origin = Origin::new(Sha1);
     let (_, target) = pair(&origin).await;
     let new_commit = origin.commit("three", Some(&origin.git(&["rev-parse", "main"], b"")));
-    origin.reference("refs/heads/main", &new_commit);
-    origin.reference("refs/pull/1/head", &origin.commit("apart", None));
+    origin.set_ref("refs/heads/main", &new_commit);
+    origin.set_ref("refs/pull/1/head", &origin.commit("apart", None));
     let third = TestFileserver::start("fs3").await;
     third.import(&origin).await.unwrap();
     let response = target.resync_from(&third).await.unwrap();
@@ -198,8 +225,13 @@ async fn fetches_objects_for_stale_replica() {
 async fn removes_stale_locks() {
     let (response, target) = corrupt_and_repair(|replica| {
         git(replica, &["update-ref", "-d", "refs/heads/a"], b"");
-        for lock in ["HEAD.lock", "packed-refs.lock", "refs/heads/a.lock", "refs/heads/b.lock", "config.lock"]
-        {
+        for lock in [
+            "HEAD.lock",
+            "packed-refs.lock",
+            "refs/heads/a.lock",
+            "refs/heads/b.lock",
+            "config.lock",
+        ] {
             fs::write(replica.join(lock), "").unwrap();
         }
     })
@@ -228,8 +260,9 @@ async fn replaces_hostile_config_without_executing_it() {
         )
         .unwrap();
         let text = format!(
-            "[core]\n\tbare = true\n\thooksPath = {}\n\tsshCommand = {program}\n\taskPass = {program}\n\tgitProxy = {program}\n\
-             [include]\n\tpath = {}\n[credential]\n\thelper = !{program}\n[uploadpack]\n\tpackObjectsHook = {program}\n\
+            "[core]\n\tbare = true\n\thooksPath = {}\n\tsshCommand = {program}\n\
+             \taskPass = {program}\n\tgitProxy = {program}\n[include]\n\tpath = {}\n[credential]\n\
+             \thelper = !{program}\n[uploadpack]\n\tpackObjectsHook = {program}\n\
              [url \"ext::{program} \"]\n\tinsteadOf = http://\n[protocol]\n\tallow = always\n",
             hooks.display(),
             included.display(),
@@ -275,8 +308,11 @@ async fn rejects_source_with_alternates_or_corruption() {
     let origin = Origin::new(Sha1);
     let (source, target) = pair(&origin).await;
     let third = TestFileserver::start("fs3").await;
-    fs::write(source.path().join("objects/info/alternates"), target.path().join("objects").to_str().unwrap())
-        .unwrap();
+    fs::write(
+        source.path().join("objects/info/alternates"),
+        target.path().join("objects").to_str().unwrap(),
+    )
+    .unwrap();
     let error = third.replicate_from(&source).await.unwrap_err();
     assert_eq!(error.code, RpcErrorCode::SourceFailed);
     assert!(error.message.contains("borrows"), "{error}");
@@ -307,7 +343,8 @@ async fn updates_many_refs_in_bulk() {
     let origin = Origin::new(Sha1);
     let [main, old] = ["main", "old"].map(|name| origin.git(&["rev-parse", name], b""));
     let all = |verb: &str, oid: &str| {
-        (0..600).map(|n| format!("{verb} refs/many/{n} {oid}")).collect::<Vec<_>>().join("\n") + "\n"
+        (0..600).map(|n| format!("{verb} refs/many/{n} {oid}")).collect::<Vec<_>>().join("\n")
+            + "\n"
     };
     origin.git(&["update-ref", "--stdin"], all("create", &main).as_bytes());
     origin.symbolic("refs/many/symbolic", "refs/many/1");
@@ -318,5 +355,8 @@ async fn updates_many_refs_in_bulk() {
     .await;
     assert!(!response.rebuilt, "{}", response.message);
     assert_eq!(response.refs_changed, 601);
-    assert!(!target.path().join("refs/many/1").exists() && target.path().join("refs/many/symbolic").exists());
+    assert!(
+        !target.path().join("refs/many/1").exists()
+            && target.path().join("refs/many/symbolic").exists()
+    );
 }

@@ -1,17 +1,9 @@
 //! Test fixtures: origin repositories created with git, and fileservers that serve the read routes
 //! directly from the storage functions.
 
-use crate::storage;
-use crate::git::Git;
 use crate::layout::RootLayout;
-use crate::store::{SourceReplica, ReplicaStore, OperationContext};
-use trued_model::checksum::RefTarget;
-use trued_model::fleet::ObjectFormat;
-use trued_model::id::RepositoryId;
-use trued_model::wire::{
-    CopyResponse, ReplicaIdentity, ImportResponse, ImportRequest, Manifest, RpcError, RpcErrorCode, RepackResponse,
-    ReplicateRequest, ResyncRequest, VerifyResponse,
-};
+use crate::storage;
+use crate::store::{OperationContext, ReplicaStore, SourceReplica};
 use axum::body::{Body, Bytes};
 use axum::extract::{Path as At, RawQuery, State};
 use axum::http::{HeaderMap, Response, StatusCode};
@@ -24,6 +16,14 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _};
 use tokio_util::sync::CancellationToken;
+use trued_git::Git;
+use trued_model::checksum::RefTarget;
+use trued_model::fleet::ObjectFormat;
+use trued_model::id::RepositoryId;
+use trued_model::wire::{
+    CopyResponse, ImportRequest, ImportResponse, Manifest, RepackResponse, ReplicaIdentity,
+    ReplicateRequest, ResyncRequest, RpcError, RpcErrorCode, VerifyResponse,
+};
 
 pub(super) const ID: RepositoryId = RepositoryId(0x1234);
 
@@ -34,7 +34,11 @@ pub(super) fn git(at: &Path, arguments: &[&str], input: &[u8]) -> Vec<u8> {
     output
 }
 
-pub(super) fn try_git(at: &Path, arguments: &[&str], input: &[u8]) -> (Option<i32>, Vec<u8>, String) {
+pub(super) fn try_git(
+    at: &Path,
+    arguments: &[&str],
+    input: &[u8],
+) -> (Option<i32>, Vec<u8>, String) {
     use std::io::Write as _;
     let mut child = Command::new("git")
         .args(["-c", "safe.directory=*"])
@@ -83,7 +87,15 @@ impl Origin {
         let path = temp.path().join("origin.git");
         git(
             temp.path(),
-            &["init", "-q", "--bare", "-b", "main", &format!("--object-format={format}"), "origin.git"],
+            &[
+                "init",
+                "-q",
+                "--bare",
+                "-b",
+                "main",
+                &format!("--object-format={format}"),
+                "origin.git",
+            ],
             b"",
         );
         Self { _temp: temp, path, format }
@@ -94,8 +106,8 @@ impl Origin {
         let origin = Self::empty(format);
         let first = origin.commit("one", None);
         let second = origin.commit("two", Some(&first));
-        origin.reference("refs/heads/main", &second);
-        origin.reference("refs/heads/old", &first);
+        origin.set_ref("refs/heads/main", &second);
+        origin.set_ref("refs/heads/old", &first);
         origin
     }
 
@@ -116,7 +128,7 @@ impl Origin {
         self.git(&arguments, b"")
     }
 
-    pub(super) fn reference(&self, name: &str, oid: &str) {
+    pub(super) fn set_ref(&self, name: &str, oid: &str) {
         self.git(&["update-ref", "--no-deref", name, oid], b"");
     }
 
@@ -129,23 +141,35 @@ impl Origin {
     }
 
     fn request(&self, version: i64) -> ImportRequest {
-        let references = storage::RefSnapshot::read(&self.path, self.format).unwrap();
-        let head = references.head.clone();
-        let text = base64::engine::general_purpose::STANDARD.encode(references.to_text());
+        let ref_snapshot = storage::RefSnapshot::read(&self.path, self.format).unwrap();
+        let head = ref_snapshot.head.clone();
+        let text = base64::engine::general_purpose::STANDARD.encode(ref_snapshot.to_text());
         ImportRequest { identity: identity(self.format, version), head, refs: text }
     }
 }
 
 pub(super) fn identity(object_format: ObjectFormat, version: i64) -> ReplicaIdentity {
-    ReplicaIdentity { repository: ID, name: "a/b".to_owned(), object_format, replication_factor: 3, version }
+    ReplicaIdentity {
+        repository: ID,
+        name: "a/b".to_owned(),
+        object_format,
+        replication_factor: 3,
+        version,
+    }
 }
 
 /// Describes a repository's refs and HEAD, including dangling symbolic refs.
 pub(super) fn ref_snapshot(repository: &Path) -> String {
-    let listed = git(repository, &["for-each-ref", "--format=%(objectname) %(refname) %(symref)"], b"");
+    let listed =
+        git(repository, &["for-each-ref", "--format=%(objectname) %(refname) %(symref)"], b"");
     let head = std::fs::read_to_string(repository.join("HEAD")).unwrap();
-    let found = Command::new("grep").args(["-rs", "^ref:", "refs"]).current_dir(repository).output().unwrap();
-    let mut symbolic: Vec<_> = String::from_utf8(found.stdout).unwrap().lines().map(str::to_owned).collect();
+    let found = Command::new("grep")
+        .args(["-rs", "^ref:", "refs"])
+        .current_dir(repository)
+        .output()
+        .unwrap();
+    let mut symbolic: Vec<_> =
+        String::from_utf8(found.stdout).unwrap().lines().map(str::to_owned).collect();
     symbolic.sort();
     format!("{head}{}{}", listed.escape_ascii(), symbolic.join("\n"))
 }
@@ -158,7 +182,8 @@ pub(super) fn assert_connected(repository: &Path) {
 /// Asserts that `git fsck` has the same result as on the origin, since it also fails on dangling
 /// symbolic refs.
 pub(super) fn assert_same_fsck_result(repository: &Path, origin: &Path) {
-    let [one, two] = [repository, origin].map(|at| try_git(at, &["fsck", "--connectivity-only"], b""));
+    let [one, two] =
+        [repository, origin].map(|at| try_git(at, &["fsck", "--connectivity-only"], b""));
     assert_eq!(one.0, two.0, "{}", one.2);
 }
 
@@ -186,14 +211,19 @@ impl TestFileserver {
     pub(super) async fn start(name: &str) -> Self {
         let root = tempfile::tempdir().unwrap();
         let layout = RootLayout::new(root.path());
-        for directory in [layout.repositories(), layout.staging(), layout.quarantine(), layout.journal()] {
+        for directory in
+            [layout.repositories(), layout.staging(), layout.quarantine(), layout.journal()]
+        {
             std::fs::create_dir_all(directory).unwrap();
         }
         let store = Arc::new(store(root.path(), name));
         let interruptions = Arc::new(AtomicI64::new(0));
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
-        let routes = routes(ServerState { store: Arc::clone(&store), interruptions: Arc::clone(&interruptions) });
+        let routes = routes(ServerState {
+            store: Arc::clone(&store),
+            interruptions: Arc::clone(&interruptions),
+        });
         let mut server = tokio::task::JoinSet::new();
         server.spawn(async move { axum::serve(listener, routes).await.unwrap() });
         Self { root, store, url, interruptions, _server: server }
@@ -204,14 +234,26 @@ impl TestFileserver {
     }
 
     pub(super) fn source(&self) -> SourceReplica {
-        SourceReplica { name: self.store.fileserver.clone(), url: self.url.clone(), grant: "grant".to_owned() }
+        SourceReplica {
+            name: self.store.fileserver.clone(),
+            url: self.url.clone(),
+            grant: "grant".to_owned(),
+        }
     }
 
     pub(super) async fn import(&self, origin: &Origin) -> Result<ImportResponse, RpcError> {
         let request = origin.request(1);
-        if !git(&origin.path, &["for-each-ref"], b"").is_empty() || matches!(request.head, RefTarget::Object(_))
+        if !git(&origin.path, &["for-each-ref"], b"").is_empty()
+            || matches!(request.head, RefTarget::Object(_))
         {
-            storage::import_pack(&self.store, ID, origin.format, &origin.pack()[..], &operation_context()).await?;
+            storage::import_pack(
+                &self.store,
+                ID,
+                origin.format,
+                &origin.pack()[..],
+                &operation_context(),
+            )
+            .await?;
         }
         storage::import_finish(&self.store, ID, &request).await
     }
@@ -255,7 +297,8 @@ impl TestFileserver {
 
 fn store(root: &Path, name: &str) -> ReplicaStore {
     let git = Git::find(root).unwrap();
-    ReplicaStore::new(RootLayout::new(root), git, &crate::testing::credentials("fleet", name), None).unwrap()
+    ReplicaStore::new(RootLayout::new(root), git, &crate::testing::credentials("fleet", name), None)
+        .unwrap()
 }
 
 /// Starts two fileservers: the first imports the origin, and the second replicates from the first.
@@ -268,7 +311,7 @@ pub(super) async fn pair(origin: &Origin) -> (TestFileserver, TestFileserver) {
 
 fn routes(state: ServerState) -> axum::Router {
     axum::Router::new()
-        .route("/v1/repositories/{id}/references", get(references))
+        .route("/v1/repositories/{id}/references", get(list_refs))
         .route("/v1/repositories/{id}/hold", post(pin))
         .route("/v1/repositories/{id}/hold/{hold}", delete(release))
         .route("/v1/repositories/{id}/files/{*path}", get(file))
@@ -290,9 +333,13 @@ fn check_grant(headers: &HeaderMap) -> Result<(), (StatusCode, axum::Json<RpcErr
     Err(reject(RpcError::new(RpcErrorCode::Forbidden, "no grant")))
 }
 
-async fn references(State(state): State<ServerState>, At(id): At<i64>, headers: HeaderMap) -> HandlerResult {
+async fn list_refs(
+    State(state): State<ServerState>,
+    At(id): At<i64>,
+    headers: HeaderMap,
+) -> HandlerResult {
     check_grant(&headers)?;
-    let text = storage::references(&state.store, RepositoryId(id)).await.map_err(reject)?;
+    let text = storage::list_refs(&state.store, RepositoryId(id)).await.map_err(reject)?;
     Ok(Response::new(text.into()))
 }
 
@@ -302,7 +349,10 @@ async fn pin(
     headers: HeaderMap,
 ) -> Result<axum::Json<Manifest>, (StatusCode, axum::Json<RpcError>)> {
     check_grant(&headers)?;
-    storage::pin(&state.store, RepositoryId(id), storage::PinOwner::Reader).await.map(axum::Json).map_err(reject)
+    storage::pin(&state.store, RepositoryId(id), storage::PinOwner::Reader)
+        .await
+        .map(axum::Json)
+        .map_err(reject)
 }
 
 async fn release(
@@ -315,12 +365,18 @@ async fn release(
     Ok(Response::new(Body::empty()))
 }
 
-async fn file(State(state): State<ServerState>, At((id, path)): At<(i64, String)>, headers: HeaderMap) -> HandlerResult {
+async fn file(
+    State(state): State<ServerState>,
+    At((id, path)): At<(i64, String)>,
+    headers: HeaderMap,
+) -> HandlerResult {
     check_grant(&headers)?;
-    let (mut file, size) = storage::open_file(&state.store, RepositoryId(id), &path).await.map_err(reject)?;
+    let (mut file, size) =
+        storage::open_file(&state.store, RepositoryId(id), &path).await.map_err(reject)?;
     let range = headers.get("range").map(|range| range.to_str().unwrap().to_owned());
-    let from =
-        range.map_or(0, |range| range.strip_prefix("bytes=").unwrap().trim_end_matches('-').parse().unwrap());
+    let from = range.map_or(0, |range| {
+        range.strip_prefix("bytes=").unwrap().trim_end_matches('-').parse().unwrap()
+    });
     file.seek(std::io::SeekFrom::Start(from)).await.unwrap();
     let mut bytes = Vec::new();
     file.read_to_end(&mut bytes).await.unwrap();
@@ -354,9 +410,12 @@ async fn upload_pack(
     arguments.extend(extra_arguments.iter().map(std::ffi::OsString::from));
     arguments.push(".".into());
     let protocol = headers.get("git-protocol").map_or("version=0", |value| value.to_str().unwrap());
-    let command = state.store.git.command(Some(&directory), arguments).env("GIT_PROTOCOL", protocol.into());
-    let output =
-        command.run(input, 1 << 28, Duration::from_mins(1), &CancellationToken::new()).await.unwrap();
+    let command =
+        state.store.git.command(Some(&directory), arguments).env("GIT_PROTOCOL", protocol.into());
+    let output = command
+        .run(input, 1 << 28, Duration::from_mins(1), &CancellationToken::new())
+        .await
+        .unwrap();
     assert!(output.ok(), "{}", output.error_message());
     Ok(output.stdout)
 }
@@ -371,22 +430,34 @@ async fn advertise(
     assert_eq!(query.as_deref(), Some("service=git-upload-pack"));
     assert_eq!(headers["git-protocol"], "version=2");
     let text = upload_pack(&state, id, &headers, &["--http-backend-info-refs"], b"").await?;
-    let response = Response::builder().header("content-type", "application/x-git-upload-pack-advertisement");
+    let response =
+        Response::builder().header("content-type", "application/x-git-upload-pack-advertisement");
     Ok(response.body(text.into()).unwrap())
 }
 
-async fn upload(State(state): State<ServerState>, At(id): At<i64>, headers: HeaderMap, body: Bytes) -> HandlerResult {
+async fn upload(
+    State(state): State<ServerState>,
+    At(id): At<i64>,
+    headers: HeaderMap,
+    body: Bytes,
+) -> HandlerResult {
     check_grant(&headers)?;
-    let body = if headers.contains_key("content-encoding") { inflate(&body) } else { body.to_vec() };
+    let body =
+        if headers.contains_key("content-encoding") { inflate(&body) } else { body.to_vec() };
     let text = upload_pack(&state, id, &headers, &[], &body).await?;
-    let response = Response::builder().header("content-type", "application/x-git-upload-pack-result");
+    let response =
+        Response::builder().header("content-type", "application/x-git-upload-pack-result");
     Ok(response.body(text.into()).unwrap())
 }
 
 fn inflate(body: &[u8]) -> Vec<u8> {
     use std::io::Write as _;
-    let mut child =
-        Command::new("gzip").arg("-dc").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let mut child = Command::new("gzip")
+        .arg("-dc")
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
     let mut stdin = child.stdin.take().unwrap();
     let body = body.to_vec();
     let feeding = std::thread::spawn(move || stdin.write_all(&body).unwrap());

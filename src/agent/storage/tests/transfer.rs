@@ -1,21 +1,25 @@
 //! Transfer tests: interrupted streams, concurrent pushes, cancellation, bandwidth and file access.
 
-use super::support::{TestFileserver, ID, Origin, assert_connected, git, identity, pair, ref_snapshot, try_git, operation_context};
+use super::support::{
+    ID, Origin, TestFileserver, assert_connected, git, identity, operation_context, pair,
+    ref_snapshot, try_git,
+};
 use crate::storage;
-use crate::store::{ReplicaStore, OperationContext};
+use crate::store::{OperationContext, ReplicaStore};
 use crate::testing::credentials;
-use trued_model::fleet::ObjectFormat::Sha1;
-use trued_model::wire::{RpcErrorCode, ReplicateRequest, ResyncRequest};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
+use trued_model::fleet::ObjectFormat::Sha1;
+use trued_model::wire::{ReplicateRequest, ResyncRequest, RpcErrorCode};
 
 /// Returns incompressible data.
 fn noise(length: usize) -> String {
     let mut state: u64 = 0x9e37_79b9_7f4a_7c15;
     let next = || {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        state =
+            state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         char::from(b' ' + u8::try_from((state >> 33) % 90).unwrap())
     };
     std::iter::repeat_with(next).take(length).collect()
@@ -23,7 +27,7 @@ fn noise(length: usize) -> String {
 
 fn large(bytes: usize) -> Origin {
     let origin = Origin::new(Sha1);
-    origin.reference("refs/heads/large", &origin.commit(&noise(bytes), None));
+    origin.set_ref("refs/heads/large", &origin.commit(&noise(bytes), None));
     origin
 }
 
@@ -35,7 +39,10 @@ async fn resumes_interrupted_download() {
     let target = TestFileserver::start("fs2").await;
     source.interruptions.store(7, Ordering::SeqCst);
     let response = target.replicate_from(&source).await.unwrap();
-    assert!(source.interruptions.load(Ordering::SeqCst) <= 0, "all interruptions should have occurred");
+    assert!(
+        source.interruptions.load(Ordering::SeqCst) <= 0,
+        "all interruptions should have occurred"
+    );
     assert_eq!(ref_snapshot(&target.path()), ref_snapshot(&origin.path));
     let files = bytes_to_copy(&source).await;
     assert_eq!(response.moved, files, "no byte should be transferred twice");
@@ -52,7 +59,9 @@ async fn gives_up_on_failing_or_unreachable_source() {
     let mut gone = source.source();
     gone.url = "http://127.0.0.1:1".to_owned();
     let request = ReplicateRequest { identity: identity(Sha1, 1), bytes_per_second: 0 };
-    let error = storage::replicate(&target.store, ID, &gone, &request, &operation_context()).await.unwrap_err();
+    let error = storage::replicate(&target.store, ID, &gone, &request, &operation_context())
+        .await
+        .unwrap_err();
     assert_eq!(error.code, RpcErrorCode::SourceFailed);
     assert!(!target.path().exists());
 }
@@ -63,8 +72,11 @@ async fn includes_push_made_during_transfer() {
     let (source, target) = (TestFileserver::start("fs1").await, TestFileserver::start("fs2").await);
     source.import(&origin).await.unwrap();
     let new_commit = origin.commit("pushed meanwhile", None);
-    let pack =
-        git(&origin.path, &["pack-objects", "-q", "--revs", "--stdout"], format!("{new_commit}\n").as_bytes());
+    let pack = git(
+        &origin.path,
+        &["pack-objects", "-q", "--revs", "--stdout"],
+        format!("{new_commit}\n").as_bytes(),
+    );
     let (path, pushed) = (source.path(), std::sync::atomic::AtomicBool::new(false));
     let progress = move |progress: trued_model::wire::OperationProgress| {
         if progress.phase == "checking packs" && !pushed.swap(true, Ordering::SeqCst) {
@@ -75,7 +87,8 @@ async fn includes_push_made_during_transfer() {
     };
     let work = OperationContext { cancel: CancellationToken::new(), progress: Arc::new(progress) };
     let request = ReplicateRequest { identity: identity(Sha1, 1), bytes_per_second: 0 };
-    let response = storage::replicate(&target.store, ID, &source.source(), &request, &work).await.unwrap();
+    let response =
+        storage::replicate(&target.store, ID, &source.source(), &request, &work).await.unwrap();
     assert_eq!(ref_snapshot(&target.path()), ref_snapshot(&source.path()));
     assert!(ref_snapshot(&target.path()).contains("refs/heads/more"));
     assert_eq!(response.checksum, storage::checksum(&source.store, ID).await.unwrap().checksum);
@@ -92,13 +105,18 @@ async fn cancelled_transfer_installs_nothing() {
     let progress = Arc::new(move |_| stop.cancel());
     let request = ReplicateRequest { identity: identity(Sha1, 1), bytes_per_second: 1000 };
     let work = OperationContext { cancel, progress };
-    let error = storage::replicate(&target.store, ID, &source.source(), &request, &work).await.unwrap_err();
+    let error =
+        storage::replicate(&target.store, ID, &source.source(), &request, &work).await.unwrap_err();
     assert_eq!(error.code, RpcErrorCode::Cancelled);
     assert!(!target.path().exists());
 }
 
 /// Cancels a transfer after this many bytes and returns its staging directory.
-async fn interrupt_transfer(source: &TestFileserver, target: &TestFileserver, after: i64) -> std::path::PathBuf {
+async fn interrupt_transfer(
+    source: &TestFileserver,
+    target: &TestFileserver,
+    after: i64,
+) -> std::path::PathBuf {
     let cancel = CancellationToken::new();
     let stop = cancel.clone();
     let progress = Arc::new(move |update: trued_model::wire::OperationProgress| {
@@ -107,9 +125,15 @@ async fn interrupt_transfer(source: &TestFileserver, target: &TestFileserver, af
         }
     });
     let request = ReplicateRequest { identity: identity(Sha1, 1), bytes_per_second: 400_000 };
-    let error = storage::replicate(&target.store, ID, &source.source(), &request, &OperationContext { cancel, progress })
-        .await
-        .unwrap_err();
+    let error = storage::replicate(
+        &target.store,
+        ID,
+        &source.source(),
+        &request,
+        &OperationContext { cancel, progress },
+    )
+    .await
+    .unwrap_err();
     assert_eq!(error.code, RpcErrorCode::Cancelled);
     target.store.layout.staging().join(format!("{ID}-copy.git"))
 }
@@ -168,7 +192,10 @@ async fn respects_rate_limit() {
     source.import(&origin).await.unwrap();
     let request = ReplicateRequest { identity: identity(Sha1, 1), bytes_per_second: 200_000 };
     let started = std::time::Instant::now();
-    let response = storage::replicate(&target.store, ID, &source.source(), &request, &operation_context()).await.unwrap();
+    let response =
+        storage::replicate(&target.store, ID, &source.source(), &request, &operation_context())
+            .await
+            .unwrap();
     let minimum = Duration::from_millis(u64::try_from(response.moved).unwrap() * 1000 / 200_000);
     assert!(started.elapsed() >= minimum, "{:?} for {} bytes", started.elapsed(), response.moved);
 }
@@ -179,8 +206,11 @@ async fn transfers_and_verifies_loose_objects() {
     let (source, target) = (TestFileserver::start("fs1").await, TestFileserver::start("fs2").await);
     source.import(&origin).await.unwrap();
     let new_commit = origin.commit("loose", None);
-    let pack =
-        git(&origin.path, &["pack-objects", "-q", "--revs", "--stdout"], format!("{new_commit}\n").as_bytes());
+    let pack = git(
+        &origin.path,
+        &["pack-objects", "-q", "--revs", "--stdout"],
+        format!("{new_commit}\n").as_bytes(),
+    );
     git(&source.path(), &["unpack-objects", "-q"], &pack);
     git(&source.path(), &["update-ref", "refs/heads/loose", &new_commit], b"");
     target.replicate_from(&source).await.unwrap();
@@ -212,7 +242,10 @@ async fn existing_replica_blocks_replicate_but_not_rebuild() {
         rebuild: true,
         incremental: false,
     };
-    let response = storage::resync(&target.store, ID, &source.source(), &request, &operation_context()).await.unwrap();
+    let response =
+        storage::resync(&target.store, ID, &source.source(), &request, &operation_context())
+            .await
+            .unwrap();
     assert!(response.rebuilt);
     assert_eq!(ref_snapshot(&target.path()), ref_snapshot(&origin.path));
 }
@@ -221,16 +254,25 @@ async fn existing_replica_blocks_replicate_but_not_rebuild() {
 async fn serves_only_object_files_and_tracks_pins() {
     let (source, _) = pair(&Origin::new(Sha1)).await;
     let update = trued_runtime::clock::now();
-    assert!(!storage::is_pinned(&source.store, ID, update), "the transfer should have released its pin");
+    assert!(
+        !storage::is_pinned(&source.store, ID, update),
+        "the transfer should have released its pin"
+    );
     let manifest = storage::pin(&source.store, ID, storage::PinOwner::Reader).await.unwrap();
     assert!(storage::is_pinned(&source.store, ID, update));
     for file in &manifest.files {
         let (_, size) = storage::open_file(&source.store, ID, &file.path).await.unwrap();
         assert_eq!(i64::try_from(size).unwrap(), file.bytes);
     }
-    for path in
-        ["config", "HEAD", "packed-refs", "objects/pack/../../config", "../34.json", "/etc/passwd", ""]
-    {
+    for path in [
+        "config",
+        "HEAD",
+        "packed-refs",
+        "objects/pack/../../config",
+        "../34.json",
+        "/etc/passwd",
+        "",
+    ] {
         let error = storage::open_file(&source.store, ID, path).await.unwrap_err();
         assert_eq!(error.code, RpcErrorCode::NotFound, "{path}");
     }
@@ -247,7 +289,7 @@ async fn resync_fails_before_fetch_on_full_disk() {
     let origin = Origin::new(Sha1);
     let (_, target) = pair(&origin).await;
     let new_commit = origin.commit("three", Some(&origin.git(&["rev-parse", "main"], b"")));
-    origin.reference("refs/heads/main", &new_commit);
+    origin.set_ref("refs/heads/main", &new_commit);
     let third = TestFileserver::start("fs3").await;
     third.import(&origin).await.unwrap();
     let request = ResyncRequest {
@@ -263,12 +305,23 @@ async fn resync_fails_before_fetch_on_full_disk() {
     };
     // This capacity equals the safety margin.
     let full = store_with_capacity(1024 * 1024);
-    let error = storage::resync(&full, ID, &third.source(), &request, &operation_context()).await.unwrap_err();
+    let error = storage::resync(&full, ID, &third.source(), &request, &operation_context())
+        .await
+        .unwrap_err();
     assert_eq!(error.code, RpcErrorCode::DiskFull, "{error}");
-    assert_ne!(try_git(&target.path(), &["cat-file", "-e", &new_commit], b"").0, Some(0), "nothing should be fetched");
-    assert!(!storage::is_pinned(&third.store, ID, trued_runtime::clock::now()), "the source's pin should be released");
+    assert_ne!(
+        try_git(&target.path(), &["cat-file", "-e", &new_commit], b"").0,
+        Some(0),
+        "nothing should be fetched"
+    );
+    assert!(
+        !storage::is_pinned(&third.store, ID, trued_runtime::clock::now()),
+        "the source's pin should be released"
+    );
     let spacious = store_with_capacity(1024 * 1024 * 1024);
-    let response = storage::resync(&spacious, ID, &third.source(), &request, &operation_context()).await.unwrap();
+    let response = storage::resync(&spacious, ID, &third.source(), &request, &operation_context())
+        .await
+        .unwrap();
     assert!(!response.rebuilt && response.refs_changed == 1, "{response:?}");
     assert_eq!(ref_snapshot(&target.path()), ref_snapshot(&origin.path));
 }

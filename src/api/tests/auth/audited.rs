@@ -1,18 +1,19 @@
 //! Checks that every mutating route records the user and reason in the audit log.
 
 use super::*;
-use trued_db::{attempts, circuit_breakers, findings};
 use crate::tests::dry_runs;
-use trued_model::attempt::{Plan, Step};
-use trued_model::circuit_breaker::{PARTITIONED, BreakerObservation};
-use trued_model::id::RepositoryId;
 use std::collections::BTreeSet;
+use trued_db::{attempts, circuit_breakers, findings};
+use trued_model::attempt::{Plan, Step};
+use trued_model::circuit_breaker::{BreakerObservation, PARTITIONED};
+use trued_model::id::RepositoryId;
 
 const REASON: &str = "because";
 
 /// Non-`GET` routes that change nothing: they check, preview, compare or trigger an early
 /// evaluation.
-const UNAUDITED_ROUTES: [&str; 4] = ["/goals/check", "/goals/evaluate", "/goals/diff", "/repositories/{name}/compare"];
+const UNAUDITED_ROUTES: [&str; 4] =
+    ["/goals/check", "/goals/evaluate", "/goals/diff", "/repositories/{name}/compare"];
 
 /// Sends changes one at a time and checks the audit log after each.
 struct AuditChecker {
@@ -23,7 +24,13 @@ struct AuditChecker {
 }
 
 impl AuditChecker {
-    async fn change(&mut self, method: &'static str, route: &'static str, about: &str, payload: Value) -> Value {
+    async fn change(
+        &mut self,
+        method: &'static str,
+        route: &'static str,
+        about: &str,
+        payload: Value,
+    ) -> Value {
         let path = format!("/api/v1{}", route.replace("{name}", about).replace("{id}", about));
         let reason = payload["reason"].clone();
         let (status, response) = self.fixture.send(method, &path, Some(payload)).await;
@@ -36,7 +43,11 @@ impl AuditChecker {
         let latest = self.latest().await;
         let id = latest["id"].as_i64().unwrap_or(0);
         assert!(id > self.last, "{method} {route} was not audited: {latest}");
-        assert_eq!((&latest["who"], &latest["reason"]), (&json!("local"), reason), "{method} {route}: {latest}");
+        assert_eq!(
+            (&latest["actor"], &latest["reason"]),
+            (&json!("local"), reason),
+            "{method} {route}: {latest}"
+        );
         self.last = id;
         self.covered.insert((method, route));
     }
@@ -55,11 +66,13 @@ async fn change_fileservers(checker: &mut AuditChecker) {
     checker.change("PUT", "/fileservers/{name}/url", "fs-9", payload).await;
     let payload = json!({ "intent": "quiesce", "reason": REASON });
     checker.change("PUT", "/fileservers/{name}/intent", "fs-9", payload).await;
-    let payload = json!({ "fileservers": ["fs-9"], "keep_ms": 60_000, "reason": REASON });
-    checker.change("POST", "/stops", "", payload).await;
-    checker.change("POST", "/stops/release", "", json!({ "fileservers": ["fs-9"] })).await;
+    let payload = json!({ "fileservers": ["fs-9"], "lease_ms": 60_000, "reason": REASON });
+    checker.change("POST", "/maintenance-leases", "", payload).await;
+    checker
+        .change("POST", "/maintenance-leases/release", "", json!({ "fileservers": ["fs-9"] }))
+        .await;
 
-    let all = fileservers::all(&checker.fixture.api.db).await.unwrap();
+    let all = fileservers::all(&checker.fixture.api.admin.db).await.unwrap();
     let verdict = fileservers::HealthAssessment {
         id: all.iter().find(|checker| checker.name == "fs-9").unwrap().id,
         health: Health::Offline,
@@ -68,27 +81,35 @@ async fn change_fileservers(checker: &mut AuditChecker) {
         counts: false,
         empty_since: Some(1),
     };
-    fileservers::record_assessments(&checker.fixture.api.db, &[verdict]).await.unwrap();
+    fileservers::record_assessments(&checker.fixture.api.admin.db, &[verdict]).await.unwrap();
     let reason = json!({ "reason": REASON });
     checker.change("POST", "/fileservers/{name}/accept-empty", "fs-9", reason.clone()).await;
-    checker.change("POST", "/drains", "", json!({ "fileservers": ["fs-9"], "reason": REASON })).await;
+    checker
+        .change("POST", "/drains", "", json!({ "fileservers": ["fs-9"], "reason": REASON }))
+        .await;
     checker.change("POST", "/fileservers/{name}/lost", "fs-9", reason).await;
 }
 
 async fn change_repositories(checker: &mut AuditChecker) {
     let goal = trued_db::scrubs::GOAL.into();
-    let declared = GoalRegistration { goal, digest: Some("1".into()), definition: None, file_error: None, rolled_back_digest: None };
-    goals::register(&checker.fixture.api.db, &[declared]).await.unwrap();
+    let declared = GoalRegistration {
+        goal,
+        digest: Some("1".into()),
+        definition: None,
+        file_error: None,
+        rolled_back_digest: None,
+    };
+    goals::register(&checker.fixture.api.admin.db, &[declared]).await.unwrap();
     checker.change("POST", "/repositories/{name}/scrub", "a", json!({ "reason": REASON })).await;
-    let payload = json!({ "wanted": 3, "reason": REASON });
-    checker.change("PUT", "/repositories/{name}/wanted", "a", payload).await;
+    let payload = json!({ "replication_factor": 3, "reason": REASON });
+    checker.change("PUT", "/repositories/{name}/replication-factor", "a", payload).await;
     let payload = json!({ "name": "another", "reason": REASON });
     checker.change("PUT", "/repositories/{name}/name", "a", payload).await;
     let payload = json!({ "branch": "main", "reason": REASON });
     checker.change("PUT", "/repositories/{name}/head", "b", payload).await;
     let new = json!({ "name": "refs/heads/x", "old": null, "new": "0".repeat(39) + "1" });
     let payload = json!({ "changes": [new], "reason": REASON });
-    checker.change("POST", "/repositories/{name}/references", "b", payload).await;
+    checker.change("POST", "/repositories/{name}/refs", "b", payload).await;
     let (_, details) = checker.fixture.send("GET", "/api/v1/repositories/b", None).await;
     let payload = json!({ "from": details["replicas"][0]["fileserver"], "reason": REASON });
     checker.change("POST", "/repositories/{name}/adopt", "b", payload).await;
@@ -97,16 +118,19 @@ async fn change_repositories(checker: &mut AuditChecker) {
     }
 
     let list = "HEAD ref:refs/heads/main\n";
-    let query = format!("object_format=sha1&references={}&reason={REASON}", list.len());
-    let request = Request::post(format!("/api/v1/repositories/b/populate?{query}")).extension(loopback_peer());
-    let request = request.header("content-type", "application/octet-stream").body(Body::from(list)).unwrap();
+    let query = format!("object_format=sha1&refs={}&reason={REASON}", list.len());
+    let request = Request::post(format!("/api/v1/repositories/b/populate?{query}"))
+        .extension(loopback_peer());
+    let request =
+        request.header("content-type", "application/octet-stream").body(Body::from(list)).unwrap();
     let response = router(checker.fixture.api.clone()).oneshot(request).await.unwrap();
     assert_eq!(response.status(), StatusCode::OK);
     checker.assert_audited("POST", "/repositories/{name}/populate", &json!(REASON)).await;
 }
 
 async fn change_imports(checker: &mut AuditChecker) {
-    let payload = json!({ "name": "e", "object_format": "sha1", "wanted": 3, "bytes": 10 });
+    let payload =
+        json!({ "name": "e", "object_format": "sha1", "replication_factor": 3, "bytes": 10 });
     let plan = checker.change("POST", "/imports", "", payload).await;
     checker.change("POST", "/imports/{id}/abandon", &plan["id"].to_string(), json!({})).await;
     let plan = checker.fixture.plan("f").await;
@@ -124,27 +148,46 @@ async fn change_goals(checker: &mut AuditChecker) {
         file_error: None,
         rolled_back_digest: None,
     };
-    goals::register(&checker.fixture.api.db, &[declared]).await.unwrap();
-    let (for_a_while, reason) = (json!({ "for_ms": 60_000, "reason": REASON }), json!({ "reason": REASON }));
+    goals::register(&checker.fixture.api.admin.db, &[declared]).await.unwrap();
+    let (for_a_while, reason) =
+        (json!({ "for_ms": 60_000, "reason": REASON }), json!({ "reason": REASON }));
     checker.change("POST", "/goals/{name}/pause", goal, for_a_while.clone()).await;
     checker.change("POST", "/goals/{name}/resume", goal, reason.clone()).await;
     let payload = json!({ "set": [["mode", "observe"]], "reason": REASON });
     checker.change("PUT", "/goals/{name}/settings", goal, payload).await;
-    checker.change("POST", "/health/{name}/mute", "SETTING_UNFIT", for_a_while).await;
-    checker.change("POST", "/health/{name}/unmute", "SETTING_UNFIT", reason).await;
-    let observation = BreakerObservation { cause: Some("4 of 4 fell silent".into()), at: 1, reset_count: 3, reset_delay: 0 };
-    circuit_breakers::observe(&checker.fixture.api.db, &[(PARTITIONED.to_owned(), observation)]).await.unwrap();
-    checker.change("POST", "/brakes/approve", "", json!({ "brake": PARTITIONED, "reason": REASON })).await;
+    checker.change("POST", "/health/{name}/mute", "OVERRIDE_INVALID", for_a_while).await;
+    checker.change("POST", "/health/{name}/unmute", "OVERRIDE_INVALID", reason).await;
+    let observation = BreakerObservation {
+        cause: Some("4 of 4 fell silent".into()),
+        at: 1,
+        reset_count: 3,
+        reset_delay: 0,
+    };
+    circuit_breakers::observe(
+        &checker.fixture.api.admin.db,
+        &[(PARTITIONED.to_owned(), observation)],
+    )
+    .await
+    .unwrap();
+    checker
+        .change(
+            "POST",
+            "/breakers/approve",
+            "",
+            json!({ "breaker": PARTITIONED, "reason": REASON }),
+        )
+        .await;
     let payload = json!({ "value": "1000", "reason": REASON });
     checker.change("PUT", "/limits/{name}", "fleet.in_flight", payload).await;
 }
 
 async fn change_backlog(checker: &mut AuditChecker) {
     checker.fixture.scratch.add_failed_findings(101, 103).await.unwrap();
-    let (_, page) = checker.fixture.send("GET", "/api/v1/backlog/ids?goal=copies-suffice", None).await;
+    let (_, page) =
+        checker.fixture.send("GET", "/api/v1/backlog/ids?goal=copies-suffice", None).await;
     let chosen = json!({ "ids": page["ids"], "reason": REASON });
     checker.change("POST", "/backlog/retry", "", chosen.clone()).await;
-    let (db, repository) = (&checker.fixture.api.db, RepositoryId(101));
+    let (db, repository) = (&checker.fixture.api.admin.db, RepositoryId(101));
     findings::promote_due(db, 10).await.unwrap();
     let finding = findings::for_repository(db, repository).await.unwrap().remove(0);
     let plan = Plan {
@@ -167,11 +210,14 @@ async fn change_backlog(checker: &mut AuditChecker) {
 async fn change_components_and_tokens(checker: &mut AuditChecker) {
     for (name, number) in [("w-1", 7), ("w-2", 8)] {
         let public_key = STANDARD.encode(key(number).verifying_key().as_bytes());
-        let payload = json!({ "name": name, "role": "worker", "public_key": public_key, "reason": REASON });
-        checker.change("POST", "/parts", "", payload).await;
+        let payload =
+            json!({ "name": name, "role": "worker", "public_key": public_key, "reason": REASON });
+        checker.change("POST", "/components", "", payload).await;
     }
-    checker.change("POST", "/parts/{name}/withdraw", "w-1", json!({ "reason": REASON })).await;
-    checker.change("POST", "/tokens", "", json!({ "name": "ann", "role": "viewer", "reason": REASON })).await;
+    checker.change("POST", "/components/{name}/revoke", "w-1", json!({ "reason": REASON })).await;
+    checker
+        .change("POST", "/tokens", "", json!({ "name": "ann", "role": "viewer", "reason": REASON }))
+        .await;
     checker.change("POST", "/tokens/{name}/revoke", "ann", json!({ "reason": REASON })).await;
 }
 
@@ -189,9 +235,14 @@ async fn every_mutating_route_is_audited() {
     change_backlog(&mut checker).await;
     change_components_and_tokens(&mut checker).await;
     let routes = v1::routes();
-    let changes = routes.all().iter().filter(|route| route.method != "GET" && !UNAUDITED_ROUTES.contains(&route.path));
-    let uncovered: Vec<_> =
-        changes.map(|route| (route.method, route.path)).filter(|route| !checker.covered.contains(route)).collect();
+    let changes = routes
+        .all()
+        .iter()
+        .filter(|route| route.method != "GET" && !UNAUDITED_ROUTES.contains(&route.path));
+    let uncovered: Vec<_> = changes
+        .map(|route| (route.method, route.path))
+        .filter(|route| !checker.covered.contains(route))
+        .collect();
     assert!(uncovered.is_empty(), "mutating routes not covered by this test: {uncovered:?}");
     checker.fixture.scratch.close().await;
 }

@@ -1,5 +1,5 @@
-// Reads a page again every few seconds, as its <main data-live="SECONDS"> asks, and puts what is new in its place.
-// Everything works without it. It stops while nobody looks, and never touches what somebody works on.
+// Refreshes <main data-live="SECONDS"> at the given interval. Pages also work without JavaScript.
+// Refreshing pauses while the tab is hidden or the user is interacting with the content.
 "use strict";
 
 (function () {
@@ -8,34 +8,34 @@
   const seconds = Number(main.dataset.live);
   let busy = false;
 
-  function worksOnIt() {
-    const at = document.activeElement;
+  function isInteracting() {
+    const focused = document.activeElement;
     const selection = document.getSelection();
-    const written = Array.from(main.querySelectorAll("input, textarea, select")).some(function (field) {
+    const edited = Array.from(main.querySelectorAll("input, textarea, select")).some(function (field) {
       if (field.type === "hidden") return false;
       if (field.type === "radio" || field.type === "checkbox") return field.checked !== field.defaultChecked;
-      if (field.options) return Array.from(field.options).some((one) => one.selected !== one.defaultSelected) && field.value !== "";
+      if (field.options) return Array.from(field.options).some((element) => element.selected !== element.defaultSelected) && field.value !== "";
       return field.value !== field.defaultValue;
     });
-    return written || (at && at !== main && main.contains(at)) || (selection && !selection.isCollapsed);
+    return edited || (focused && focused !== main && main.contains(focused)) || (selection && !selection.isCollapsed);
   }
 
-  async function look() {
-    if (busy || document.hidden || worksOnIt()) return;
+  async function refresh() {
+    if (busy || document.hidden || isInteracting()) return;
     busy = true;
     try {
-      const answer = await fetch(location.href, { headers: { accept: "text/html" }, redirect: "error" });
-      const page = new DOMParser().parseFromString(await answer.text(), "text/html");
-      const fresh = answer.ok && page.querySelector("main");
-      if (fresh && !worksOnIt()) {
-        const places = Array.from(main.querySelectorAll(".wide"), (one) => one.scrollLeft);
-        const open = new Set(Array.from(main.querySelectorAll("details[open]"), (one) => one.id));
-        fresh.querySelectorAll("details").forEach((one) => { one.open = open.has(one.id); });
+      const response = await fetch(location.href, { headers: { accept: "text/html" }, redirect: "error" });
+      const page = new DOMParser().parseFromString(await response.text(), "text/html");
+      const fresh = response.ok && page.querySelector("main");
+      if (fresh && !isInteracting()) {
+        const offsets = Array.from(main.querySelectorAll(".wide"), (element) => element.scrollLeft);
+        const open = new Set(Array.from(main.querySelectorAll("details[open]"), (element) => element.id));
+        fresh.querySelectorAll("details").forEach((element) => { element.open = open.has(element.id); });
         main.replaceChildren(...fresh.childNodes);
-        main.querySelectorAll(".wide").forEach((one, index) => { one.scrollLeft = places[index] || 0; });
+        main.querySelectorAll(".wide").forEach((element, index) => { element.scrollLeft = offsets[index] || 0; });
         document.title = page.title;
       }
-      document.documentElement.classList.toggle("stale", !answer.ok);
+      document.documentElement.classList.toggle("stale", !response.ok);
     } catch {
       document.documentElement.classList.add("stale");
     } finally {
@@ -43,6 +43,6 @@
     }
   }
 
-  setInterval(look, seconds * 1000);
-  document.addEventListener("visibilitychange", look);
+  setInterval(refresh, seconds * 1000);
+  document.addEventListener("visibilitychange", refresh);
 })();

@@ -1,18 +1,19 @@
 //! The transaction that applies collected rows to the open findings.
-use super::opening::{self, OpenContext, count_open};
-use super::{RowCounts, MergeParams, MergeSummary, breakers, incoming};
+use super::{MergeParams, MergeSummary, RowCounts, breakers, incoming};
+use super::{OpenContext, count_open};
+use crate::findings::merge;
 use crate::transaction::{Tx, within};
-use crate::{DatabaseError, SqlContext, Result, goals};
-use trued_model::Millis;
-use trued_model::humanize::format_count;
+use crate::{DatabaseError, Result, SqlContext, goals};
+use sqlx::types::Json;
 use trued_model::finding::Deferral;
 use trued_model::goal::GoalState;
+use trued_model::humanize::format_count;
 use trued_model::id::EvaluationId;
-use sqlx::types::Json;
+use trued_model::{DurationMs, Timestamp};
 
 /// A timestamp this far in the future predates a backward clock step. Concurrent writes are ahead
 /// by less.
-const CLOCK_STEP_THRESHOLD_MS: Millis = 60_000;
+const CLOCK_STEP_THRESHOLD_MS: DurationMs = 60_000;
 /// Maximum number of retries after a conflict with another transaction.
 const MAX_RETRIES: u32 = 4;
 
@@ -22,12 +23,12 @@ pub(super) async fn merge_with_retries(
     tx: &mut Tx,
     params: &MergeParams,
     count: RowCounts,
-    took_ms: Millis,
+    duration_ms: DurationMs,
 ) -> Result<(MergeSummary, Option<OpenContext>)> {
     let mut retries = 0;
     loop {
         tx.savepoint("SAVEPOINT merge").await?;
-        match merge(tx, params, count, took_ms).await {
+        match merge(tx, params, count, duration_ms).await {
             Err(error) if error.is_conflict() && retries < MAX_RETRIES => {
                 retries += 1;
                 tx.savepoint("ROLLBACK TO SAVEPOINT merge").await?;
@@ -41,12 +42,12 @@ async fn merge(
     tx: &mut Tx,
     params: &MergeParams,
     count: RowCounts,
-    took_ms: Millis,
+    duration_ms: DurationMs,
 ) -> Result<(MergeSummary, Option<OpenContext>)> {
     incoming::configure_planner(tx).await?;
     let (now, sequence) = lock_goal(tx, params).await?;
     backdate_repairs(tx, params, now).await?;
-    let evaluation = begin_evaluation(tx, params, count, took_ms).await?;
+    let evaluation = begin_evaluation(tx, params, count, duration_ms).await?;
     let closed = close(tx, params, count, now).await?;
     // Must run before the old evidence is overwritten.
     credit_progress(tx, params, now).await?;
@@ -55,38 +56,39 @@ async fn merge(
     promote_confirmed(tx, params, sequence).await?;
     let breaker = breakers::check(tx, params, count.returned, now).await?;
     let open_context = OpenContext { evaluation, now, sequence, breaker };
-    let (opened, complete) = opening::open_first_batch(tx, params, count, &open_context).await?;
+    let (opened, complete) = merge::open_first_batch(tx, params, count, &open_context).await?;
     let RowCounts { returned, truncated, .. } = count;
     let merged = MergeSummary { evaluation, returned, truncated, opened, closed, changed };
-    end_evaluation(tx, params, &merged, took_ms).await?;
+    end_evaluation(tx, params, &merged, duration_ms).await?;
     Ok((merged, (!complete).then_some(open_context)))
 }
 
 /// Locks the goal's row to serialize merges, and rejects an evaluation older than the last merged
-/// one. A start time in the future predates a backward clock step and counts as older. Returns the
-/// database time and the evaluation's sequence number.
-async fn lock_goal(tx: &mut Tx, params: &MergeParams) -> Result<(Millis, i64)> {
-    let (finished_at, now, finished) = goals::lock(tx, &params.goal, params.began_at).await?;
-    if finished_at.is_some_and(|finished| finished > params.began_at && finished <= now) {
+/// one. If the last merged evaluation's time is in the future, the clock stepped back, so this
+/// evaluation is accepted. Returns the database time and the evaluation's sequence number.
+async fn lock_goal(tx: &mut Tx, params: &MergeParams) -> Result<(Timestamp, i64)> {
+    let goals::LockedGoal { finished_at, now, finished_count } =
+        goals::lock(tx, &params.goal, params.started_at).await?;
+    if finished_at.is_some_and(|finished| finished > params.started_at && finished <= now) {
         return Err(DatabaseError::Rejected(format!(
             "a later evaluation of {} was already merged",
             params.goal
         )));
     }
-    Ok((now, finished + 1))
+    Ok((now, finished_count + 1))
 }
 
 /// Backdates repairs that predate a backward clock step. Their findings would otherwise wait until
 /// the clock catches up.
-async fn backdate_repairs(tx: &mut Tx, params: &MergeParams, now: Millis) -> Result<()> {
-    if params.began_at > now {
+async fn backdate_repairs(tx: &mut Tx, params: &MergeParams, now: Timestamp) -> Result<()> {
+    if params.started_at > now {
         return Ok(()); // the clock stepped back after this evaluation began; leave it to the next one
     }
     within!(tx, c => sqlx::query(
-        "/* findings::backdate_repairs */ UPDATE findings SET repaired_at = $2 \
-          WHERE goal = $1 AND repaired_at IS NOT NULL AND repaired_at > (SELECT now FROM clock) + $3",
+        "/* findings::backdate_repairs */ UPDATE findings SET repaired_at = $2 WHERE goal = $1 \
+         AND repaired_at IS NOT NULL AND repaired_at > (SELECT now FROM clock) + $3",
     )
-    .bind(&params.goal).bind(params.began_at - 1).bind(CLOCK_STEP_THRESHOLD_MS).execute(c).await.map(drop))
+    .bind(&params.goal).bind(params.started_at - 1).bind(CLOCK_STEP_THRESHOLD_MS).execute(c).await.map(drop))
     .sql_context("adjusting repair times after a backward clock step")
 }
 
@@ -94,14 +96,14 @@ async fn begin_evaluation(
     tx: &mut Tx,
     params: &MergeParams,
     count: RowCounts,
-    took_ms: Millis,
+    duration_ms: DurationMs,
 ) -> Result<EvaluationId> {
     within!(tx, c => sqlx::query_scalar(
-        "/* findings::begin_evaluation */ INSERT INTO evaluations \
-           (goal, began_at, took_ms, findings, at_least, opened, closed, changed) VALUES ($1, $2, $3, $4, $5, 0, 0, 0) \
+        "/* findings::begin_evaluation */ INSERT INTO evaluations (goal, started_at, duration_ms, \
+         findings, is_lower_bound, opened, closed, changed) VALUES ($1, $2, $3, $4, $5, 0, 0, 0) \
          RETURNING id",
     )
-    .bind(&params.goal).bind(params.began_at).bind(took_ms).bind(count.returned).bind(count.truncated)
+    .bind(&params.goal).bind(params.started_at).bind(duration_ms).bind(count.returned).bind(count.truncated)
     .fetch_one(c).await)
     .sql_context("recording an evaluation")
 }
@@ -111,35 +113,37 @@ async fn begin_evaluation(
 /// If the result is truncated, missing findings may still apply and stay open. At the limit,
 /// however, repaired findings are closed to make space; most are resolved and the others reopen
 /// when returned. Otherwise repairs would stop after the first set of findings.
-async fn close(tx: &mut Tx, params: &MergeParams, count: RowCounts, now: Millis) -> Result<i64> {
+async fn close(tx: &mut Tx, params: &MergeParams, count: RowCounts, now: Timestamp) -> Result<i64> {
     let context = "closing resolved findings";
     if count.truncated && count_open(tx, params).await? < params.max_findings {
         return Ok(0);
     }
     let archived = within!(&mut *tx, c => sqlx::query(
-        "/* findings::close */ INSERT INTO finding_history (id, goal, subject, repository_id, fileserver_id, repair, \
-                priority, reason, evidence, opened_at, closed_at, tries, ineffective) \
-         SELECT f.id, f.goal, f.subject, f.repository_id, f.fileserver_id, f.repair, f.priority, f.reason, \
-                f.evidence, f.opened_at, $2, f.tries, f.ineffective \
-           FROM findings f WHERE f.goal = $1 AND (NOT $3 OR f.repaired_at < $4) \
-            AND NOT EXISTS (SELECT 1 FROM incoming i WHERE i.subject = f.subject)",
+        "/* findings::close */ INSERT INTO finding_history (id, goal, subject, repository_id, \
+         fileserver_id, repair, priority, reason, evidence, opened_at, closed_at, tries, \
+         ineffective) SELECT f.id, f.goal, f.subject, f.repository_id, f.fileserver_id, f.repair, \
+         f.priority, f.reason, f.evidence, f.opened_at, $2, f.tries, f.ineffective \
+         FROM findings f WHERE f.goal = $1 AND (NOT $3 OR f.repaired_at < $4) \
+         AND NOT EXISTS (SELECT 1 FROM incoming i WHERE i.subject = f.subject)",
     )
-    .bind(&params.goal).bind(now).bind(count.truncated).bind(params.began_at).persistent(false)
+    .bind(&params.goal).bind(now).bind(count.truncated).bind(params.started_at).persistent(false)
     .execute(c).await.map(|result| result.rows_affected()))
     .sql_context(context)?;
     if archived == 0 {
         return Ok(0); // the common case; skips a second join of both sets
     }
     let deleted = within!(tx, c => sqlx::query(
-        "/* findings::close_live */ DELETE FROM findings WHERE goal = $1 AND (NOT $2 OR repaired_at < $3) \
-            AND NOT EXISTS (SELECT 1 FROM incoming i WHERE i.subject = findings.subject)",
+        "/* findings::close_live */ DELETE FROM findings WHERE goal = $1 \
+         AND (NOT $2 OR repaired_at < $3) AND NOT EXISTS (SELECT 1 FROM incoming i \
+         WHERE i.subject = findings.subject)",
     )
-    .bind(&params.goal).bind(count.truncated).bind(params.began_at).persistent(false)
+    .bind(&params.goal).bind(count.truncated).bind(params.started_at).persistent(false)
     .execute(c).await.map(|result| result.rows_affected()))
     .sql_context(context)?;
     if archived != deleted {
         return Err(DatabaseError::InvalidData(format!(
-            "archived {archived} findings but closed {deleted}: findings of {} were closed concurrently",
+            "archived {archived} findings but closed {deleted}: findings of {} were closed \
+             concurrently",
             params.goal
         )));
     }
@@ -150,18 +154,22 @@ async fn close(tx: &mut Tx, params: &MergeParams, count: RowCounts, now: Millis)
 /// earlier attempts say nothing about the new repair.
 async fn update_changed(tx: &mut Tx, params: &MergeParams) -> Result<i64> {
     let changed = within!(tx, c => sqlx::query(
-        "/* findings::update_changed */ UPDATE findings AS f SET priority = COALESCE(f.bumped, i.priority), reason = i.reason, hints = i.hints, \
-           evidence = i.evidence, lane = i.lane, repair = CAST($2 AS TEXT), \
-           state = CASE WHEN f.repair IS NOT DISTINCT FROM CAST($2 AS TEXT) OR f.state = 'running' THEN f.state \
-                        WHEN CAST($2 AS TEXT) IS NULL OR f.ripe_at IS NOT NULL THEN 'waiting' ELSE 'ready' END, \
-           held_by = CASE WHEN f.repair IS NOT DISTINCT FROM CAST($2 AS TEXT) THEN f.held_by END, \
-           deferral = CASE WHEN f.repair IS NOT DISTINCT FROM CAST($2 AS TEXT) THEN f.deferral END, \
-           repaired_at = CASE WHEN f.repair IS NOT DISTINCT FROM CAST($2 AS TEXT) THEN f.repaired_at END, \
-           tries = CASE WHEN f.repair IS NOT DISTINCT FROM CAST($2 AS TEXT) THEN f.tries ELSE 0 END, \
-           ineffective = CASE WHEN f.repair IS NOT DISTINCT FROM CAST($2 AS TEXT) THEN f.ineffective ELSE 0 END \
-          FROM incoming AS i WHERE f.goal = $1 AND f.subject = i.subject \
-           AND (f.priority <> COALESCE(f.bumped, i.priority) OR f.reason IS DISTINCT FROM i.reason OR f.hints <> i.hints \
-             OR f.evidence <> i.evidence OR f.lane <> i.lane OR f.repair IS DISTINCT FROM CAST($2 AS TEXT))",
+        "/* findings::update_changed */ UPDATE findings AS f \
+         SET priority = COALESCE(f.bumped, i.priority), reason = i.reason, hints = i.hints, \
+         evidence = i.evidence, priority_class = i.priority_class, repair = CAST($2 AS TEXT), \
+         state = CASE WHEN f.repair IS NOT DISTINCT \
+         FROM CAST($2 AS TEXT) OR f.state = 'running' THEN f.state WHEN CAST($2 AS TEXT) IS NULL \
+         OR f.eligible_evaluation IS NOT NULL THEN 'waiting' ELSE 'ready' END, held_by = CASE \
+         WHEN f.repair IS NOT DISTINCT \
+         FROM CAST($2 AS TEXT) THEN f.held_by END, deferral = CASE WHEN f.repair IS NOT DISTINCT \
+         FROM CAST($2 AS TEXT) THEN f.deferral END, repaired_at = CASE WHEN f.repair IS NOT \
+         DISTINCT FROM CAST($2 AS TEXT) THEN f.repaired_at END, tries = CASE WHEN f.repair IS NOT \
+         DISTINCT FROM CAST($2 AS TEXT) THEN f.tries ELSE 0 END, ineffective = CASE WHEN f.repair \
+         IS NOT DISTINCT FROM CAST($2 AS TEXT) THEN f.ineffective ELSE 0 END FROM incoming AS i \
+         WHERE f.goal = $1 AND f.subject = i.subject \
+         AND (f.priority <> COALESCE(f.bumped, i.priority) OR f.reason IS DISTINCT \
+         FROM i.reason OR f.hints <> i.hints OR f.evidence <> i.evidence OR f.priority_class <> \
+         i.priority_class OR f.repair IS DISTINCT FROM CAST($2 AS TEXT))",
     )
     .bind(&params.goal).bind(&params.repair).persistent(false)
     .execute(c).await.map(|result| result.rows_affected()))
@@ -173,22 +181,22 @@ async fn update_changed(tx: &mut Tx, params: &MergeParams) -> Result<i64> {
 /// but more are needed. The ineffective count is not reset, so if replicas come and go, every
 /// second attempt still counts. The number of differing refs is not a measure of progress, because
 /// every push changes it.
-async fn credit_progress(tx: &mut Tx, params: &MergeParams, now: Millis) -> Result<()> {
+async fn credit_progress(tx: &mut Tx, params: &MergeParams, now: Timestamp) -> Result<()> {
     let sql = tx.engine().sql(
-        "/* findings::credit_progress, sqlite */ UPDATE findings SET state = 'ready', deferral = NULL, repaired_at = NULL, \
-           next_at = $3 \
-          WHERE goal = $1 AND repaired_at IS NOT NULL AND repaired_at < $2 AND repair = $4 \
-            AND EXISTS (SELECT 1 FROM incoming i WHERE i.subject = findings.subject \
-                  AND (i.evidence->>'countable' > findings.evidence->>'countable' \
-                    OR i.evidence->>'racks' > findings.evidence->>'racks'))",
-        "/* findings::credit_progress, postgres */ UPDATE findings SET state = 'ready', deferral = NULL, repaired_at = NULL, \
-           next_at = $3 \
-          WHERE goal = $1 AND repaired_at IS NOT NULL AND repaired_at < $2 AND repair = $4 \
-            AND EXISTS (SELECT 1 FROM incoming i WHERE i.subject = findings.subject \
-                  AND (i.evidence->'countable' > findings.evidence->'countable' \
-                    OR i.evidence->'racks' > findings.evidence->'racks'))",
+        "/* findings::credit_progress, sqlite */ UPDATE findings \
+         SET state = 'ready', deferral = NULL, repaired_at = NULL, next_at = $3 WHERE goal = $1 \
+         AND repaired_at IS NOT NULL AND repaired_at < $2 AND repair = $4 AND EXISTS (SELECT 1 \
+         FROM incoming i WHERE i.subject = findings.subject \
+         AND (i.evidence->>'countable' > findings.evidence->>'countable' OR i.evidence->>'racks' \
+         > findings.evidence->>'racks'))",
+        "/* findings::credit_progress, postgres */ UPDATE findings \
+         SET state = 'ready', deferral = NULL, repaired_at = NULL, next_at = $3 WHERE goal = $1 \
+         AND repaired_at IS NOT NULL AND repaired_at < $2 AND repair = $4 AND EXISTS (SELECT 1 \
+         FROM incoming i WHERE i.subject = findings.subject \
+         AND (i.evidence->'countable' > findings.evidence->'countable' OR i.evidence->'racks' > \
+         findings.evidence->'racks'))",
     );
-    within!(tx, c => sqlx::query(sql).bind(&params.goal).bind(params.began_at).bind(now).bind(&params.repair)
+    within!(tx, c => sqlx::query(sql).bind(&params.goal).bind(params.started_at).bind(now).bind(&params.repair)
         .persistent(false).execute(c).await.map(drop))
     .sql_context("checking repaired findings for progress")
 }
@@ -196,8 +204,8 @@ async fn credit_progress(tx: &mut Tx, params: &MergeParams, now: Millis) -> Resu
 /// Counts an ineffective attempt for each finding that was repaired before the evaluation's data
 /// was read but was still returned. Runs one statement per distinct count and never reads
 /// unrepaired findings.
-async fn record_ineffective(tx: &mut Tx, params: &MergeParams, now: Millis) -> Result<()> {
-    let (context, before) = ("recording ineffective attempts", params.began_at - params.lag_ms);
+async fn record_ineffective(tx: &mut Tx, params: &MergeParams, now: Timestamp) -> Result<()> {
+    let (context, before) = ("recording ineffective attempts", params.started_at - params.lag_ms);
     let counts: Vec<i32> = within!(&mut *tx, c => sqlx::query_scalar(
         "/* findings::repaired */ SELECT DISTINCT ineffective FROM findings \
           WHERE goal = $1 AND repaired_at IS NOT NULL AND repaired_at < $2 ORDER BY ineffective",
@@ -207,10 +215,11 @@ async fn record_ineffective(tx: &mut Tx, params: &MergeParams, now: Millis) -> R
     for count in counts {
         let (state, deferral, next_at) = state_after_ineffective(params, count + 1, now);
         within!(&mut *tx, c => sqlx::query(
-            "/* findings::record_ineffective */ UPDATE findings SET ineffective = ineffective + 1, repaired_at = NULL, \
-               state = $4, deferral = $5, next_at = $6 \
-              WHERE goal = $1 AND repaired_at IS NOT NULL AND repaired_at < $2 AND ineffective = $3 \
-                AND EXISTS (SELECT 1 FROM incoming i WHERE i.subject = findings.subject)",
+            "/* findings::record_ineffective */ UPDATE findings \
+             SET ineffective = ineffective + 1, repaired_at = NULL, state = $4, deferral = $5, \
+             next_at = $6 WHERE goal = $1 AND repaired_at IS NOT NULL AND repaired_at < $2 \
+             AND ineffective = $3 AND EXISTS (SELECT 1 FROM incoming i \
+             WHERE i.subject = findings.subject)",
         )
         .bind(&params.goal).bind(before).bind(count).bind(state).bind(Json(&deferral)).bind(next_at)
         .execute(c).await.map(drop))
@@ -220,43 +229,60 @@ async fn record_ineffective(tx: &mut Tx, params: &MergeParams, now: Millis) -> R
 }
 
 /// Returns a finding's state, deferral and `next_at` after `ineffective` ineffective attempts.
-fn state_after_ineffective(params: &MergeParams, ineffective: i32, now: Millis) -> (&'static str, Deferral, Millis) {
+fn state_after_ineffective(
+    params: &MergeParams,
+    ineffective: i32,
+    now: Timestamp,
+) -> (&'static str, Deferral, Timestamp) {
     if ineffective >= params.stuck_after {
-        let reason = format!("{} succeeded, but the goal still returns it", format_count(ineffective, "attempt"));
+        let reason = format!(
+            "{} succeeded, but the goal still returns it",
+            format_count(ineffective, "attempt")
+        );
         return ("stuck", Deferral::Stuck { reason }, now);
     }
     let step = usize::try_from(ineffective - 1).unwrap_or_default();
-    let wait = params.backoff_ms.get(step).or(params.backoff_ms.last()).copied().unwrap_or_default();
+    let wait =
+        params.backoff_ms.get(step).or(params.backoff_ms.last()).copied().unwrap_or_default();
     ("waiting", Deferral::CoolingDown { until: Some(now + wait) }, now + wait)
 }
 
 /// Makes findings ready once enough consecutive evaluations have returned them.
 async fn promote_confirmed(tx: &mut Tx, params: &MergeParams, sequence: i64) -> Result<()> {
     within!(tx, c => sqlx::query(
-        "/* findings::promote_confirmed */ UPDATE findings SET state = CASE WHEN repair IS NULL THEN 'waiting' ELSE 'ready' END, \
-           deferral = NULL, ripe_at = NULL, next_at = (SELECT now FROM clock) \
-          WHERE goal = $1 AND ripe_at IS NOT NULL AND (ripe_at <= $2 OR $3)",
+        "/* findings::promote_confirmed */ UPDATE findings \
+         SET state = CASE WHEN repair IS NULL THEN 'waiting' ELSE 'ready' END, deferral = NULL, \
+         eligible_evaluation = NULL, next_at = (SELECT now FROM clock) WHERE goal = $1 \
+         AND eligible_evaluation IS NOT NULL AND (eligible_evaluation <= $2 OR $3)",
     )
     .bind(&params.goal).bind(sequence).bind(params.required_evaluations <= 1).execute(c).await.map(drop))
     .sql_context("promoting confirmed findings")
 }
 
-async fn end_evaluation(tx: &mut Tx, params: &MergeParams, merged: &MergeSummary, took_ms: Millis) -> Result<()> {
+/// Stores the merge's counts in the evaluation row and updates the goal's state.
+async fn end_evaluation(
+    tx: &mut Tx,
+    params: &MergeParams,
+    merged: &MergeSummary,
+    duration_ms: DurationMs,
+) -> Result<()> {
     let context = "recording an evaluation";
     within!(&mut *tx, c => sqlx::query(
-        "/* findings::end_evaluation */ UPDATE evaluations SET opened = $2, closed = $3, changed = $4 WHERE id = $1",
+        "/* findings::end_evaluation */ UPDATE evaluations \
+         SET opened = $2, closed = $3, changed = $4 WHERE id = $1",
     )
     .bind(merged.evaluation).bind(merged.opened).bind(merged.closed).bind(merged.changed)
     .execute(c).await.map(drop))
     .sql_context(context)?;
-    let state = if merged.returned == 0 && !merged.truncated { GoalState::Met } else { GoalState::Unmet };
+    let state =
+        if merged.returned == 0 && !merged.truncated { GoalState::Met } else { GoalState::Unmet };
     within!(tx, c => sqlx::query(
-        "/* findings::state_of_goal */ UPDATE goal_states SET state = $2, findings = $3, evaluated_at = $4, \
-           finished_at = $4, took_ms = $5, error = NULL, failures = 0, at_least = $6, finished = finished + 1, \
-           ended = $7 \
-          WHERE goal = $1",
+        "/* findings::state_of_goal */ UPDATE goal_states \
+         SET state = $2, findings = $3, evaluated_at = $4, finished_at = $4, duration_ms = $5, \
+         error = NULL, failures = 0, is_lower_bound = $6, finished_count = finished_count + 1, \
+         completed_digest = $7 WHERE goal = $1",
     )
-    .bind(&params.goal).bind(state.as_str()).bind(merged.returned).bind(params.began_at).bind(took_ms)
+    .bind(&params.goal).bind(state.as_str()).bind(merged.returned).bind(params.started_at).bind(duration_ms)
     .bind(merged.truncated).bind(&params.digest)
     .execute(c).await.map(drop))
     .sql_context(context)

@@ -3,27 +3,35 @@
 use super::{BreakerCheck, MergeParams};
 use crate::transaction::{Tx, within};
 use crate::values::Ids;
-use crate::{SqlContext, Result, circuit_breakers};
-use trued_model::Millis;
+use crate::{Result, SqlContext, circuit_breakers};
+use sqlx::types::Json;
+use trued_model::Timestamp;
 use trued_model::circuit_breaker::{self, BreakerObservation};
 use trued_model::goal::SubjectKind;
-use sqlx::types::Json;
 
 /// Checks both breakers and returns the name of a tripped one.
 pub(super) async fn check(
     tx: &mut Tx,
     params: &MergeParams,
     returned: i64,
-    now: Millis,
+    now: Timestamp,
 ) -> Result<Option<String>> {
     clear_stale_approval(tx, params).await?;
     // Last-replica findings are exempt, and report-only goals have no repairs to hold.
     let bound = if params.last_replicas || params.repair.is_none() { None } else { params.breaker };
     let trip_reason = goal_trip_reason(tx, params, bound, returned).await?;
-    let mut tripped = update_breaker(tx, &circuit_breaker::name_for_goal(&params.goal), trip_reason, bound.is_some(), now).await?;
+    let mut tripped = update_breaker(
+        tx,
+        &circuit_breaker::name_for_goal(&params.goal),
+        trip_reason,
+        bound.is_some(),
+        now,
+    )
+    .await?;
     let name = circuit_breaker::name_for_removals(&params.goal);
     let trip_reason = removal_trip_reason(tx, params, returned).await?;
-    let removal_breaker = update_breaker(tx, &name, trip_reason, params.removes_replicas, now).await?;
+    let removal_breaker =
+        update_breaker(tx, &name, trip_reason, params.removes_replicas, now).await?;
     tripped = tripped.or(removal_breaker);
     if let Some(name) = &tripped {
         hold(tx, params, name).await?;
@@ -34,27 +42,36 @@ pub(super) async fn check(
 /// Revokes approvals if the goal's definition or overrides changed. An approval covers one version,
 /// and a new version may contain a mistake.
 async fn clear_stale_approval(tx: &mut Tx, params: &MergeParams) -> Result<()> {
-    let (goal_breaker, removals) = (circuit_breaker::name_for_goal(&params.goal), circuit_breaker::name_for_removals(&params.goal));
+    let (goal_breaker, removals) = (
+        circuit_breaker::name_for_goal(&params.goal),
+        circuit_breaker::name_for_removals(&params.goal),
+    );
     within!(tx, c => sqlx::query(
-        "/* findings::clear_stale_approval */ UPDATE brakes SET approved = NULL \
-          WHERE name IN ($1, $2) AND approved IS NOT NULL \
-            AND EXISTS (SELECT 1 FROM goal_states g WHERE g.goal = $3 AND g.ended <> $4)",
+        "/* findings::clear_stale_approval */ UPDATE circuit_breakers SET approved_at = NULL \
+         WHERE name IN ($1, $2) AND approved_at IS NOT NULL AND EXISTS (SELECT 1 \
+         FROM goal_states g WHERE g.goal = $3 AND g.completed_digest <> $4)",
     )
     .bind(&goal_breaker).bind(&removals).bind(&params.goal).bind(&params.digest).execute(c).await.map(drop))
     .sql_context("clearing circuit breaker approvals of a changed goal")
 }
 
+/// Applies this evaluation's observation to a breaker. Returns its name if it is tripped.
 async fn update_breaker(
     tx: &mut Tx,
     name: &str,
     cause: Option<String>,
     configured: bool,
-    now: Millis,
+    now: Timestamp,
 ) -> Result<Option<String>> {
     // A breaker that was removed from its goal resets immediately.
     let reset_after = if configured { circuit_breaker::RESET_AFTER_EVALUATIONS } else { 1 };
-    let brake = circuit_breakers::apply_observation(tx, name, &BreakerObservation { cause, at: now, reset_count: reset_after, reset_delay: 0 }).await?;
-    Ok(brake.filter(|brake| brake.tripped).map(|brake| brake.name))
+    let breaker = circuit_breakers::apply_observation(
+        tx,
+        name,
+        &BreakerObservation { cause, at: now, reset_count: reset_after, reset_delay: 0 },
+    )
+    .await?;
+    Ok(breaker.filter(|breaker| breaker.tripped).map(|breaker| breaker.name))
 }
 
 /// Returns the reason to trip the goal's breaker, if unexplained findings exceed the threshold.
@@ -69,7 +86,7 @@ async fn goal_trip_reason(
         Some(population) => population,
         None => population_of(tx, params.subject).await?,
     };
-    let limit = bound.most(population);
+    let limit = bound.max_findings(population);
     if returned <= limit {
         return Ok(None);
     }
@@ -77,7 +94,10 @@ async fn goal_trip_reason(
     let recovering_fileserver = recovering_fileserver(tx).await?;
     let unexplained = count_unexplained(tx, &explaining_fileservers, recovering_fileserver).await?;
     Ok((unexplained > limit).then(|| {
-        format!("{unexplained} unexplained findings among {population} subjects exceed the limit of {limit}")
+        format!(
+            "{unexplained} unexplained findings among {population} subjects exceed the limit of \
+             {limit}"
+        )
     }))
 }
 
@@ -90,7 +110,8 @@ async fn population_of(tx: &mut Tx, kind: SubjectKind) -> Result<i64> {
 
 async fn counter_value(tx: &mut Tx, name: &str) -> Result<i64> {
     within!(tx, c => sqlx::query_scalar(
-        "/* findings::population */ SELECT COALESCE((SELECT value FROM counters WHERE name = $1), 0)",
+        "/* findings::population */ SELECT COALESCE((SELECT value FROM counters \
+         WHERE name = $1), 0)",
     )
     .bind(name).fetch_one(c).await)
     .sql_context("reading a counter")
@@ -101,8 +122,9 @@ async fn counter_value(tx: &mut Tx, name: &str) -> Result<i64> {
 /// Uncountable fileservers explain nothing while the `offline` breaker is tripped.
 async fn explaining_fileservers(tx: &mut Tx) -> Result<Ids> {
     let ids = within!(tx, c => sqlx::query_scalar(
-        "/* findings::explaining_fileservers */ SELECT id FROM fileservers WHERE intent IN ('evacuate', 'retire') \
-            OR (NOT counts AND NOT EXISTS (SELECT 1 FROM brakes b WHERE b.name = 'offline' AND b.holds))",
+        "/* findings::explaining_fileservers */ SELECT id FROM fileservers \
+         WHERE intent IN ('evacuate', 'retire') OR (NOT counts_for_replication \
+         AND NOT EXISTS (SELECT 1 FROM circuit_breakers b WHERE b.name = 'offline' AND b.tripped))",
     )
     .fetch_all(c).await);
     Ok(Ids(ids.sql_context("listing fileservers that explain findings")?))
@@ -115,29 +137,36 @@ async fn recovering_fileserver(tx: &mut Tx) -> Result<Option<i64>> {
     // The unary plus stops SQLite from probing every fileserver for each row; it reads the
     // repository's few replicas instead.
     within!(tx, c => sqlx::query_scalar(
-        "/* findings::recovering_fileserver */ SELECT r.fileserver_id FROM incoming i CROSS JOIN replicas r \
-          WHERE r.repository_id = i.repository_id AND COALESCE(i.fileserver_id, r.fileserver_id) = r.fileserver_id \
-            AND NOT r.in_sync AND r.state <> 'creating' AND +r.fileserver_id IN (SELECT id FROM fileservers WHERE counts) \
-          GROUP BY r.fileserver_id ORDER BY count(*) DESC, r.fileserver_id LIMIT 1",
+        "/* findings::recovering_fileserver */ SELECT r.fileserver_id FROM incoming i CROSS \
+         JOIN replicas r WHERE r.repository_id = i.repository_id \
+         AND COALESCE(i.fileserver_id, r.fileserver_id) = r.fileserver_id AND NOT r.in_sync \
+         AND r.state <> 'creating' AND +r.fileserver_id IN (SELECT id FROM fileservers \
+         WHERE counts_for_replication) GROUP BY r.fileserver_id \
+         ORDER BY count(*) DESC, r.fileserver_id LIMIT 1",
     )
     .persistent(false).fetch_optional(c).await)
     .sql_context("finding the fileserver that is catching up")
 }
 
-async fn count_unexplained(tx: &mut Tx, explaining_fileservers: &Ids, recovering_fileserver: Option<i64>) -> Result<i64> {
+async fn count_unexplained(
+    tx: &mut Tx,
+    explaining_fileservers: &Ids,
+    recovering_fileserver: Option<i64>,
+) -> Result<i64> {
     let sql = tx.engine().sql(
         "/* findings::count_unexplained, sqlite */ SELECT count(*) FROM incoming i \
-          WHERE NOT COALESCE(i.fileserver_id IN (SELECT value FROM json_each($1)), FALSE) \
-            AND NOT (i.fileserver_id IS NULL AND EXISTS (SELECT 1 FROM replicas r \
-                  WHERE r.repository_id = i.repository_id AND +r.fileserver_id IN (SELECT value FROM json_each($1)))) \
-            AND NOT EXISTS (SELECT 1 FROM replicas r WHERE r.repository_id = i.repository_id AND r.fileserver_id = $2 \
-                  AND NOT r.in_sync AND r.state <> 'creating' AND COALESCE(i.fileserver_id, $2) = $2)",
+         WHERE NOT COALESCE(i.fileserver_id IN (SELECT value FROM json_each($1)), FALSE) \
+         AND NOT (i.fileserver_id IS NULL AND EXISTS (SELECT 1 FROM replicas r \
+         WHERE r.repository_id = i.repository_id AND +r.fileserver_id IN (SELECT value \
+         FROM json_each($1)))) AND NOT EXISTS (SELECT 1 FROM replicas r \
+         WHERE r.repository_id = i.repository_id AND r.fileserver_id = $2 AND NOT r.in_sync \
+         AND r.state <> 'creating' AND COALESCE(i.fileserver_id, $2) = $2)",
         "/* findings::count_unexplained, postgres */ SELECT count(*) FROM incoming i \
-          WHERE NOT COALESCE(i.fileserver_id = ANY($1), FALSE) \
-            AND NOT (i.fileserver_id IS NULL AND EXISTS (SELECT 1 FROM replicas r \
-                  WHERE r.repository_id = i.repository_id AND r.fileserver_id = ANY($1))) \
-            AND NOT EXISTS (SELECT 1 FROM replicas r WHERE r.repository_id = i.repository_id AND r.fileserver_id = $2 \
-                  AND NOT r.in_sync AND r.state <> 'creating' AND COALESCE(i.fileserver_id, $2) = $2)",
+         WHERE NOT COALESCE(i.fileserver_id = ANY($1), FALSE) AND NOT (i.fileserver_id IS NULL \
+         AND EXISTS (SELECT 1 FROM replicas r WHERE r.repository_id = i.repository_id \
+         AND r.fileserver_id = ANY($1))) AND NOT EXISTS (SELECT 1 FROM replicas r \
+         WHERE r.repository_id = i.repository_id AND r.fileserver_id = $2 AND NOT r.in_sync \
+         AND r.state <> 'creating' AND COALESCE(i.fileserver_id, $2) = $2)",
     );
     within!(tx, c => sqlx::query_scalar(sql).bind(explaining_fileservers).bind(recovering_fileserver).persistent(false)
         .fetch_one(c).await)
@@ -147,7 +176,11 @@ async fn count_unexplained(tx: &mut Tx, explaining_fileservers: &Ids, recovering
 /// Returns the reason to trip the removal breaker, if too many removals are not explained by an
 /// evacuation or a repository removal. Replicas that are already leaving are explained, because
 /// rate-limited repairs replaced them.
-async fn removal_trip_reason(tx: &mut Tx, params: &MergeParams, returned: i64) -> Result<Option<String>> {
+async fn removal_trip_reason(
+    tx: &mut Tx,
+    params: &MergeParams,
+    returned: i64,
+) -> Result<Option<String>> {
     if !params.removes_replicas {
         return Ok(None);
     }
@@ -157,23 +190,25 @@ async fn removal_trip_reason(tx: &mut Tx, params: &MergeParams, returned: i64) -
     }
     let unexplained: i64 = within!(tx, c => sqlx::query_scalar(
         "/* findings::unexplained_removals */ SELECT count(*) FROM incoming i \
-          WHERE NOT EXISTS (SELECT 1 FROM fileservers f WHERE f.id = i.fileserver_id \
-                               AND f.intent IN ('evacuate', 'retire')) \
-            AND NOT EXISTS (SELECT 1 FROM repositories p WHERE p.id = i.repository_id AND p.removed_at IS NOT NULL) \
-            AND NOT EXISTS (SELECT 1 FROM replicas r WHERE r.repository_id = i.repository_id \
-                               AND r.fileserver_id = i.fileserver_id AND r.state IN ('leaving', 'removing'))",
+         WHERE NOT EXISTS (SELECT 1 FROM fileservers f WHERE f.id = i.fileserver_id \
+         AND f.intent IN ('evacuate', 'retire')) AND NOT EXISTS (SELECT 1 FROM repositories p \
+         WHERE p.id = i.repository_id AND p.removed_at IS NOT NULL) AND NOT EXISTS (SELECT 1 \
+         FROM replicas r WHERE r.repository_id = i.repository_id \
+         AND r.fileserver_id = i.fileserver_id AND r.state IN ('leaving', 'removing'))",
     )
     .persistent(false).fetch_one(c).await)
     .sql_context("counting unexplained removals")?;
-    Ok((unexplained > limit).then(|| format!("{unexplained} unexplained removals exceed the limit of {limit}")))
+    Ok((unexplained > limit)
+        .then(|| format!("{unexplained} unexplained removals exceed the limit of {limit}")))
 }
 
 /// Holds the findings that could start. Running attempts continue.
 async fn hold(tx: &mut Tx, params: &MergeParams, name: &str) -> Result<()> {
     within!(tx, c => sqlx::query(
-        "/* findings::hold_goal */ UPDATE findings SET state = 'held', held_by = $2, deferral = $3 \
-          WHERE goal = $1 AND lane >= 0 AND repair IS NOT NULL \
-            AND (state = 'ready' OR (state = 'waiting' AND repaired_at IS NULL AND ripe_at IS NULL))",
+        "/* findings::hold_goal */ UPDATE findings \
+         SET state = 'held', held_by = $2, deferral = $3 WHERE goal = $1 AND priority_class >= 0 \
+         AND repair IS NOT NULL AND (state = 'ready' OR (state = 'waiting' \
+         AND repaired_at IS NULL AND eligible_evaluation IS NULL))",
     )
     .bind(&params.goal).bind(name).bind(Json(circuit_breakers::deferral_for(name))).execute(c).await.map(drop))
     .sql_context("holding a goal's findings")

@@ -3,13 +3,14 @@
 //! The table is indexed only after all rows have arrived. An index maintained during the load would
 //! outgrow the engine's small cache of temporary pages and slow down every further insert.
 use crate::transaction::{Tx, within};
-use crate::{DatabaseError, SqlContext, Engine, Result};
-use trued_model::finding::{Violation, PlanHints, PriorityClass, DUPLICATE_SUBJECT_HINT};
+use crate::{DatabaseError, Engine, Result, SqlContext};
 use sqlx::types::Json;
+use trued_model::finding::{DUPLICATE_SUBJECT_HINT, PlanHints, PriorityClass, Violation};
 
-/// Row count from which the planner needs statistics for the table.
+/// Row count from which the query planner needs statistics for the table.
 const ANALYZE_THRESHOLD: i64 = 1_000;
 
+/// A violation as stored in the temporary table.
 #[derive(serde::Serialize)]
 struct IncomingRow<'a> {
     subject: String,
@@ -25,7 +26,7 @@ struct IncomingRow<'a> {
 impl<'a> IncomingRow<'a> {
     fn new(row: &'a Violation, last_replicas: bool) -> Self {
         let fileserver = row.subject.fileserver();
-        let lane = match fileserver {
+        let class = match fileserver {
             _ if last_replicas => PriorityClass::LastReplica,
             Some(id) => PriorityClass::Fileserver(id),
             None => PriorityClass::Common,
@@ -34,7 +35,7 @@ impl<'a> IncomingRow<'a> {
             subject: row.subject.to_string(),
             repository_id: row.subject.repository().map(|id| id.0),
             fileserver_id: fileserver.map(|id| id.0),
-            priority_class: lane.to_sql(),
+            priority_class: class.to_sql(),
             priority: row.priority,
             reason: row.reason.as_deref(),
             hints: &row.hints,
@@ -49,11 +50,12 @@ pub(super) async fn create(tx: &mut Tx) -> Result<()> {
     discard(tx).await?;
     let sql = tx.engine().sql(
         "/* findings::collect, sqlite */ CREATE TEMP TABLE incoming (arrival INTEGER PRIMARY KEY, \
-                subject TEXT NOT NULL, repository_id BIGINT, fileserver_id BIGINT, lane BIGINT NOT NULL, \
-                priority INTEGER NOT NULL, reason TEXT, hints TEXT NOT NULL, evidence TEXT NOT NULL)",
-        "/* findings::collect, postgres */ CREATE TEMP TABLE incoming ( \
-                subject TEXT NOT NULL, repository_id BIGINT, fileserver_id BIGINT, lane BIGINT NOT NULL, \
-                priority INTEGER NOT NULL, reason TEXT, hints JSONB NOT NULL, evidence JSONB NOT NULL)",
+         subject TEXT NOT NULL, repository_id BIGINT, fileserver_id BIGINT, priority_class BIGINT \
+         NOT NULL, priority INTEGER NOT NULL, reason TEXT, hints TEXT NOT NULL, evidence TEXT NOT \
+         NULL)",
+        "/* findings::collect, postgres */ CREATE TEMP TABLE incoming ( subject TEXT NOT NULL, \
+         repository_id BIGINT, fileserver_id BIGINT, priority_class BIGINT NOT NULL, priority \
+         INTEGER NOT NULL, reason TEXT, hints JSONB NOT NULL, evidence JSONB NOT NULL)",
     );
     within!(tx, c => sqlx::query(sql).persistent(false).execute(c).await.map(drop))
         .sql_context("creating a temporary table for evaluation rows")
@@ -66,7 +68,8 @@ pub(super) async fn discard(tx: &mut Tx) -> Result<()> {
         return Ok(());
     }
     let sql = "/* findings::forget_rows, postgres */ DISCARD TEMP";
-    within!(tx, c => sqlx::query(sql).execute(c).await.map(drop)).sql_context("discarding evaluation rows")
+    within!(tx, c => sqlx::query(sql).execute(c).await.map(drop))
+        .sql_context("discarding evaluation rows")
 }
 
 /// Inserts rows and returns their number. With `existing_in_goal`, inserts only rows that are
@@ -81,12 +84,12 @@ pub(super) async fn add(
     let rows: Vec<_> = rows.iter().map(|row| IncomingRow::new(row, last_replicas)).collect();
     let Tx::Postgres(transaction, handle) = tx else {
         return within!(tx, c => sqlx::query(
-            "/* findings::add, sqlite */ INSERT INTO incoming (subject, repository_id, fileserver_id, lane, \
-                    priority, reason, hints, evidence) \
-             SELECT value->>'subject', value->>'repository_id', value->>'fileserver_id', value->>'lane', \
-                    value->>'priority', value->>'reason', value->'hints', value->'evidence' \
-               FROM json_each($1) WHERE $2 IS NULL \
-                 OR EXISTS (SELECT 1 FROM findings f WHERE f.goal = $2 AND f.subject = value->>'subject')",
+            "/* findings::add, sqlite */ INSERT INTO incoming (subject, repository_id, \
+             fileserver_id, priority_class, priority, reason, hints, evidence) \
+             SELECT value->>'subject', value->>'repository_id', value->>'fileserver_id', \
+             value->>'priority_class', value->>'priority', value->>'reason', value->'hints', \
+             value->'evidence' FROM json_each($1) WHERE $2 IS NULL OR EXISTS (SELECT 1 \
+             FROM findings f WHERE f.goal = $2 AND f.subject = value->>'subject')",
         )
         .bind(Json(&rows)).bind(existing_in_goal).execute(c).await.map(|result| result.rows_affected()))
         .sql_context(context);
@@ -96,32 +99,39 @@ pub(super) async fn add(
     let (hints, hints_at) = dedup_consecutive(rows.iter().map(|row| Json(row.hints)));
     let (evidence, evidence_at) = dedup_consecutive(rows.iter().map(|row| Json(row.evidence)));
     let added = sqlx::query(
-        "/* findings::add, postgres */ INSERT INTO incoming (subject, repository_id, fileserver_id, lane, \
-                priority, reason, hints, evidence) \
-         SELECT subject, repository_id, fileserver_id, lane, priority, reason, \
-                (CAST($10 AS JSONB[]))[hints_at], (CAST($11 AS JSONB[]))[evidence_at] \
-           FROM (SELECT unnest(CAST($1 AS TEXT[])), unnest(CAST($2 AS BIGINT[])), unnest(CAST($3 AS BIGINT[])), \
-                        unnest(CAST($4 AS BIGINT[])), unnest(CAST($5 AS INTEGER[])), unnest(CAST($6 AS TEXT[])), \
-                        unnest(CAST($7 AS INTEGER[])), unnest(CAST($8 AS INTEGER[]))) \
-             AS i (subject, repository_id, fileserver_id, lane, priority, reason, hints_at, evidence_at) \
-          WHERE CAST($9 AS TEXT) IS NULL \
-             OR EXISTS (SELECT 1 FROM findings f WHERE f.goal = $9 AND f.subject = i.subject)",
+        "/* findings::add, postgres */ INSERT INTO incoming (subject, repository_id, \
+         fileserver_id, priority_class, priority, reason, hints, evidence) \
+         SELECT subject, repository_id, fileserver_id, priority_class, priority, reason, \
+         (CAST($10 AS JSONB[]))[hints_at], (CAST($11 AS JSONB[]))[evidence_at] \
+         FROM (SELECT unnest(CAST($1 AS TEXT[])), unnest(CAST($2 AS BIGINT[])), unnest(CAST($3 AS \
+         BIGINT[])), unnest(CAST($4 AS BIGINT[])), unnest(CAST($5 AS INTEGER[])), unnest(CAST($6 \
+         AS TEXT[])), unnest(CAST($7 AS INTEGER[])), unnest(CAST($8 AS INTEGER[]))) AS i \
+         (subject, repository_id, fileserver_id, priority_class, priority, reason, hints_at, \
+         evidence_at) WHERE CAST($9 AS TEXT) IS NULL OR EXISTS (SELECT 1 FROM findings f \
+         WHERE f.goal = $9 AND f.subject = i.subject)",
     )
-    .bind(column(&rows, |row| row.subject.as_str()))
-    .bind(column(&rows, |row| row.repository_id))
-    .bind(column(&rows, |row| row.fileserver_id))
-    .bind(column(&rows, |row| row.priority_class))
-    .bind(column(&rows, |row| row.priority))
-    .bind(column(&rows, |row| row.reason))
+    .bind(collect_column(&rows, |row| row.subject.as_str()))
+    .bind(collect_column(&rows, |row| row.repository_id))
+    .bind(collect_column(&rows, |row| row.fileserver_id))
+    .bind(collect_column(&rows, |row| row.priority_class))
+    .bind(collect_column(&rows, |row| row.priority))
+    .bind(collect_column(&rows, |row| row.reason))
     .bind(hints_at)
     .bind(evidence_at)
     .bind(existing_in_goal)
     .bind(hints)
     .bind(evidence);
-    handle.run(added.execute(&mut **transaction)).await.map(|result| result.rows_affected()).sql_context(context)
+    handle
+        .run(added.execute(&mut **transaction))
+        .await
+        .map(|result| result.rows_affected())
+        .sql_context(context)
 }
 
-fn column<'a, T>(rows: &'a [IncomingRow<'a>], extract: impl Fn(&'a IncomingRow<'a>) -> T) -> Vec<T> {
+fn collect_column<'a, T>(
+    rows: &'a [IncomingRow<'a>],
+    extract: impl Fn(&'a IncomingRow<'a>) -> T,
+) -> Vec<T> {
     rows.iter().map(extract).collect()
 }
 
@@ -187,11 +197,14 @@ fn is_unique_violation(error: &sqlx::Error) -> bool {
 /// Builds an error that names a duplicate subject.
 async fn duplicate_error(tx: &mut Tx) -> Result<DatabaseError> {
     tx.savepoint("ROLLBACK TO SAVEPOINT indexing").await?;
-    let duplicate_error: Option<String> = within!(tx, c => sqlx::query_scalar(
-        "/* findings::duplicate_error */ SELECT subject FROM incoming GROUP BY subject HAVING count(*) > 1 LIMIT 1",
+    let duplicate: Option<String> = within!(tx, c => sqlx::query_scalar(
+        "/* findings::duplicate_error */ SELECT subject FROM incoming \
+         GROUP BY subject HAVING count(*) > 1 LIMIT 1",
     )
     .persistent(false).fetch_optional(c).await)
     .sql_context("finding a duplicate subject")?;
-    let subject = duplicate_error.as_deref().unwrap_or("a subject");
-    Ok(DatabaseError::Rejected(format!("{subject} was returned twice in one evaluation: {DUPLICATE_SUBJECT_HINT}")))
+    let subject = duplicate.as_deref().unwrap_or("a subject");
+    Ok(DatabaseError::Rejected(format!(
+        "{subject} was returned twice in one evaluation: {DUPLICATE_SUBJECT_HINT}"
+    )))
 }

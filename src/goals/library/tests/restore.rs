@@ -17,7 +17,11 @@ async fn restart_with_invalid_file_restores_stored_version() {
     let stored = stored.map(|(name, text)| (name.to_owned(), text.to_owned()));
     library.restore(&BTreeMap::from(stored)).await;
     assert!(!library.needs_restore());
-    assert_eq!(library.inactive(), ["three", "two"], "one has no stored version and the other's is invalid");
+    assert_eq!(
+        library.inactive(),
+        ["three", "two"],
+        "one has no stored version and the other's is invalid"
+    );
     assert_eq!(library.get("one").unwrap().running.as_ref().unwrap().summary, "One.");
     assert!(error(&library, "one").contains("one.sql:6:8: no such column: ident"));
     assert!(!library.reload().await.unwrap(), "the file is unchanged");
@@ -25,19 +29,6 @@ async fn restart_with_invalid_file_restores_stored_version() {
     assert!(library.reload().await.unwrap());
     assert_eq!(library.get("one").unwrap().error, None);
     assert_eq!(library.get("one").unwrap().running.as_ref().unwrap().summary, "Mended.");
-}
-
-#[tokio::test]
-async fn numeric_weekdays_survive_upgrade_with_error() {
-    let env = env().await;
-    let text = VALID.replace("--\nSELECT", "-- schedule: 0 0 3 * * 2\n--\nSELECT");
-    env.put("one.sql", &text);
-    let mut library = env.load().await;
-    assert_eq!(library.running().count(), 0, "the stored version is not restored yet");
-    library.restore(&BTreeMap::from([("one".to_owned(), text.clone())])).await;
-    let schedules = library.running().map(|goal| goal.schedule.as_ref().unwrap().source());
-    assert_eq!(schedules.collect::<Vec<_>>(), ["0 0 3 * * MON"]);
-    assert!(error(&library, "one").contains("; here they were `0 0 3 * * MON`"));
 }
 
 #[tokio::test]
@@ -66,10 +57,9 @@ async fn restart_with_missing_file_applies_grace_period() {
     library.sync_states(&known);
     assert!(!library.reload().await.unwrap());
     assert_eq!(library.running().count(), 1);
-    assert!(
-        error(&library, "one")
-            .contains("one.sql:1:1: the file is missing (58P01); the goal will be removed after 10 minutes")
-    );
+    assert!(error(&library, "one").contains(
+        "one.sql:1:1: the file is missing (58P01); the goal will be removed after 10 minutes"
+    ));
     library.removal_grace = Duration::ZERO;
     assert!(library.reload().await.unwrap());
     assert!(library.get("one").is_none());

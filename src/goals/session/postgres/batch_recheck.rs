@@ -3,15 +3,18 @@
 //! Each batch runs in its own transaction, which is rolled back. It therefore sees current data and
 //! leaves no settings behind.
 
-use super::super::{GoalError, numbered_placeholder, recheck_text, recheck_values, dynamic_sql};
-use super::{PgConnector, SessionError, BackendHandle, add, unavailable, begin, clock, close, open};
+use super::super::{GoalError, dynamic_sql, numbered_placeholder, recheck_text, recheck_values};
+use super::{
+    BackendHandle, PgConnector, SessionError, add_argument, begin, close, open, query_now,
+    unavailable_error,
+};
 use crate::Goal;
 use crate::value::ParamValue;
-use trued_model::Millis;
-use trued_model::finding::Subject;
 use sqlx::postgres::PgArguments;
 use sqlx::{Arguments as _, PgConnection};
 use std::time::{Duration, Instant};
+use trued_model::finding::Subject;
+use trued_model::{DurationMs, Timestamp};
 
 /// Maximum session age. The host name may resolve to another server while the old one still
 /// responds.
@@ -38,11 +41,13 @@ pub async fn recheck(
     goal: &Goal,
     subjects: &[Subject],
     cached: &mut Option<RecheckSession>,
-    timeout: Millis,
+    timeout: DurationMs,
     backend: &BackendHandle,
 ) -> Result<Vec<bool>, GoalError> {
     let address = connector.address();
-    if let Some(old) = cached.take_if(|single| single.address != address || single.opened.elapsed() > MAX_AGE) {
+    if let Some(old) =
+        cached.take_if(|session| session.address != address || session.opened.elapsed() > MAX_AGE)
+    {
         old.close().await;
     }
     let query = async {
@@ -51,9 +56,13 @@ pub async fn recheck(
                 begin(&mut session.connection, connector.is_fleet, timeout).await?;
                 session
             }
-            None => RecheckSession { connection: open(connector, timeout, backend).await?, address, opened: Instant::now() },
+            None => RecheckSession {
+                connection: open(connector, timeout, backend).await?,
+                address,
+                opened: Instant::now(),
+            },
         };
-        let now = clock(&mut session.connection, connector.is_fleet).await?;
+        let now = query_now(&mut session.connection, connector.is_fleet).await?;
         let (text, arguments) = batch_query(goal, subjects, now)?;
         let query = sqlx::query_scalar_with(dynamic_sql(text), arguments).persistent(false);
         let found = query.fetch_all(&mut session.connection).await?;
@@ -63,28 +72,38 @@ pub async fn recheck(
     };
     query.await.map_err(|failed| match failed {
         SessionError::Problem(problem) => problem,
-        SessionError::Sql(error, _) => unavailable(&error),
+        SessionError::Sql(error, _) => unavailable_error(&error),
     })
 }
 
 /// Builds a statement that runs the single-subject query once per subject. Values that differ
 /// between subjects are bound as arrays and indexed. `OFFSET 0` stops the planner from turning it
 /// into a join that would compute the whole goal.
-fn batch_query(goal: &Goal, subjects: &[Subject], now: Millis) -> Result<(String, PgArguments), SessionError> {
-    let per_subject: Vec<Vec<ParamValue>> =
-        subjects.iter().map(|subject| recheck_values(goal, subject, now)).collect::<Result<_, _>>()?;
+fn batch_query(
+    goal: &Goal,
+    subjects: &[Subject],
+    now: Timestamp,
+) -> Result<(String, PgArguments), SessionError> {
+    let per_subject: Vec<Vec<ParamValue>> = subjects
+        .iter()
+        .map(|subject| recheck_values(goal, subject, now))
+        .collect::<Result<_, _>>()?;
     let (mut arguments, mut arrays) = (PgArguments::default(), Vec::new());
     for (index, first) in per_subject.first().into_iter().flatten().enumerate() {
         let values: Vec<_> = per_subject.iter().map(|values| values.get(index)).collect();
         if values.iter().all(|value| *value == Some(first)) {
-            add(&mut arguments, first)?;
+            add_argument(&mut arguments, first)?;
         } else {
             add_array(&mut arguments, &values)?;
             arrays.push(index + 1);
         }
     }
     let (single, _) = recheck_text(goal, |number| {
-        if arrays.contains(&number) { format!("(${number}[trued_asked.n])") } else { numbered_placeholder(number) }
+        if arrays.contains(&number) {
+            format!("(${number}[trued_asked.n])")
+        } else {
+            numbered_placeholder(number)
+        }
     });
     let text = format!(
         "/* goal.rechecks {} */ SELECT EXISTS (SELECT FROM ({single}\n) AS one OFFSET 0) \
@@ -96,7 +115,10 @@ fn batch_query(goal: &Goal, subjects: &[Subject], now: Millis) -> Result<(String
 }
 
 /// Binds subject identifiers as an array. They must be all integers or all text.
-fn add_array(arguments: &mut PgArguments, values: &[Option<&ParamValue>]) -> Result<(), sqlx::Error> {
+fn add_array(
+    arguments: &mut PgArguments,
+    values: &[Option<&ParamValue>],
+) -> Result<(), sqlx::Error> {
     let (mut numbers, mut texts) = (Vec::new(), Vec::new());
     for value in values {
         match value {
@@ -105,5 +127,6 @@ fn add_array(arguments: &mut PgArguments, values: &[Option<&ParamValue>]) -> Res
             _ => return Err(sqlx::Error::Encode("the subjects have mixed types".into())),
         }
     }
-    if texts.is_empty() { arguments.add(numbers) } else { arguments.add(texts) }.map_err(sqlx::Error::Encode)
+    if texts.is_empty() { arguments.add(numbers) } else { arguments.add(texts) }
+        .map_err(sqlx::Error::Encode)
 }

@@ -1,9 +1,14 @@
 //! Query plans on PostgreSQL: the actual plan and cost, plus a plan with sequential scans disabled
 //! that predicts behaviour on a larger fleet.
 
-use super::{PgConnector, SessionError, BackendHandle, arguments, bindings, close, explain_error, open, dynamic_sql, dummy_subject, tune_planner};
+use super::{
+    BackendHandle, PgConnector, SessionError, arguments, bindings, close, dummy_subject,
+    dynamic_sql, explain_error, open, tune_planner,
+};
 use crate::Goal;
-use crate::session::plan::{LARGE_TABLES, LARGE_ROW_COUNT, QueryPlan, population, recheck, scans};
+use crate::session::plan::{
+    LARGE_ROW_COUNT, LARGE_TABLES, QueryPlan, population_query, recheck_query, table_scans,
+};
 use crate::session::{CHECK_TIMEOUT, GoalError};
 use crate::value::ParamValue;
 use serde_json::Value as Json;
@@ -14,31 +19,41 @@ use sqlx::PgConnection;
 const SET_HIGH_TUPLE_COST: &str =
     "/* goal.dear */ SET LOCAL cpu_tuple_cost = 100; SET LOCAL cpu_index_tuple_cost = 100";
 
-pub async fn plan(connector: &PgConnector, goal: &Goal, backend: &BackendHandle) -> Result<QueryPlan, GoalError> {
+pub async fn plan(
+    connector: &PgConnector,
+    goal: &Goal,
+    backend: &BackendHandle,
+) -> Result<QueryPlan, GoalError> {
     let mut connection = open(connector, CHECK_TIMEOUT, backend).await?;
-    match read(&mut connection, goal).await {
+    match read_plan(&mut connection, goal).await {
         Ok(plan) => {
             close(connection).await;
             Ok(plan)
         }
-        Err(failed) => Err(explain_error(connection, goal, &goal.query, failed, CHECK_TIMEOUT).await),
+        Err(failed) => {
+            Err(explain_error(connection, goal, &goal.query, failed, CHECK_TIMEOUT).await)
+        }
     }
 }
 
-async fn read(connection: &mut PgConnection, goal: &Goal) -> Result<QueryPlan, SessionError> {
+async fn read_plan(connection: &mut PgConnection, goal: &Goal) -> Result<QueryPlan, SessionError> {
     tune_planner(connection, goal).await?;
     let values = bindings(goal, &goal.query, 0, Some(&dummy_subject(goal)))?;
     let head = "EXPLAIN ";
     let text = dynamic_sql(format!("{head}{}", goal.query.text));
     let lines = sqlx::query_scalar_with(text, arguments(&values)?).persistent(false);
-    let lines: Vec<String> =
-        lines.fetch_all(&mut *connection).await.map_err(|error| SessionError::Sql(error, Some(head.len())))?;
+    let lines: Vec<String> = lines
+        .fetch_all(&mut *connection)
+        .await
+        .map_err(|error| SessionError::Sql(error, Some(head.len())))?;
     let actual = explain_json(connection, &goal.query.text, &values).await?;
     let cost = actual["Total Cost"].as_f64();
     if !goal.uses_fleet_database() {
         return Ok(QueryPlan { lines, cost, ..QueryPlan::default() });
     }
-    sqlx::query("/* goal.grown */ SET LOCAL enable_seqscan = off").execute(&mut *connection).await?;
+    sqlx::query("/* goal.grown */ SET LOCAL enable_seqscan = off")
+        .execute(&mut *connection)
+        .await?;
     let grown = explain_json(connection, &goal.query.text, &values).await?;
     let text =
         "/* goal.partial */ SELECT c.relname::text FROM pg_index i JOIN pg_class c ON c.oid = i.indexrelid
@@ -51,26 +66,46 @@ async fn read(connection: &mut PgConnection, goal: &Goal) -> Result<QueryPlan, S
     let counters: Vec<(String, i64)> = sqlx::query_as(text).fetch_all(&mut *connection).await?;
     let mut current_scans = Vec::new();
     collect_full_scans(&actual, &partial, &mut current_scans);
-    let is_large = |table: &String| counters.iter().any(|(name, rows)| name == table && *rows >= LARGE_ROW_COUNT);
+    let is_large = |table: &String| {
+        counters.iter().any(|(name, rows)| name == table && *rows >= LARGE_ROW_COUNT)
+    };
     tables.extend(current_scans.into_iter().filter(is_large));
     let mut by_population = Vec::new();
-    if let Some(query) = population(goal) {
+    if let Some(query) = population_query(goal) {
         let values = bindings(goal, query, 0, Some(&dummy_subject(goal)))?;
-        collect_full_scans(&explain_json(connection, &query.text, &values).await?, &partial, &mut by_population);
+        collect_full_scans(
+            &explain_json(connection, &query.text, &values).await?,
+            &partial,
+            &mut by_population,
+        );
         by_population.retain(|table| LARGE_TABLES.contains(&table.as_str()));
     }
     let mut by_recheck = Vec::new();
-    if let Some((text, values)) = recheck(goal)? {
+    if let Some((text, values)) = recheck_query(goal)? {
         sqlx::raw_sql(SET_HIGH_TUPLE_COST).execute(&mut *connection).await?;
-        collect_full_scans(&explain_json(connection, &text, &values).await?, &partial, &mut by_recheck);
+        collect_full_scans(
+            &explain_json(connection, &text, &values).await?,
+            &partial,
+            &mut by_recheck,
+        );
         by_recheck.retain(|table| LARGE_TABLES.contains(&table.as_str()));
     }
-    let population_scans = scans(by_population, &counters);
-    let recheck_scans = scans(by_recheck, &counters);
-    Ok(QueryPlan { lines, cost, scans: scans(tables, &counters), population_scans, recheck_scans })
+    let population_scans = table_scans(by_population, &counters);
+    let recheck_scans = table_scans(by_recheck, &counters);
+    Ok(QueryPlan {
+        lines,
+        cost,
+        scans: table_scans(tables, &counters),
+        population_scans,
+        recheck_scans,
+    })
 }
 
-async fn explain_json(connection: &mut PgConnection, query: &str, values: &[ParamValue]) -> Result<Json, SessionError> {
+async fn explain_json(
+    connection: &mut PgConnection,
+    query: &str,
+    values: &[ParamValue],
+) -> Result<Json, SessionError> {
     let text = dynamic_sql(format!("EXPLAIN (FORMAT JSON) {query}"));
     let statement = sqlx::query_scalar_with(text, arguments(values)?).persistent(false);
     let mut output: Json = statement.fetch_one(connection).await?;
@@ -81,7 +116,8 @@ async fn explain_json(connection: &mut PgConnection, query: &str, values: &[Para
 fn collect_full_scans(node: &Json, partial: &[String], tables: &mut Vec<String>) {
     let text = |key: &str| node[key].as_str().unwrap_or_default();
     let scans_whole_index = |node: &Json| {
-        node["Index Cond"].is_null() && !partial.iter().any(|index| node["Index Name"] == index.as_str())
+        node["Index Cond"].is_null()
+            && !partial.iter().any(|index| node["Index Name"] == index.as_str())
     };
     let read = match text("Node Type") {
         "Seq Scan" | "Sample Scan" => true,

@@ -1,9 +1,12 @@
 //! Query plans on SQLite. `EXPLAIN QUERY PLAN` reports aliases, so full scans are detected in the
 //! bytecode instead: as a rewound cursor on a table or on a complete index.
 
-use super::{SqliteConnector, SessionError, Session, arguments, bindings, explain_error, dynamic_sql, dummy_subject};
+use super::{
+    Session, SessionError, SqliteConnector, arguments, bindings, dummy_subject, dynamic_sql,
+    explain_error,
+};
 use crate::Goal;
-use crate::session::plan::{LARGE_TABLES, QueryPlan, population, recheck, scans};
+use crate::session::plan::{LARGE_TABLES, QueryPlan, population_query, recheck_query, table_scans};
 use crate::session::{CHECK_TIMEOUT, GoalError};
 use crate::value::ParamValue;
 use sqlx::Row as _;
@@ -11,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub async fn plan(connector: &SqliteConnector, goal: &Goal) -> Result<QueryPlan, GoalError> {
     let mut session = Session::open(connector, CHECK_TIMEOUT).await?;
-    match read(&mut session, goal).await {
+    match read_plan(&mut session, goal).await {
         Ok(plan) => Ok(plan),
         Err(SessionError::Problem(problem)) => Err(problem),
         Err(SessionError::Sql(error)) => {
@@ -20,7 +23,7 @@ pub async fn plan(connector: &SqliteConnector, goal: &Goal) -> Result<QueryPlan,
     }
 }
 
-async fn read(session: &mut Session, goal: &Goal) -> Result<QueryPlan, SessionError> {
+async fn read_plan(session: &mut Session, goal: &Goal) -> Result<QueryPlan, SessionError> {
     let values = bindings(goal, &goal.query, 0, Some(&dummy_subject(goal)))?;
     let text = dynamic_sql(format!("EXPLAIN QUERY PLAN {}", goal.query.text));
     let rows = sqlx::query_with(text, arguments(&values)?).persistent(false);
@@ -37,26 +40,37 @@ async fn read(session: &mut Session, goal: &Goal) -> Result<QueryPlan, SessionEr
         return Ok(QueryPlan { lines, ..QueryPlan::default() });
     }
     let tables = full_scans(session, &goal.query.text, &values).await?;
-    let by_population = match population(goal) {
+    let by_population = match population_query(goal) {
         Some(query) => {
             let values = bindings(goal, query, 0, Some(&dummy_subject(goal)))?;
             full_scans(session, &query.text, &values).await?
         }
         None => Vec::new(),
     };
-    let by_recheck = match recheck(goal)? {
+    let by_recheck = match recheck_query(goal)? {
         Some((text, values)) => full_scans(session, &text, &values).await?,
         None => Vec::new(),
     };
-    let counters: Vec<(String, i64)> = sqlx::query_as("/* goal.counters */ SELECT name, value FROM counters")
-        .fetch_all(&mut session.connection)
-        .await?;
-    let population_scans = scans(by_population, &counters);
-    let recheck_scans = scans(by_recheck, &counters);
-    Ok(QueryPlan { lines, cost: None, scans: scans(tables, &counters), population_scans, recheck_scans })
+    let counters: Vec<(String, i64)> =
+        sqlx::query_as("/* goal.counters */ SELECT name, value FROM counters")
+            .fetch_all(&mut session.connection)
+            .await?;
+    let population_scans = table_scans(by_population, &counters);
+    let recheck_scans = table_scans(by_recheck, &counters);
+    Ok(QueryPlan {
+        lines,
+        cost: None,
+        scans: table_scans(tables, &counters),
+        population_scans,
+        recheck_scans,
+    })
 }
 
-async fn full_scans(session: &mut Session, query: &str, values: &[ParamValue]) -> Result<Vec<String>, SessionError> {
+async fn full_scans(
+    session: &mut Session,
+    query: &str,
+    values: &[ParamValue],
+) -> Result<Vec<String>, SessionError> {
     let text = "/* goal.roots */ SELECT rootpage, tbl_name FROM sqlite_schema
                  WHERE rootpage > 0 AND (type = 'table' OR coalesce(sql, '') NOT LIKE '% WHERE %')";
     let roots: Vec<(i64, String)> = sqlx::query_as(text).fetch_all(&mut session.connection).await?;
@@ -76,7 +90,8 @@ async fn full_scans(session: &mut Session, query: &str, values: &[ParamValue]) -
         }
     }
     let scanned = opened.iter().filter(|(cursor, _)| rewound.contains(cursor));
-    let tables =
-        scanned.filter_map(|(_, root)| roots.get(root)).filter(|table| LARGE_TABLES.contains(&table.as_str()));
+    let tables = scanned
+        .filter_map(|(_, root)| roots.get(root))
+        .filter(|table| LARGE_TABLES.contains(&table.as_str()));
     Ok(tables.cloned().collect())
 }

@@ -28,7 +28,8 @@ const WRITE_OPCODES: [&str; 14] = [
 ];
 
 /// Functions that access resources outside the database.
-const EXTERNAL_FUNCTIONS: [&str; 5] = ["sqlite_attach", "sqlite_detach", "load_extension", "readfile", "writefile"];
+const EXTERNAL_FUNCTIONS: [&str; 5] =
+    ["sqlite_attach", "sqlite_detach", "load_extension", "readfile", "writefile"];
 
 /// The reason a query may not run.
 pub struct SandboxViolation {
@@ -78,16 +79,31 @@ struct Instruction<'a> {
 }
 
 impl Instruction<'_> {
-    fn find_violation(&self, pages: &BTreeMap<i64, String>, published: Option<&[&str]>) -> Option<SandboxViolation> {
-        let writes = WRITE_OPCODES.contains(&self.name) || (self.name == "Transaction" && self.p2 != 0);
+    fn find_violation(
+        &self,
+        pages: &BTreeMap<i64, String>,
+        published: Option<&[&str]>,
+    ) -> Option<SandboxViolation> {
+        let writes =
+            WRITE_OPCODES.contains(&self.name) || (self.name == "Transaction" && self.p2 != 0);
         if writes {
             let problem = "the query would write, but goals are read-only";
-            let message = sqlstate::said(problem, READ_ONLY, sqlstate::hint(READ_ONLY));
+            let message = sqlstate::message(
+                problem,
+                READ_ONLY,
+                "return the violations with a SELECT and let a repair fix them",
+            );
             return Some(SandboxViolation { message, table: None });
         }
-        if self.is_function_call() && EXTERNAL_FUNCTIONS.iter().any(|name| self.p4.starts_with(name)) {
+        if self.is_function_call()
+            && EXTERNAL_FUNCTIONS.iter().any(|name| self.p4.starts_with(name))
+        {
             let problem = format!("{} is not allowed: goals may only read tables", self.p4);
-            let message = sqlstate::said(&problem, FORBIDDEN, sqlstate::hint(FORBIDDEN));
+            let message = sqlstate::message(
+                &problem,
+                FORBIDDEN,
+                "use the tables in docs/reference/schema.md",
+            );
             return Some(SandboxViolation { message, table: None });
         }
         let published = published?;
@@ -100,17 +116,19 @@ impl Instruction<'_> {
         match table {
             _ if other_database => {
                 let hint = "use `-- database:` in the header to select another one";
-                let message = sqlstate::said("the query would access another database", FORBIDDEN, hint);
+                let message =
+                    sqlstate::message("the query would access another database", FORBIDDEN, hint);
                 Some(SandboxViolation { message, table: None })
             }
             Some(table) if published.contains(&table.as_str()) => None,
             table => {
                 let name = table.map_or("(engine internal)", String::as_str);
                 let hint = format!(
-                    "tables and views: {}; see docs/reference/tables.md",
+                    "tables and views: {}; see docs/reference/schema.md",
                     published.join(", ")
                 );
-                let message = sqlstate::said(&format!("table {name} is not published"), FORBIDDEN, &hint);
+                let message =
+                    sqlstate::message(&format!("table {name} is not published"), FORBIDDEN, &hint);
                 Some(SandboxViolation { message, table: table.cloned() })
             }
         }

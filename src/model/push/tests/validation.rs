@@ -1,10 +1,11 @@
 //! Tests of command validation.
 
 use super::*;
-use crate::push::CommandDecision::{Reject, Accept};
+use crate::push::CommandDecision::{Accept, Reject};
 use proptest::prelude::*;
 
-const CLIENT: CommandRules = CommandRules { atomic: false, by_server: false, format: ObjectFormat::Sha1 };
+const CLIENT: CommandRules =
+    CommandRules { atomic: false, by_server: false, format: ObjectFormat::Sha1 };
 const ATOMIC: CommandRules = CommandRules { atomic: true, ..CLIENT };
 const SERVER: CommandRules = CommandRules { by_server: true, ..CLIENT };
 
@@ -53,8 +54,15 @@ fn atomic_push_is_all_or_nothing() {
 #[test]
 fn rejects_invalid_ref_names() {
     let long = format!("{} - 1", "x".repeat(251));
-    let commands =
-        ["refs/one - 1", "HEAD 1 2", "a..b - 1", "x.lock - 1", "refs/heads/ - 1", "@{1} - 1", &long];
+    let commands = [
+        "refs/one - 1",
+        "HEAD 1 2",
+        "a..b - 1",
+        "x.lock - 1",
+        "refs/heads/ - 1",
+        "@{1} - 1",
+        &long,
+    ];
     let mut expected = vec!["funny refname"; 6];
     expected.push("refname too long");
     assert_eq!(statuses(&["main 1"], &commands, CLIENT), expected);
@@ -65,8 +73,14 @@ fn rejects_invalid_ref_names() {
 #[test]
 fn rejects_deleting_current_branch() {
     let existing = ["main 1", "same ref:main"];
-    assert_eq!(statuses(&existing, &["main 1 -"], CLIENT), ["deletion of the current branch prohibited"]);
-    assert_eq!(statuses(&existing, &["same 1 -"], CLIENT), ["deletion of the current branch prohibited"]);
+    assert_eq!(
+        statuses(&existing, &["main 1 -"], CLIENT),
+        ["deletion of the current branch prohibited"]
+    );
+    assert_eq!(
+        statuses(&existing, &["same 1 -"], CLIENT),
+        ["deletion of the current branch prohibited"]
+    );
 }
 
 #[test]
@@ -77,17 +91,29 @@ fn rejects_directory_file_conflicts() {
     assert_eq!(statuses(&[], &["a - 1", "a/b - 1"], CLIENT), ["ok", conflict]);
     assert_eq!(statuses(&["a 1"], &["a 1 -", "a/b - 1"], CLIENT), ["ok", "ok"]);
     assert_eq!(statuses(&["a 1"], &["a/b - 1", "a 1 -"], CLIENT), ["ok", "ok"]);
-    assert_eq!(statuses(&["a 1"], &["a 2 -", "a/b - 1"], CLIENT), ["incorrect old value provided", conflict]);
+    assert_eq!(
+        statuses(&["a 1"], &["a 2 -", "a/b - 1"], CLIENT),
+        ["incorrect old value provided", conflict]
+    );
     assert_eq!(statuses(&["a/b 1", "a/c 1"], &["a/b 1 -", "a - 1"], CLIENT), ["ok", conflict]);
     assert_eq!(statuses(&["a 1"], &["a-b - 1", "ab - 1"], CLIENT), ["ok", "ok"]);
     // This needs two transactions, and an atomic push has only one.
-    assert_eq!(statuses(&["a 1"], &["a 1 -", "a/b - 1"], ATOMIC), ["atomic push failure", conflict]);
+    assert_eq!(
+        statuses(&["a 1"], &["a 1 -", "a/b - 1"], ATOMIC),
+        ["atomic push failure", conflict]
+    );
 }
 
 #[test]
 fn accepts_first_of_duplicate_commands() {
-    assert_eq!(statuses(&["a 1"], &["a 1 2", "a 1 3"], CLIENT), ["ok", "multiple updates for ref not allowed"]);
-    assert_eq!(statuses(&["a 1"], &["a 3 2", "a 1 3"], CLIENT), ["incorrect old value provided", "ok"]);
+    assert_eq!(
+        statuses(&["a 1"], &["a 1 2", "a 1 3"], CLIENT),
+        ["ok", "multiple updates for ref not allowed"]
+    );
+    assert_eq!(
+        statuses(&["a 1"], &["a 3 2", "a 1 3"], CLIENT),
+        ["incorrect old value provided", "ok"]
+    );
     assert_eq!(
         statuses(&["a 1"], &["a 1 2", "a 2 3"], ATOMIC),
         ["atomic push failure", "incorrect old value provided"]
@@ -103,7 +129,10 @@ fn symref_command_updates_its_target() {
     assert_eq!(run_decide(&existing, &["s 1 2", "t 1 2"], CLIENT).commands, [command("t 1 2")]);
     let both = ["inconsistent aliased update"; 2];
     assert_eq!(statuses(&existing, &["s 1 2", "t 1 3"], CLIENT), both);
-    assert_eq!(statuses(&existing, &["s 3 2", "t 3 2"], CLIENT), ["incorrect old value provided"; 2]);
+    assert_eq!(
+        statuses(&existing, &["s 3 2", "t 3 2"], CLIENT),
+        ["incorrect old value provided"; 2]
+    );
     assert_eq!(statuses(&existing, &["u 1 2"], CLIENT), ["broken symref"]);
     assert_eq!(run_decide(&existing, &["v - 2"], CLIENT).commands, [command("w - 2")]);
 }
@@ -115,9 +144,15 @@ fn server_may_update_head_and_symrefs() {
     let decided = run_decide(&existing, &commands, SERVER);
     assert_eq!(decided.decisions, [Accept; 3]);
     assert_eq!(decided.commands, commands.map(command));
-    assert_eq!(statuses(&existing, &["HEAD ref:t ref:main"], SERVER), ["incorrect old value provided"]);
+    assert_eq!(
+        statuses(&existing, &["HEAD ref:t ref:main"], SERVER),
+        ["incorrect old value provided"]
+    );
     assert_eq!(statuses(&existing, &["HEAD ref:main -"], SERVER), ["funny refname"]);
-    assert_eq!(statuses(&existing, &["refs/stash - 1", "refs/ - 1"], SERVER), ["ok", "funny refname"]);
+    assert_eq!(
+        statuses(&existing, &["refs/stash - 1", "refs/ - 1"], SERVER),
+        ["ok", "funny refname"]
+    );
 }
 
 fn arb_name() -> impl Strategy<Value = String> {
@@ -131,7 +166,8 @@ fn arb_value() -> impl Strategy<Value = char> {
 
 fn arb_listing() -> impl Strategy<Value = RefListing> {
     let free = prop::sample::subsequence(vec!["main 1", "b 1", "s ref:a", "c 2"], 0..=4);
-    let tree = prop::sample::select(vec![vec!["a 1"], vec!["a/b 1", "a/d 2"], vec!["a/b/c 1"], vec![]]);
+    let tree =
+        prop::sample::select(vec![vec!["a 1"], vec!["a/b 1", "a/d 2"], vec!["a/b/c 1"], vec![]]);
     (free, tree).prop_map(|(free, tree)| listing(&[free, tree].concat()))
 }
 

@@ -49,13 +49,20 @@ fn excludes_stale_unready_creating_and_removing_replicas() {
         candidate(5, 5),
         VoterCandidate { intent: Intent::Retire, ..candidate(6, 6) },
     ];
-    assert_eq!(select_voters(&candidates, 3), Err(QuorumUnavailable { eligible: 1, voter_count: 3, needed: 2 }));
+    assert_eq!(
+        select_voters(&candidates, 3),
+        Err(QuorumUnavailable { eligible: 1, voter_count: 3, needed: 2 })
+    );
     let selection = select_voters(&candidates, 1).unwrap();
     assert_eq!((selection.voters, selection.followers), (ids(&[5]), ids(&[6])));
 }
 
 fn cast(before: &str, after: &str) -> Ballot {
-    Ballot::Cast(Vote { before: checksum_of(before), after: checksum_of(after), journal_version: 1 })
+    Ballot::Cast(Vote {
+        before: checksum_of(before),
+        after: checksum_of(after),
+        journal_version: 1,
+    })
 }
 
 fn run_tally(ballots: &[Ballot], voter_count: u32) -> Tally {
@@ -68,15 +75,24 @@ fn restored_replicas_cannot_outvote_healthy_one() {
     let tally = run_tally(&[cast("3", "4"), cast("3", "4"), cast("1", "2")], 3);
     assert_eq!((tally.outcome, tally.diverged), (VoteOutcome::Abort, ids(&[1, 2])));
     let tally = run_tally(&[cast("3", "4"), cast("1", "2"), cast("1", "2")], 3);
-    assert_eq!((tally.outcome, tally.diverged), (VoteOutcome::Commit { voters: ids(&[2, 3]) }, ids(&[1])));
+    assert_eq!(
+        (tally.outcome, tally.diverged),
+        (VoteOutcome::Commit { voters: ids(&[2, 3]) }, ids(&[1]))
+    );
     // A vote is invalid unless both of its checksums match.
     assert_eq!(run_tally(&[cast("1", "3"), cast("3", "2")], 2).outcome, VoteOutcome::Abort);
 }
 
 #[test]
 fn waits_while_quorum_is_possible() {
-    assert_eq!(run_tally(&[cast("1", "2"), Ballot::Pending, Ballot::Failed], 3).outcome, VoteOutcome::Wait);
-    assert_eq!(run_tally(&[cast("1", "2"), Ballot::Failed, Ballot::Failed], 3).outcome, VoteOutcome::Abort);
+    assert_eq!(
+        run_tally(&[cast("1", "2"), Ballot::Pending, Ballot::Failed], 3).outcome,
+        VoteOutcome::Wait
+    );
+    assert_eq!(
+        run_tally(&[cast("1", "2"), Ballot::Failed, Ballot::Failed], 3).outcome,
+        VoteOutcome::Abort
+    );
     let tally = run_tally(&[cast("1", "2"), cast("1", "2"), Ballot::Pending], 3);
     assert_eq!((tally.outcome, tally.pending), (VoteOutcome::Commit { voters: ids(&[1, 2]) }, 1));
     // Four voters tolerate one failure, and two votes are not a quorum.
@@ -99,16 +115,31 @@ fn recover(voters: &[i64], responses: &[FencedVoter], voter_count: u32) -> Recov
 #[test]
 fn recovery_commits_if_any_voter_has_new_refs() {
     let responses = [fenced(1, "2"), fenced(2, "1"), fenced(3, "5")];
-    let expected = RecoveryDecision::Committed { lagging: ids(&[2]), in_sync: ids(&[1]), out_of_sync: ids(&[3]) };
+    let expected = RecoveryDecision::Committed {
+        lagging: ids(&[2]),
+        in_sync: ids(&[1]),
+        out_of_sync: ids(&[3]),
+    };
     assert_eq!(recover(&[1, 2, 3], &responses, 3), expected);
-    let expected = RecoveryDecision::Committed { lagging: ids(&[2]), in_sync: ids(&[1]), out_of_sync: ids(&[3]) };
-    assert_eq!(recover(&[1, 2, 3], &responses[..2], 3), expected, "an unreachable voter is also out of sync");
+    let expected = RecoveryDecision::Committed {
+        lagging: ids(&[2]),
+        in_sync: ids(&[1]),
+        out_of_sync: ids(&[3]),
+    };
+    assert_eq!(
+        recover(&[1, 2, 3], &responses[..2], 3),
+        expected,
+        "an unreachable voter is also out of sync"
+    );
 }
 
 #[test]
 fn recovery_aborts_if_no_voter_has_new_refs() {
     let responses = [fenced(1, "1"), fenced(3, "1")];
-    assert_eq!(recover(&[1, 2, 3], &responses, 3), RecoveryDecision::Aborted { in_sync: ids(&[1, 3]), out_of_sync: ids(&[2]) });
+    assert_eq!(
+        recover(&[1, 2, 3], &responses, 3),
+        RecoveryDecision::Aborted { in_sync: ids(&[1, 3]), out_of_sync: ids(&[2]) }
+    );
 }
 
 #[test]
@@ -117,11 +148,15 @@ fn recovery_waits_or_escalates_without_quorum() {
     // Responses from non-voters are ignored.
     assert_eq!(recover(&[1, 2, 3], &[fenced(1, "2"), fenced(9, "2")], 3), RecoveryDecision::Wait);
     let missing = FencedVoter { checksum: None, ..fenced(2, "1") };
-    let too_few = RecoveryDecision::NeedsOperator(UnrecoverableReason::TooFewMatching { matching: 1, needed: 2 });
+    let too_few = RecoveryDecision::NeedsOperator(UnrecoverableReason::TooFewMatching {
+        matching: 1,
+        needed: 2,
+    });
     assert_eq!(recover(&[1, 2], &[fenced(1, "2"), missing], 2), too_few);
     assert_eq!(recover(&[1, 2], &[fenced(1, "1"), fenced(2, "4")], 2), too_few);
     let ahead = FencedVoter { journal_version: 9, ..fenced(2, "1") };
-    let database_behind = RecoveryDecision::NeedsOperator(UnrecoverableReason::DatabaseBehind(ids(&[2])));
+    let database_behind =
+        RecoveryDecision::NeedsOperator(UnrecoverableReason::DatabaseBehind(ids(&[2])));
     assert_eq!(recover(&[1, 2, 3], &[fenced(1, "1"), ahead], 3), database_behind);
 }
 

@@ -1,14 +1,16 @@
 use super::*;
+use crate::testing::{
+    attempt, finding, fleet, repair, replica_finding, repository, under_replicated,
+};
+use proptest::prelude::*;
+use std::sync::Arc;
 use trued_model::attempt::Step;
 use trued_model::finding::Subject;
 use trued_model::fleet::{Health, Intent, ReplicaState};
 use trued_model::id::{FileserverId, RepositoryId};
-use crate::testing::{replica_finding, attempt, finding, fleet, repair, repository, under_replicated};
-use proptest::prelude::*;
-use std::sync::Arc;
 
-mod simulation;
 mod properties;
+mod simulation;
 
 fn repairs(change: impl Fn(&mut Repair)) -> RepairSet {
     let entry = |step: &Step| {
@@ -100,7 +102,8 @@ impl SchedulerFixture {
                     format!("{}{to}{from}", plan.step)
                 }
                 Admission::Defer { deferral, until, .. } => {
-                    let until = until.map_or_else(|| "ready".to_owned(), |until| format!("until {until}"));
+                    let until =
+                        until.map_or_else(|| "ready".to_owned(), |until| format!("until {until}"));
                     format!("{deferral} ({until})")
                 }
                 Admission::Preempt { attempt, .. } => format!("preempt attempt {attempt}"),
@@ -235,10 +238,14 @@ fn describes_limit_deferrals() {
 
 #[test]
 fn verify_preempts_scrub_but_not_vice_versa() {
-    let scrubbed = SchedulerFixture::new(3, 3).with_repository(1, &[1, 2]).with_running(&replica_finding(1, Step::Scrub, 1, 1), 1);
+    let scrubbed = SchedulerFixture::new(3, 3)
+        .with_repository(1, &[1, 2])
+        .with_running(&replica_finding(1, Step::Scrub, 1, 1), 1);
     let scrubbed = scrubbed.with_finding(replica_finding(2, Step::Verify, 1, 2));
     assert!(scrubbed.describe(1).ends_with("preempt attempt 901"), "{}", scrubbed.describe(1));
-    let mut verified = SchedulerFixture::new(3, 3).with_repository(1, &[1, 2]).with_running(&replica_finding(1, Step::Verify, 1, 1), 1);
+    let mut verified = SchedulerFixture::new(3, 3)
+        .with_repository(1, &[1, 2])
+        .with_running(&replica_finding(1, Step::Verify, 1, 1), 1);
     let mut scrub = replica_finding(2, Step::Scrub, 1, 2);
     scrub.priority = 900;
     verified = verified.with_finding(scrub);
@@ -247,18 +254,32 @@ fn verify_preempts_scrub_but_not_vice_versa() {
 
 #[test]
 fn preempts_verify_only_if_urgent_repair_can_start() {
-    let fixture = SchedulerFixture::new(3, 3).with_repository(1, &[1, 2]).with_running(&replica_finding(1, Step::Verify, 1, 1), 1);
-    let mut fixture = fixture.with_finding(under_replicated(2, 1)).with_finding(replica_finding(3, Step::Verify, 1, 2));
+    let fixture = SchedulerFixture::new(3, 3)
+        .with_repository(1, &[1, 2])
+        .with_running(&replica_finding(1, Step::Verify, 1, 1), 1);
+    let mut fixture = fixture.with_finding(under_replicated(2, 1)).with_finding(replica_finding(
+        3,
+        Step::Verify,
+        1,
+        2,
+    ));
     assert_eq!(
         fixture.describe(1),
-        "replicas-suffice repository:1: preempt attempt 901\nreplicas-verified replica:1:2: another attempt is running on this repository (until 6000)"
+        "replicas-suffice repository:1: preempt attempt 901\n\
+         replicas-verified replica:1:2: another attempt is running on this repository (until 6000)"
     );
     (fixture.findings[0].priority, fixture.findings[0].tries) = (50, DEPRIORITIZE_AFTER);
-    assert!(fixture.describe(1).starts_with("replicas-suffice repository:1: another attempt is running"));
+    assert!(
+        fixture
+            .describe(1)
+            .starts_with("replicas-suffice repository:1: another attempt is running")
+    );
     fixture.findings[0].priority_class = PriorityClass::LastReplica;
     assert!(fixture.describe(1).starts_with("replicas-suffice repository:1: preempt attempt 901"));
     fixture.fleet.fileservers.get_mut(&FileserverId(3)).unwrap().health = Health::Offline;
-    assert!(fixture.describe(1).starts_with("replicas-suffice repository:1: no fileserver is eligible"));
+    assert!(
+        fixture.describe(1).starts_with("replicas-suffice repository:1: no fileserver is eligible")
+    );
 }
 
 fn deep_check(id: i64, fileserver: i64) -> Finding {
@@ -272,10 +293,22 @@ fn preemptions(fixture: &SchedulerFixture) -> usize {
 #[test]
 fn restoring_redundancy_preempts_check_until_it_keeps_failing() {
     for restore in [replica_finding(3, Step::Resync, 1, 3), under_replicated(3, 1)] {
-        let fixture = SchedulerFixture::new(4, 4).with_repository(1, &[1, 2, 3]).with_stale_replica(1, 3).with_finding(restore).with_finding(deep_check(2, 2));
-        assert!(matches!(fixture.admit(1)[0], Admission::Admit { finding: 0, .. }), "{}", fixture.describe(1));
+        let fixture = SchedulerFixture::new(4, 4)
+            .with_repository(1, &[1, 2, 3])
+            .with_stale_replica(1, 3)
+            .with_finding(restore)
+            .with_finding(deep_check(2, 2));
+        assert!(
+            matches!(fixture.admit(1)[0], Admission::Admit { finding: 0, .. }),
+            "{}",
+            fixture.describe(1)
+        );
         let mut fixture = fixture.with_running(&deep_check(1, 1), 1);
-        assert!(matches!(fixture.admit(1)[0], Admission::Preempt { finding: 0, .. }), "{}", fixture.describe(1));
+        assert!(
+            matches!(fixture.admit(1)[0], Admission::Preempt { finding: 0, .. }),
+            "{}",
+            fixture.describe(1)
+        );
         fixture.findings[0].tries = DEPRIORITIZE_AFTER;
         assert_eq!(preemptions(&fixture), 0);
     }
@@ -283,7 +316,10 @@ fn restoring_redundancy_preempts_check_until_it_keeps_failing() {
 
 #[test]
 fn verifying_a_missing_replica_preempts_a_deep_check_of_its_sibling() {
-    let mut fixture = SchedulerFixture::new(3, 3).with_repository(1, &[1, 2, 3]).with_running(&deep_check(1, 1), 1).with_finding(deep_check(2, 2));
+    let mut fixture = SchedulerFixture::new(3, 3)
+        .with_repository(1, &[1, 2, 3])
+        .with_running(&deep_check(1, 1), 1)
+        .with_finding(deep_check(2, 2));
     assert_eq!(preemptions(&fixture), 0);
     fixture.findings[0].priority = 650;
     assert_eq!(preemptions(&fixture), 1);
@@ -291,13 +327,22 @@ fn verifying_a_missing_replica_preempts_a_deep_check_of_its_sibling() {
 
 #[test]
 fn a_repair_that_would_not_run_does_not_cancel_maintenance() {
-    let mut fixture = SchedulerFixture::new(3, 3).with_limits(|repair| repair.throttle.in_flight = 1);
+    let mut fixture =
+        SchedulerFixture::new(3, 3).with_limits(|repair| repair.throttle.in_flight = 1);
     for id in 1..=3 {
-        fixture = fixture.with_repository(id, &[1, 2, 3]).with_running(&replica_finding(id, Step::Repack, id, 1), 1);
+        fixture = fixture
+            .with_repository(id, &[1, 2, 3])
+            .with_running(&replica_finding(id, Step::Repack, id, 1), 1);
         fixture = fixture.with_finding(replica_finding(10 + id, Step::Resync, id, 3));
     }
     assert_eq!(preemptions(&fixture), 0, "the replicas have caught up already");
-    assert_eq!(preemptions(&fixture.with_stale_replica(1, 3).with_stale_replica(2, 3).with_stale_replica(3, 3)), 1, "there is one free slot");
+    assert_eq!(
+        preemptions(
+            &fixture.with_stale_replica(1, 3).with_stale_replica(2, 3).with_stale_replica(3, 3)
+        ),
+        1,
+        "there is one free slot"
+    );
 }
 
 #[test]
@@ -316,14 +361,24 @@ fn evacuation_balances_load_across_sources() {
             for decision in fixture.admit(seed) {
                 let Admission::Admit { finding, plan } = decision else { continue };
                 *fixture.fleet.recent_sources.slot(plan.source_id.unwrap()) += 1;
-                fixture.running.push(attempt(fixture.findings[finding].id.0, &fixture.findings[finding], plan));
+                fixture.running.push(attempt(
+                    fixture.findings[finding].id.0,
+                    &fixture.findings[finding],
+                    plan,
+                ));
             }
-            fixture.findings.retain(|finding| fixture.running.iter().all(|live| live.finding_id != finding.id));
+            fixture
+                .findings
+                .retain(|finding| fixture.running.iter().all(|live| live.finding_id != finding.id));
             fixture.running.drain(..fixture.running.len().min(finished_per_round));
         }
         assert!(fixture.findings.is_empty());
-        let served: Vec<u32> = (1..=7).map(|id| fixture.fleet.recent_sources.get(FileserverId(id))).collect();
-        assert!(served.iter().all(|count| count * 7 * 2 <= REPOSITORIES * 3), "{racks} racks: {served:?}");
+        let served: Vec<u32> =
+            (1..=7).map(|id| fixture.fleet.recent_sources.get(FileserverId(id))).collect();
+        assert!(
+            served.iter().all(|count| count * 7 * 2 <= REPOSITORIES * 3),
+            "{racks} racks: {served:?}"
+        );
     }
 }
 
@@ -334,13 +389,22 @@ fn ineffective_finding_gives_way_to_other_finding() {
     let mut useless = replica_finding(1, Step::Resync, 1, 1);
     (useless.priority, useless.ineffective) = (900, 2);
     let other = under_replicated(2, 1);
-    let mut fixture = SchedulerFixture::new(4, 4).with_repository(1, &[1, 2]).with_stale_replica(1, 1).with_finding(useless).with_finding(other);
-    assert!(fixture.describe(1).starts_with("replicas-match replica:1:1: resync on fs-01"), "{}", fixture.describe(1));
+    let mut fixture = SchedulerFixture::new(4, 4)
+        .with_repository(1, &[1, 2])
+        .with_stale_replica(1, 1)
+        .with_finding(useless)
+        .with_finding(other);
+    assert!(
+        fixture.describe(1).starts_with("replicas-match replica:1:1: resync on fs-01"),
+        "{}",
+        fixture.describe(1)
+    );
     fixture.findings[0].ineffective = 3;
     let output = fixture.describe(1);
     assert!(output.starts_with("replicas-suffice repository:1: replicate on"), "{output}");
     assert!(
-        output.contains("replicas-match replica:1:1: another attempt is running on this repository"),
+        output
+            .contains("replicas-match replica:1:1: another attempt is running on this repository"),
         "both are shown"
     );
     fixture.findings[1].ineffective = 3;
@@ -360,7 +424,9 @@ fn ineffective_finding_gives_way_to_other_finding() {
 
 #[test]
 fn running_copy_is_never_preempted() {
-    let fixture = SchedulerFixture::new(3, 3).with_repository(1, &[1, 2]).with_running(&under_replicated(1, 1), 1);
+    let fixture = SchedulerFixture::new(3, 3)
+        .with_repository(1, &[1, 2])
+        .with_running(&under_replicated(1, 1), 1);
     let mut urgent = under_replicated(2, 1);
     (urgent.priority_class, urgent.priority) = (PriorityClass::LastReplica, 999);
     let fixture = fixture.with_finding(urgent);
@@ -374,17 +440,25 @@ fn last_replicas_bypass_ordinary_limits() {
         (throttle.in_flight, throttle.per_fileserver, throttle.per_rack) = (1, 1, 1);
         throttle.starts_per_minute = 1;
     };
-    let mut fixture = SchedulerFixture::new(3, 3).with_repository(1, &[1, 2]).with_repository(2, &[1, 2]).with_repository(3, &[1, 2]).with_limits(tight);
+    let mut fixture = SchedulerFixture::new(3, 3)
+        .with_repository(1, &[1, 2])
+        .with_repository(2, &[1, 2])
+        .with_repository(3, &[1, 2])
+        .with_limits(tight);
     fixture.fleet_in_flight = 1;
     fixture.started.insert("re-replicate".to_owned(), 50);
     let mut last = under_replicated(2, 2);
     last.priority_class = PriorityClass::LastReplica;
     let mut another = under_replicated(3, 3);
     another.priority_class = PriorityClass::LastReplica;
-    let fixture = fixture.with_running(&under_replicated(1, 1), 1).with_finding(last).with_finding(another);
+    let fixture =
+        fixture.with_running(&under_replicated(1, 1), 1).with_finding(last).with_finding(another);
     let decisions = fixture.admit(1);
     assert!(matches!(decisions[0], Admission::Admit { finding: 0, .. }), "{decisions:?}");
-    assert!(matches!(decisions[1], Admission::Defer { finding: 1, .. }), "last replicas have their own limit");
+    assert!(
+        matches!(decisions[1], Admission::Defer { finding: 1, .. }),
+        "last replicas have their own limit"
+    );
 }
 
 #[test]
@@ -403,10 +477,15 @@ fn admitted_bytes_reserve_space_within_round() {
 
 #[test]
 fn skips_source_at_its_limit() {
-    let mut fixture = SchedulerFixture::new(3, 9).with_limits(|repair| repair.throttle.per_fileserver = 1);
+    let mut fixture =
+        SchedulerFixture::new(3, 9).with_limits(|repair| repair.throttle.per_fileserver = 1);
     for id in 1..=2 {
         fixture = fixture.with_repository(id, &[1, 2]).with_finding(under_replicated(id, id));
     }
-    let admitted = fixture.admit(1).into_iter().filter(|entry| matches!(entry, Admission::Admit { .. })).count();
+    let admitted = fixture
+        .admit(1)
+        .into_iter()
+        .filter(|entry| matches!(entry, Admission::Admit { .. }))
+        .count();
     assert_eq!(admitted, 2, "{}", fixture.describe(1));
 }

@@ -4,7 +4,8 @@
 use std::fmt::Write as _;
 
 /// `Content-Type` of `OpenMetrics`.
-pub const OPENMETRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+pub const OPENMETRICS_CONTENT_TYPE: &str =
+    "application/openmetrics-text; version=1.0.0; charset=utf-8";
 /// `Content-Type` of the classic text format.
 pub const CLASSIC_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
@@ -17,11 +18,14 @@ pub fn accepts_openmetrics(accept: &str) -> bool {
 /// Converts `OpenMetrics` text to the classic format. Drops exemplars, units and the EOF marker,
 /// and adds `_total` to counter metadata.
 #[must_use]
-pub fn classic(openmetrics: &str) -> String {
-    let counters: Vec<&str> =
-        openmetrics.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.strip_suffix(" counter")).collect();
+pub fn to_classic(openmetrics: &str) -> String {
+    let counters: Vec<&str> = openmetrics
+        .lines()
+        .filter_map(|line| line.strip_prefix("# TYPE ")?.strip_suffix(" counter"))
+        .collect();
     let mut text = String::with_capacity(openmetrics.len());
-    for line in openmetrics.lines().filter(|line| *line != "# EOF" && !line.starts_with("# UNIT ")) {
+    for line in openmetrics.lines().filter(|line| *line != "# EOF" && !line.starts_with("# UNIT "))
+    {
         let counter_metadata = line.strip_prefix("# ").and_then(|rest| {
             let (kind, rest) = rest.split_once(' ')?;
             let (name, rest) = rest.split_once(' ')?;
@@ -43,15 +47,17 @@ mod tests {
 
     #[test]
     fn adds_counter_suffix_and_drops_exemplars() {
-        let openmetrics = "# HELP a_b Things.\n# TYPE a_b counter\na_b_total{x=\"1\"} 2\n# HELP c Times.\n# TYPE c histogram\n\
-                    # UNIT c seconds\nc_bucket{le=\"1.0\"} 1 # {attempt=\"7\"} 0.5\n# EOF\n";
+        let openmetrics = "# HELP a_b Things.\n# TYPE a_b counter\na_b_total{x=\"1\"} 2\n# HELP c Times.\n\
+             # TYPE c histogram\n# UNIT c seconds\nc_bucket{le=\"1.0\"} 1 # {attempt=\"7\"} 0.5\n\
+             # EOF\n";
         assert_eq!(
-            classic(openmetrics),
-            "# HELP a_b_total Things.\n# TYPE a_b_total counter\na_b_total{x=\"1\"} 2\n# HELP c Times.\n\
-             # TYPE c histogram\nc_bucket{le=\"1.0\"} 1\n"
+            to_classic(openmetrics),
+            "# HELP a_b_total Things.\n# TYPE a_b_total counter\na_b_total{x=\"1\"} 2\n\
+             # HELP c Times.\n# TYPE c histogram\nc_bucket{le=\"1.0\"} 1\n"
         );
         assert!(
-            accepts_openmetrics("application/openmetrics-text;version=1.0.0,text/plain;q=0.5") && !accepts_openmetrics("*/*")
+            accepts_openmetrics("application/openmetrics-text;version=1.0.0,text/plain;q=0.5")
+                && !accepts_openmetrics("*/*")
         );
     }
 }

@@ -38,7 +38,9 @@ impl Default for LoopMetrics {
         Self {
             evaluations: Family::new_with_constructor(|| Histogram::new(EVALUATION_BUCKETS)),
             rounds: Histogram::new(DISPATCH_BUCKETS),
-            attempts: Family::new_with_constructor(|| AttemptHistogram::new(ATTEMPT_BUCKETS.into_iter())),
+            attempts: Family::new_with_constructor(|| {
+                AttemptHistogram::new(ATTEMPT_BUCKETS.into_iter())
+            }),
         }
     }
 }
@@ -46,7 +48,9 @@ impl Default for LoopMetrics {
 impl LoopMetrics {
     /// Records the duration of an evaluation, regardless of its outcome.
     pub fn evaluated(&self, goal: &str, elapsed: Duration) {
-        self.evaluations.get_or_create(&GoalLabels { goal: goal.into() }).observe(elapsed.as_secs_f64());
+        self.evaluations
+            .get_or_create(&GoalLabels { goal: goal.into() })
+            .observe(elapsed.as_secs_f64());
     }
 
     /// Records the duration of a dispatch round.
@@ -57,7 +61,9 @@ impl LoopMetrics {
     /// Records the duration of a successful attempt. Call this inside the attempt's span.
     pub fn succeeded(&self, repair: &str, attempt: i64, elapsed: Duration) {
         let histogram = self.attempts.get_or_create(&RepairLabels { repair: repair.into() });
-        let trace = traces::here().filter(|context| context.sampled).map(|context| ("trace_id", context.trace_id()));
+        let trace = traces::current()
+            .filter(|context| context.sampled)
+            .map(|context| ("trace_id", context.trace_id()));
         let exemplar = [("attempt", attempt.to_string())].into_iter().chain(trace).collect();
         histogram.observe(elapsed.as_secs_f64(), Some(exemplar), None);
     }
@@ -68,8 +74,18 @@ impl Metrics {
     #[must_use]
     pub fn with_loops(mut self, loops: &LoopMetrics) -> Self {
         let registry = &mut self.registry;
-        register("evaluation_duration_seconds", "Duration of goal evaluations", registry, loops.evaluations.clone());
-        register("dispatch_duration_seconds", "Duration of dispatch rounds", registry, loops.rounds.clone());
+        register(
+            "evaluation_duration_seconds",
+            "Duration of goal evaluations",
+            registry,
+            loops.evaluations.clone(),
+        );
+        register(
+            "dispatch_duration_seconds",
+            "Duration of dispatch rounds",
+            registry,
+            loops.rounds.clone(),
+        );
         register(
             "attempt_duration_seconds",
             "Duration of successful attempts",
@@ -93,7 +109,8 @@ mod tests {
         loops.dispatched(Duration::from_millis(30));
         let text = metrics.text().unwrap();
         for line in [
-            "trued_attempt_duration_seconds_bucket{le=\"10.0\",repair=\"resync\"} 1 # {attempt=\"815\"} 7.0",
+            "trued_attempt_duration_seconds_bucket{le=\"10.0\",repair=\"resync\"} 1 # \
+             {attempt=\"815\"} 7.0",
             "trued_evaluation_duration_seconds_bucket{le=\"0.1\",goal=\"replicas-match\"} 1",
             "trued_dispatch_duration_seconds_bucket{le=\"0.05\"} 1",
         ] {

@@ -1,8 +1,8 @@
-//! Router metrics for reads. Push metrics are in their own module. Label values are fixed and never
-//! name a repository or client.
+//! Router metrics for reads. See [`PushMetrics`] for pushes. Label values are fixed and never name
+//! a repository or client.
 
-use super::pushes::PushMetrics;
-use super::{OutcomeLabels, Metrics, register};
+use super::PushMetrics;
+use super::{Metrics, OutcomeLabels, register};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -12,7 +12,8 @@ use std::time::Duration;
 
 /// Time-to-first-byte buckets in seconds. An advertisement takes milliseconds and a failover takes
 /// seconds.
-const FIRST_BYTE_BUCKETS: [f64; 11] = [0.002, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 2.5, 5.0, 15.0];
+const FIRST_BYTE_BUCKETS: [f64; 11] =
+    [0.002, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 2.5, 5.0, 15.0];
 
 /// Metrics of a router.
 #[derive(Debug)]
@@ -32,21 +33,36 @@ impl RouterMetrics {
     fn new(registry: &mut Registry) -> Self {
         Self {
             reads: register("router_reads", "Completed reads by outcome", registry, <_>::default()),
-            attempts: register("router_read_tries", "Read attempts on individual replicas by outcome", registry, <_>::default()),
+            attempts: register(
+                "router_read_tries",
+                "Read attempts on individual replicas by outcome",
+                registry,
+                <_>::default(),
+            ),
             failovers: register(
-                "router_reads_saved",
+                "router_read_failovers",
                 "Reads served by another replica after the first one failed",
                 registry,
                 <_>::default(),
             ),
-            bytes: register("router_read_bytes", "Bytes sent to clients for reads", registry, <_>::default()),
+            bytes: register(
+                "router_read_bytes",
+                "Bytes sent to clients for reads",
+                registry,
+                <_>::default(),
+            ),
             first_byte: register(
                 "router_read_first_byte_seconds",
                 "Time from a request to the first byte of its response",
                 registry,
                 Histogram::new(FIRST_BYTE_BUCKETS),
             ),
-            running: register("router_reads_running", "Reads in progress", registry, <_>::default()),
+            running: register(
+                "router_reads_running",
+                "Reads in progress",
+                registry,
+                <_>::default(),
+            ),
             offline: register(
                 "router_fileservers_offline",
                 "Fileservers that this router considers offline or on probation",
@@ -54,7 +70,7 @@ impl RouterMetrics {
                 <_>::default(),
             ),
             database_down: register(
-                "router_without_sql",
+                "router_route_cache_stale",
                 "1 while reads use cached routes because the database is down",
                 registry,
                 <_>::default(),
@@ -70,42 +86,42 @@ impl RouterMetrics {
     }
 
     /// Counts a completed read.
-    pub fn read(&self, outcome: &'static str) {
+    pub fn count_read(&self, outcome: &'static str) {
         self.reads.get_or_create(&OutcomeLabels { outcome: outcome.into() }).inc();
     }
 
     /// Counts a read attempt on one replica.
-    pub fn attempted(&self, outcome: &'static str) {
+    pub fn count_read_attempt(&self, outcome: &'static str) {
         self.attempts.get_or_create(&OutcomeLabels { outcome: outcome.into() }).inc();
     }
 
     /// Counts a read that failed over to another replica.
-    pub fn failovers(&self) {
+    pub fn count_failover(&self) {
         self.failovers.inc();
     }
 
     /// Counts bytes sent to clients.
-    pub fn bytes(&self, count: usize) {
+    pub fn count_bytes_sent(&self, count: usize) {
         self.bytes.inc_by(count as u64);
     }
 
     /// Records the time to first byte.
-    pub fn first_byte(&self, after: Duration) {
+    pub fn observe_first_byte(&self, after: Duration) {
         self.first_byte.observe(after.as_secs_f64());
     }
 
     /// Adjusts the number of reads in progress.
-    pub fn running(&self, change: i64) {
+    pub fn adjust_running_reads(&self, change: i64) {
         self.running.inc_by(change);
     }
 
     /// Sets the number of fileservers that this router considers offline.
-    pub fn offline(&self, count: usize) {
+    pub fn set_offline_count(&self, count: usize) {
         self.offline.set(i64::try_from(count).unwrap_or(i64::MAX));
     }
 
     /// Sets whether reads are served without the database.
-    pub fn database_down(&self, is_down: bool) {
+    pub fn set_database_down(&self, is_down: bool) {
         self.database_down.set(i64::from(is_down));
     }
 }
@@ -127,11 +143,11 @@ mod tests {
     #[test]
     fn router_metrics_are_exported() {
         let (metrics, router) = Metrics::with_router();
-        router.read("served");
-        router.attempted("begun");
-        router.bytes(10);
-        router.running(1);
-        router.first_byte(Duration::from_millis(3));
+        router.count_read("served");
+        router.count_read_attempt("started");
+        router.count_bytes_sent(10);
+        router.adjust_running_reads(1);
+        router.observe_first_byte(Duration::from_millis(3));
         let text = metrics.text().unwrap();
         for line in [
             "trued_router_reads_total{outcome=\"served\"} 1",

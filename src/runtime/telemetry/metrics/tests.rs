@@ -7,10 +7,10 @@ use super::*;
 #[test]
 fn names_have_prefix_and_counter_suffix() {
     let metrics = Metrics::default();
-    metrics.goal("replicas-match", GoalState::Unmet, 3, false);
-    metrics.evaluations("replicas-match", GoalState::Unmet, 2);
-    metrics.attempts("resync", "succeeded", 1);
-    metrics.fileservers(Health::Online, 4);
+    metrics.set_goal_status("replicas-match", GoalState::Unmet, 3, false);
+    metrics.count_evaluations("replicas-match", GoalState::Unmet, 2);
+    metrics.count_attempts("resync", "succeeded", 1);
+    metrics.set_fileserver_count(Health::Online, 4);
     let text = metrics.text().unwrap();
     for line in [
         "trued_goal_findings{goal=\"replicas-match\"} 3",

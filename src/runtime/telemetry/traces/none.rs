@@ -1,32 +1,32 @@
 //! No-op implementation for builds without the `otlp` feature.
 
-use super::{Place, Sender};
+use super::{ExportLayer, TraceParent};
+use tracing::Span;
 use trued_model::finding::Finding;
 use trued_model::id::AttemptId;
-use tracing::Span;
 
 /// Reports that trace export is unavailable.
 ///
 /// # Errors
 /// Always fails.
-pub fn layer(_: &str, _: &str) -> anyhow::Result<Sender> {
+pub fn layer(_: &str, _: &str) -> anyhow::Result<ExportLayer> {
     anyhow::bail!("this binary was built without tracing support")
 }
 
 /// Returns the current exported span, which is always `None`.
 #[must_use]
-pub const fn here() -> Option<Place> {
+pub const fn current() -> Option<TraceParent> {
     None
 }
 
-/// Would set a span's remote parent.
-pub const fn continues(_: &Span, _: Place) {}
+/// Does nothing. With `otlp`, sets the remote parent of a span.
+pub const fn set_parent(_: &Span, _: TraceParent) {}
 
-/// Would emit the root span of an attempt's trace.
-pub const fn begins(_: &str, _: AttemptId, _: &Finding) {}
+/// Does nothing. With `otlp`, emits the root span of an attempt's trace.
+pub const fn emit_attempt_root(_: &str, _: AttemptId, _: &Finding) {}
 
-/// Would mark the current span as failed.
-pub const fn failed(_: &str) {}
+/// Does nothing. With `otlp`, marks the current span as failed.
+pub const fn mark_failed(_: &str) {}
 
-/// Would export the remaining spans.
+/// Does nothing. With `otlp`, exports the remaining spans.
 pub const fn flush() {}

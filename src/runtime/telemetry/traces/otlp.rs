@@ -3,9 +3,7 @@
 //! Creating a span never blocks. Spans are dropped if the thread falls behind or the collector is
 //! unavailable.
 
-use super::{TraceParent, ExportLayer};
-use trued_model::finding::Finding;
-use trued_model::id::AttemptId;
+use super::{ExportLayer, TraceParent};
 use anyhow::Context as _;
 use opentelemetry::trace::{
     Span as _, SpanContext, SpanId, Status, TraceContextExt as _, TraceFlags, TraceId, TraceState,
@@ -15,7 +13,9 @@ use opentelemetry::{Context, KeyValue};
 use opentelemetry_otlp::{Protocol, WithExportConfig as _};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::OTelSdkResult;
-use opentelemetry_sdk::trace::{IdGenerator, RandomIdGenerator, SdkTracerProvider, SpanData, SpanExporter};
+use opentelemetry_sdk::trace::{
+    IdGenerator, RandomIdGenerator, SdkTracerProvider, SpanData, SpanExporter,
+};
 use std::cell::Cell;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,6 +24,8 @@ use tracing::level_filters::LevelFilter;
 use tracing_opentelemetry::OpenTelemetrySpanExt as _;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::{Layer as _, Registry};
+use trued_model::finding::Finding;
+use trued_model::id::AttemptId;
 
 /// Timeout for exporting one batch.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -71,7 +73,7 @@ pub fn layer(endpoint: &str, program: &str) -> anyhow::Result<ExportLayer> {
 
 /// Returns the current span, if it has a valid trace context.
 #[must_use]
-pub fn here() -> Option<TraceParent> {
+pub fn current() -> Option<TraceParent> {
     let context = Context::current();
     let span = context.span();
     let span = span.span_context();
@@ -84,7 +86,7 @@ pub fn here() -> Option<TraceParent> {
 
 /// Sets a span's remote parent and records its `trace_id` field, if it has one. The span must not
 /// have been entered.
-pub fn continues(span: &tracing::Span, parent: TraceParent) {
+pub fn set_parent(span: &tracing::Span, parent: TraceParent) {
     let flags = TraceFlags::default().with_sampled(parent.sampled);
     let (trace, remote) = (TraceId::from(parent.trace), SpanId::from(parent.span));
     let remote = SpanContext::new(trace, remote, flags, true, TraceState::default());
@@ -95,7 +97,7 @@ pub fn continues(span: &tracing::Span, parent: TraceParent) {
 
 /// Emits the root span of an attempt's trace, from the evaluation that opened the finding until
 /// now. It bypasses `tracing`, which cannot start a span in the past.
-pub fn begins(fleet: &str, attempt: AttemptId, finding: &Finding) {
+pub fn emit_attempt_root(fleet: &str, attempt: AttemptId, finding: &Finding) {
     let Some(provider) = PROVIDER.get() else { return };
     let since = Duration::from_millis(u64::try_from(finding.opened_at).unwrap_or_default());
     let attributes = [
@@ -107,8 +109,10 @@ pub fn begins(fleet: &str, attempt: AttemptId, finding: &Finding) {
         KeyValue::new("repair", finding.repair.clone().unwrap_or_default()),
     ];
     let tracer = provider.tracer("trued");
-    let wait =
-        tracer.span_builder("finding.wait").with_start_time(UNIX_EPOCH + since).with_attributes(attributes);
+    let wait = tracer
+        .span_builder("finding.wait")
+        .with_start_time(UNIX_EPOCH + since)
+        .with_attributes(attributes);
     PRESET_IDS.set(Some(TraceParent::for_attempt(fleet, attempt)));
     let mut wait = wait.start_with_context(&tracer, &Context::new());
     PRESET_IDS.set(None);
@@ -116,7 +120,7 @@ pub fn begins(fleet: &str, attempt: AttemptId, finding: &Finding) {
 }
 
 /// Marks the current span as failed.
-pub fn failed(message: &str) {
+pub fn mark_failed(message: &str) {
     Context::current().span().set_status(Status::error(message.to_owned()));
 }
 

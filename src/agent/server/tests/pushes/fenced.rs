@@ -20,10 +20,21 @@ async fn fence_rejects_prepare_after_restart() {
     }
     let fixture = fixture.restart().await;
     let (ingest, _) = fixture.ready(&commands, Vec::new()).await;
-    assert_eq!(fixture.prepare(&ingest, 5, &commands).await.unwrap_err().code, RpcErrorCode::StaleEpoch);
-    assert_eq!(fixture.fence(5, 5).await.unwrap_err().code, RpcErrorCode::StaleEpoch, "a stale recovery must be rejected too");
+    assert_eq!(
+        fixture.prepare(&ingest, 5, &commands).await.unwrap_err().code,
+        RpcErrorCode::StaleEpoch
+    );
+    assert_eq!(
+        fixture.fence(5, 5).await.unwrap_err().code,
+        RpcErrorCode::StaleEpoch,
+        "a stale recovery must be rejected too"
+    );
     fixture.push(7, &commands, Vec::new()).await;
-    assert_eq!(fixture.fence(7, 4).await.unwrap_err().code, RpcErrorCode::StaleEpoch, "a fence must not be lowered");
+    assert_eq!(
+        fixture.fence(7, 4).await.unwrap_err().code,
+        RpcErrorCode::StaleEpoch,
+        "a fence must not be lowered"
+    );
     fixture.agent.stop().await;
 }
 
@@ -38,7 +49,10 @@ async fn fence_aborts_prepared_push() {
     assert!(!locks(&fixture.replica_path()).is_empty());
     let fenced = fixture.fence(6, 5).await.unwrap();
     assert_eq!((fenced.checksum, fenced.journal_version), (vote.before, 1));
-    assert!(locks(&fixture.replica_path()).is_empty(), "git should have exited before the fence returns");
+    assert!(
+        locks(&fixture.replica_path()).is_empty(),
+        "git should have exited before the fence returns"
+    );
     let error = fixture.finish(&ingest, 5, true).await.unwrap_err();
     assert_eq!(error.code, RpcErrorCode::Cancelled);
     assert_eq!(fixture.checksum().await.checksum, vote.before);
@@ -62,7 +76,10 @@ async fn rejects_stale_push_epoch_after_restart() {
     let fixture = fixture.restart().await;
     let commands = [change("refs/heads/late", None, Some(&fixture.tip()))];
     let (ingest, _) = fixture.ready(&commands, Vec::new()).await;
-    assert_eq!(fixture.prepare(&ingest, 4, &commands).await.unwrap_err().code, RpcErrorCode::StaleEpoch);
+    assert_eq!(
+        fixture.prepare(&ingest, 4, &commands).await.unwrap_err().code,
+        RpcErrorCode::StaleEpoch
+    );
     assert_eq!(fixture.agent.status().await.highest_push_epoch, 5);
     fixture.push(6, &commands, Vec::new()).await;
     fixture.agent.stop().await;
@@ -76,7 +93,8 @@ async fn newer_push_aborts_prepared_push_but_verify_does_not() {
     fixture.prepare(&old, 5, &commands).await.unwrap();
     let verify = Grant { epoch: Some(9), ..grant(Role::Worker, Action::Verify, Some(ID), "alpha") };
     let request = serde_json::to_string(&ChecksumRequest { fence: Some(4) }).unwrap();
-    let verified = fixture.agent.request(Method::POST, "/v1/repositories/7/verify", &verify, &request).await;
+    let verified =
+        fixture.agent.request(Method::POST, "/v1/repositories/7/verify", &verify, &request).await;
     assert!(verified.text().await.unwrap().contains("done"));
     assert!(!locks(&fixture.replica_path()).is_empty(), "verification must not abort the push");
     fixture.push(6, &commands, Vec::new()).await;
@@ -86,16 +104,20 @@ async fn newer_push_aborts_prepared_push_but_verify_does_not() {
 
 #[tokio::test]
 async fn quarantine_waits_for_prepared_push() {
-    let settings =
-        PushSettings { prepare_timeout: (Duration::from_millis(500), Duration::ZERO), ..PushSettings::default() };
+    let settings = PushSettings {
+        prepare_timeout: (Duration::from_millis(500), Duration::ZERO),
+        ..PushSettings::default()
+    };
     let fixture = PushFixture::with(ObjectFormat::Sha1, settings).await;
     let commands = create_branch(&fixture);
     let (ingest, _) = fixture.ready(&commands, Vec::new()).await;
     fixture.prepare(&ingest, 5, &commands).await.unwrap();
     let started = std::time::Instant::now();
     let repair = Grant { epoch: Some(1), ..grant(Role::Worker, Action::Repair, Some(ID), "alpha") };
-    let response =
-        fixture.agent.request(Method::POST, "/v1/repositories/7/quarantine", &repair, r#"{"reason":"test"}"#).await;
+    let response = fixture
+        .agent
+        .request(Method::POST, "/v1/repositories/7/quarantine", &repair, r#"{"reason":"test"}"#)
+        .await;
     assert_eq!(response.status(), 200);
     assert!(started.elapsed() >= Duration::from_millis(300), "{:?}", started.elapsed());
     assert_eq!(fixture.finish(&ingest, 5, true).await.unwrap_err().code, RpcErrorCode::Cancelled);
@@ -115,7 +137,13 @@ async fn start_beta(fixture: &PushFixture) -> (tempfile::TempDir, TestAgent) {
 }
 
 fn identity(version: i64) -> ReplicaIdentity {
-    ReplicaIdentity { repository: ID, name: "a/b".into(), object_format: ObjectFormat::Sha1, replication_factor: 1, version }
+    ReplicaIdentity {
+        repository: ID,
+        name: "a/b".into(),
+        object_format: ObjectFormat::Sha1,
+        replication_factor: 1,
+        version,
+    }
 }
 
 fn to_beta(fixture: &PushFixture, role: Role, action: Action, epoch: i64) -> Grant {
@@ -130,7 +158,8 @@ async fn run_operation<T: DeserializeOwned>(
     request: &impl Serialize,
 ) -> Result<T, RpcError> {
     let body = serde_json::to_string(request).unwrap();
-    let response = agent.request(Method::POST, &format!("/v1/repositories/7/{operation}"), grant, &body).await;
+    let response =
+        agent.request(Method::POST, &format!("/v1/repositories/7/{operation}"), grant, &body).await;
     if !response.status().is_success() {
         return Err(response.json().await.unwrap());
     }
@@ -158,15 +187,19 @@ async fn recovery_resyncs_replica_and_rejects_stale_epoch() {
         incremental: false,
     };
     let recovery_grant = |epoch| to_beta(&fixture, Role::Router, Action::RecoverPush, epoch);
-    let resynced: CopyResponse = run_operation(&beta, "bring", &recovery_grant(3), &request).await.unwrap();
+    let resynced: CopyResponse =
+        run_operation(&beta, "bring", &recovery_grant(3), &request).await.unwrap();
     assert_eq!(resynced.checksum, done.checksum);
-    let grant = Grant { epoch: Some(4), ..grant(Role::Router, Action::RecoverPush, Some(ID), "beta") };
+    let grant =
+        Grant { epoch: Some(4), ..grant(Role::Router, Action::RecoverPush, Some(ID), "beta") };
     let body = serde_json::to_string(&FenceRequest { epoch: 3 }).unwrap();
     let fenced = beta.request(Method::POST, "/v1/repositories/7/fence", &grant, &body).await;
     let fenced: FenceResponse = fenced.json().await.unwrap();
     assert_eq!((fenced.checksum, fenced.journal_version), (done.checksum, 2));
     // A recovery with a higher epoch has made the first one stale.
-    let error = run_operation::<CopyResponse>(&beta, "bring", &recovery_grant(3), &request).await.unwrap_err();
+    let error = run_operation::<CopyResponse>(&beta, "bring", &recovery_grant(3), &request)
+        .await
+        .unwrap_err();
     assert_eq!(error.code, RpcErrorCode::StaleEpoch);
     let without = Grant { epoch: None, ..recovery_grant(5) };
     assert_eq!(

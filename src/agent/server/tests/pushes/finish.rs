@@ -19,7 +19,11 @@ async fn abort_changes_nothing_and_allows_next_push() {
     assert_eq!(fixture.listing().await, before, "the update must not be visible yet");
     let done = fixture.finish(&ingest, 1, false).await.unwrap();
     assert!(!done.committed && done.checksum == vote.before);
-    assert_eq!(fixture.finish(&ingest, 1, true).await.unwrap(), done, "a retry should return the same response");
+    assert_eq!(
+        fixture.finish(&ingest, 1, true).await.unwrap(),
+        done,
+        "a retry should return the same response"
+    );
     assert_eq!((fixture.listing().await, fixture.version().await), (before, 1));
     fixture.assert_no_leftovers();
     fixture.push(2, &commands, Vec::new()).await;
@@ -28,8 +32,10 @@ async fn abort_changes_nothing_and_allows_next_push() {
 
 #[tokio::test]
 async fn prepared_push_times_out() {
-    let settings =
-        PushSettings { prepare_timeout: (Duration::from_millis(300), Duration::ZERO), ..PushSettings::default() };
+    let settings = PushSettings {
+        prepare_timeout: (Duration::from_millis(300), Duration::ZERO),
+        ..PushSettings::default()
+    };
     let fixture = PushFixture::with(ObjectFormat::Sha1, settings).await;
     let (ingest, ..) = prepared(&fixture, 1).await;
     wait_for(async || locks(&fixture.replica_path()).is_empty().then_some(())).await;
@@ -53,7 +59,8 @@ async fn packs_loose_refs_after_push() {
     )
     .await;
     let first = fixture.tip();
-    let commands = ["a", "b/c", "b/d"].map(|name| change(&format!("refs/heads/{name}"), None, Some(&first)));
+    let commands =
+        ["a", "b/c", "b/d"].map(|name| change(&format!("refs/heads/{name}"), None, Some(&first)));
     fixture.push(1, &commands, Vec::new()).await;
     let loose = fixture.replica_path().join("refs/heads/a");
     wait_for(async || (!loose.exists()).then_some(())).await;
@@ -61,7 +68,10 @@ async fn packs_loose_refs_after_push() {
     assert_eq!(before.refs.len(), 4);
     // This push may cancel the packing.
     fixture.push(2, &[change("refs/heads/e", None, Some(&first))], Vec::new()).await;
-    assert!(!fixture.agent.inventory().await.entries[0].changed, "packing refs must not flag the replica");
+    assert!(
+        !fixture.agent.inventory().await.entries[0].changed,
+        "packing refs must not flag the replica"
+    );
     wait_for(async || fixture.leftovers().is_empty().then_some(())).await;
     fixture.agent.stop().await;
 }
@@ -74,12 +84,22 @@ async fn stale_old_value_prepares_nothing_and_allows_retry() {
     let stale = [change("refs/heads/main", Some(&second), Some(&first))];
     let valid = [change("refs/heads/main", Some(&first), Some(&second))];
     let (ingest, _) = fixture.ready(&valid, fixture.pack(&second, &first, &[])).await;
-    let (vote, actual) = (fixture.prepare(&ingest, 1, &stale).await.unwrap(), fixture.checksum().await.checksum);
-    assert_eq!((vote.before, vote.after), (actual, actual), "the vote should report the replica's actual checksum");
+    let (vote, actual) =
+        (fixture.prepare(&ingest, 1, &stale).await.unwrap(), fixture.checksum().await.checksum);
+    assert_eq!(
+        (vote.before, vote.after),
+        (actual, actual),
+        "the vote should report the replica's actual checksum"
+    );
     assert!(locks(&fixture.replica_path()).is_empty());
-    for (commands, expected) in [(&valid[..0], "nothing"), (&[valid[0].clone(), valid[0].clone()][..], "twice")] {
+    for (commands, expected) in
+        [(&valid[..0], "nothing"), (&[valid[0].clone(), valid[0].clone()][..], "twice")]
+    {
         let error = fixture.prepare(&ingest, 1, commands).await.unwrap_err();
-        assert!(error.code == RpcErrorCode::BadRequest && error.message.contains(expected), "{error}");
+        assert!(
+            error.code == RpcErrorCode::BadRequest && error.message.contains(expected),
+            "{error}"
+        );
     }
     fixture.prepare(&ingest, 1, &valid).await.unwrap();
     fixture.finish(&ingest, 1, true).await.unwrap();
@@ -114,8 +134,10 @@ async fn stale_lock_does_not_block_push() {
     }
     let first = fixture.tip();
     let second = fixture.commit("second");
-    let commands =
-        [change("refs/heads/main", Some(&first), Some(&second)), change("refs/heads/x", None, Some(&first))];
+    let commands = [
+        change("refs/heads/main", Some(&first), Some(&second)),
+        change("refs/heads/x", None, Some(&first)),
+    ];
     fixture.push(1, &commands, fixture.pack(&second, &first, &[])).await;
     let gone = [change("refs/heads/x", Some(&first), None)];
     fixture.push(2, &gone, Vec::new()).await;
@@ -131,8 +153,9 @@ async fn rejects_base_version_behind_replica() {
     assert_eq!(fixture.version().await, 5);
     let second = fixture.commit("second");
     let commands = [change("refs/heads/second", None, Some(&second))];
-    let (ingest, _) =
-        fixture.ready(&commands, fixture.pack(&second, &fixture.git(&["rev-parse", "HEAD~"], b""), &[])).await;
+    let (ingest, _) = fixture
+        .ready(&commands, fixture.pack(&second, &fixture.git(&["rev-parse", "HEAD~"], b""), &[]))
+        .await;
     let request = PrepareRequest { base_version: 3, commands: commands.to_vec() };
     let path = format!("/v1/repositories/{ID}/pushes/{ingest}/prepare");
     let error = fixture.post::<Vote>(&path, &push_grant(Some(6)), &request).await.unwrap_err();
@@ -150,7 +173,10 @@ async fn staged_objects_are_removed_on_request_and_at_startup() {
     assert_eq!(std::fs::read_dir(fixture.layout().staging()).unwrap().count(), 1);
     let path = format!("/v1/repositories/{ID}/pushes/{ingest}");
     for _ in 0..2 {
-        assert_eq!(fixture.send(Method::DELETE, &path, &push_grant(None), Vec::new()).await.status(), 204);
+        assert_eq!(
+            fixture.send(Method::DELETE, &path, &push_grant(None), Vec::new()).await.status(),
+            204
+        );
     }
     fixture.assert_no_leftovers();
     let leftover = fixture.layout().ingest(ID, "0-0");
@@ -185,7 +211,10 @@ async fn disconnect_during_upload_leaves_nothing() {
     wait_for(async || (fixture.agent.status().await.processes > 0).then_some(())).await;
     drop((response, client, more));
     wait_for(async || (fixture.agent.status().await.processes == 0).then_some(())).await;
-    wait_for(async || (std::fs::read_dir(fixture.layout().staging()).unwrap().count() == 0).then_some(())).await;
+    wait_for(async || {
+        (std::fs::read_dir(fixture.layout().staging()).unwrap().count() == 0).then_some(())
+    })
+    .await;
     fixture.agent.stop().await;
 }
 
@@ -198,7 +227,8 @@ async fn push_survives_concurrent_repack() {
     let (ingest, _) = fixture.ready(&commands, fixture.pack(&second, &first, &[])).await;
     fixture.prepare(&ingest, 1, &commands).await.unwrap();
     let repair = Grant { epoch: Some(1), ..grant(Role::Worker, Action::Repair, Some(ID), "alpha") };
-    let repacked = fixture.send(Method::POST, "/v1/repositories/7/repack", &repair, Vec::new()).await;
+    let repacked =
+        fixture.send(Method::POST, "/v1/repositories/7/repack", &repair, Vec::new()).await;
     let text = repacked.text().await.unwrap();
     assert!(text.lines().last().unwrap().contains("done"), "{text}");
     assert!(fixture.finish(&ingest, 1, true).await.unwrap().committed);
@@ -219,17 +249,26 @@ async fn repack_releases_pins_of_stale_epochs() {
     ] {
         let fixture = PushFixture::new().await;
         let source = Some(Endpoint { name: "alpha".to_owned(), url: String::new() });
-        let transfer_grant = Grant { epoch: Some(epoch), source, ..grant(Role::Worker, action, Some(ID), "beta") };
-        let manifest = fixture.send(Method::POST, "/v1/repositories/7/hold", &transfer_grant, Vec::new()).await;
+        let transfer_grant =
+            Grant { epoch: Some(epoch), source, ..grant(Role::Worker, action, Some(ID), "beta") };
+        let manifest = fixture
+            .send(Method::POST, "/v1/repositories/7/hold", &transfer_grant, Vec::new())
+            .await;
         let manifest: trued_model::wire::Manifest = manifest.json().await.unwrap();
         let (ingest, ..) = prepared(&fixture, 3).await;
         assert!(fixture.finish(&ingest, 3, true).await.unwrap().committed);
-        let repair = Grant { epoch: Some(7), ..grant(Role::Worker, Action::Repair, Some(ID), "alpha") };
-        let repacked = fixture.send(Method::POST, "/v1/repositories/7/repack", &repair, Vec::new()).await;
+        let repair =
+            Grant { epoch: Some(7), ..grant(Role::Worker, Action::Repair, Some(ID), "alpha") };
+        let repacked =
+            fixture.send(Method::POST, "/v1/repositories/7/repack", &repair, Vec::new()).await;
         repacked.text().await.unwrap();
         let path = format!("/v1/repositories/7/hold/{}", manifest.hold);
         let released = fixture.send(Method::DELETE, &path, &transfer_grant, Vec::new()).await;
-        assert_eq!(released.status().as_u16(), if retained { 204 } else { 404 }, "{action} under epoch {epoch}");
+        assert_eq!(
+            released.status().as_u16(),
+            if retained { 204 } else { 404 },
+            "{action} under epoch {epoch}"
+        );
         fixture.agent.stop().await;
     }
 }

@@ -12,7 +12,8 @@ async fn creates_updates_and_deletes_refs_without_flagging() {
     assert_eq!(fixture.version().await, 2);
 
     // Existing objects need no pack. An empty pack, as git sends it, is equivalent.
-    let created = [change("refs/heads/a", None, Some(&first)), change("refs/tags/v1", None, Some(&second))];
+    let created =
+        [change("refs/heads/a", None, Some(&first)), change("refs/tags/v1", None, Some(&second))];
     fixture.push(2, &created, Vec::new()).await;
     let empty = fixture.pack(&first, &first, &[]);
     let forced = [
@@ -26,7 +27,10 @@ async fn creates_updates_and_deletes_refs_without_flagging() {
     fixture
         .push(
             4,
-            &[change("refs/heads/a/b", Some(&second), None), change("refs/heads/a", None, Some(&first))],
+            &[
+                change("refs/heads/a/b", Some(&second), None),
+                change("refs/heads/a", None, Some(&first)),
+            ],
             Vec::new(),
         )
         .await;
@@ -34,11 +38,14 @@ async fn creates_updates_and_deletes_refs_without_flagging() {
     fixture.assert_no_leftovers();
     fixture.assert_fsck_passes();
     let packs = std::fs::read_dir(fixture.replica_path().join("objects/pack")).unwrap().flatten();
-    let packs = packs.filter(|entry| entry.path().extension().is_some_and(|extension| extension == "pack"));
+    let packs =
+        packs.filter(|entry| entry.path().extension().is_some_and(|extension| extension == "pack"));
     assert_eq!(packs.count(), 2, "empty packs should not be stored");
     // A later scan finds no external change.
     let generation = fixture.agent.inventory().await.generation;
-    tokio::time::timeout(Duration::from_millis(400), std::future::pending::<()>()).await.unwrap_err();
+    tokio::time::timeout(Duration::from_millis(400), std::future::pending::<()>())
+        .await
+        .unwrap_err();
     let entry = fixture.agent.inventory().await;
     assert!(!entry.entries[0].changed && entry.generation == generation, "{entry:?}");
     fixture.agent.stop().await;
@@ -89,7 +96,10 @@ async fn rejects_corrupt_truncated_or_oversized_pack() {
     for (pack, expected) in bad {
         let ingest = fixture.begin(&commands).await;
         let error = fixture.stream(&ingest, pack).await.unwrap_err();
-        assert!(error.code == RpcErrorCode::Rejected && error.message.contains(expected), "{error}");
+        assert!(
+            error.code == RpcErrorCode::Rejected && error.message.contains(expected),
+            "{error}"
+        );
         let again = fixture.prepare(&ingest, 1, &commands).await.unwrap_err();
         assert_eq!(again.code, RpcErrorCode::NotFound, "the session should be removed");
     }
@@ -109,7 +119,8 @@ async fn fsck_rejects_pushes_but_not_imports() {
     let first = fixture.tip();
     let tree = fixture.git(&["rev-parse", "HEAD^{tree}"], b"");
     let text = format!("tree {tree}\nauthor n 0 +0000\ncommitter n 0 +0000\n\nwithout addresses\n");
-    let malformed = fixture.git(&["hash-object", "-t", "commit", "-w", "--literally", "--stdin"], text.as_bytes());
+    let malformed = fixture
+        .git(&["hash-object", "-t", "commit", "-w", "--literally", "--stdin"], text.as_bytes());
     let pack = fixture.pack(&malformed, &first, &[]);
     let commands = [change("refs/heads/odd", None, Some(&malformed))];
     let ingest = fixture.begin(&commands).await;
@@ -130,10 +141,14 @@ async fn missing_objects_reject_only_their_command() {
     let good = fixture.pack(&second, &first, &[]);
     let missing_oid = "1".repeat(40);
     // A commit whose tree is missing.
-    let incomplete =
-        format!("tree {missing_oid}\nauthor n <e@localhost> 0 +0000\ncommitter n <e@localhost> 0 +0000\n\nx\n");
-    let incomplete =
-        fixture.git(&["hash-object", "-t", "commit", "-w", "--literally", "--stdin"], incomplete.as_bytes());
+    let incomplete = format!(
+        "tree {missing_oid}\nauthor n <e@localhost> 0 +0000\ncommitter n <e@localhost> 0 +0000\n\n\
+         x\n"
+    );
+    let incomplete = fixture.git(
+        &["hash-object", "-t", "commit", "-w", "--literally", "--stdin"],
+        incomplete.as_bytes(),
+    );
     let commands = [
         change("refs/heads/main", Some(&first), Some(&second)),
         change("refs/heads/none", None, Some(&missing_oid)),
@@ -141,9 +156,16 @@ async fn missing_objects_reject_only_their_command() {
         change("refs/tags/tree", None, Some(&tree)),
     ];
     let (ingest, ready) = fixture.ready(&commands, good).await;
-    let rejected: Vec<_> = ready.rejected.iter().map(|command| (command.name.to_string(), command.reason.as_str())).collect();
+    let rejected: Vec<_> = ready
+        .rejected
+        .iter()
+        .map(|command| (command.name.to_string(), command.reason.as_str()))
+        .collect();
     assert_eq!(rejected[0], ("refs/heads/none".to_owned(), "missing necessary objects"));
-    assert!(rejected[1].0 == "refs/heads/tree" && rejected[1].1.contains("non-commit object"), "{rejected:?}");
+    assert!(
+        rejected[1].0 == "refs/heads/tree" && rejected[1].1.contains("non-commit object"),
+        "{rejected:?}"
+    );
     assert_eq!(rejected.len(), 2);
     let accepted = [commands[0].clone(), commands[3].clone()];
     fixture.prepare(&ingest, 1, &accepted).await.unwrap();
@@ -162,15 +184,23 @@ async fn missing_objects_reject_only_their_command() {
 async fn checks_connectivity_of_existing_unreachable_objects() {
     let fixture = PushFixture::new().await;
     let missing_oid = "1".repeat(40);
-    let incomplete =
-        format!("tree {missing_oid}\nauthor n <e@localhost> 0 +0000\ncommitter n <e@localhost> 0 +0000\n\nx\n");
+    let incomplete = format!(
+        "tree {missing_oid}\nauthor n <e@localhost> 0 +0000\ncommitter n <e@localhost> 0 +0000\n\n\
+         x\n"
+    );
     let git_dir = format!("--git-dir={}", fixture.replica_path().display());
-    let incomplete =
-        fixture.git(&[&git_dir, "hash-object", "-t", "commit", "-w", "--literally", "--stdin"], incomplete.as_bytes());
+    let incomplete = fixture.git(
+        &[&git_dir, "hash-object", "-t", "commit", "-w", "--literally", "--stdin"],
+        incomplete.as_bytes(),
+    );
     let first = fixture.tip();
     let commands: Vec<Change> = (0..9)
         .map(|number| {
-            change(&format!("refs/heads/{number}"), None, Some(if number == 4 { &incomplete } else { &first }))
+            change(
+                &format!("refs/heads/{number}"),
+                None,
+                Some(if number == 4 { &incomplete } else { &first }),
+            )
         })
         .collect();
     let (_, ready) = fixture.ready(&commands, Vec::new()).await;
@@ -186,8 +216,9 @@ async fn checks_connectivity_of_existing_unreachable_objects() {
 async fn prepares_ten_thousand_refs_within_vote_timeout() {
     let fixture = PushFixture::new().await;
     let first = fixture.tip();
-    let commands: Vec<Change> =
-        (0..10_000).map(|number| change(&format!("refs/heads/many/{number}"), None, Some(&first))).collect();
+    let commands: Vec<Change> = (0..10_000)
+        .map(|number| change(&format!("refs/heads/many/{number}"), None, Some(&first)))
+        .collect();
     let (ingest, ready) = fixture.ready(&commands, Vec::new()).await;
     assert_eq!(ready.rejected, []);
     let started = std::time::Instant::now();
@@ -208,7 +239,8 @@ async fn push_does_not_run_hooks() {
     for hook in ["reference-transaction", "pre-receive", "update", "post-receive", "post-update"] {
         let file = hooks.join(hook);
         std::fs::write(&file, format!("#!/bin/sh\ntouch {}\n", mark.display())).unwrap();
-        std::fs::set_permissions(&file, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+        std::fs::set_permissions(&file, std::os::unix::fs::PermissionsExt::from_mode(0o755))
+            .unwrap();
     }
     git_in(&fixture.replica_path(), &["update-ref", "refs/heads/trap", &first], b"");
     git_in(&fixture.replica_path(), &["update-ref", "-d", "refs/heads/trap"], b"");
@@ -256,13 +288,21 @@ async fn updates_head_and_symbolic_refs() {
 async fn applies_configured_fsck_severities() {
     let fixture = PushFixture::new().await;
     let (first, tree) = (fixture.tip(), fixture.git(&["rev-parse", "HEAD^{tree}"], b""));
-    let malformed =
-        format!("tree {tree}\nparent {first}\nauthor n 0 +0000\ncommitter n <e@localhost> 0 +0000\n\nx\n");
-    let malformed = fixture.git(&["hash-object", "-t", "commit", "-w", "--literally", "--stdin"], malformed.as_bytes());
-    let (pack, commands) = (fixture.pack(&malformed, &first, &[]), [change("refs/heads/odd", None, Some(&malformed))]);
+    let malformed = format!(
+        "tree {tree}\nparent {first}\nauthor n 0 +0000\ncommitter n <e@localhost> 0 +0000\n\nx\n"
+    );
+    let malformed = fixture.git(
+        &["hash-object", "-t", "commit", "-w", "--literally", "--stdin"],
+        malformed.as_bytes(),
+    );
+    let (pack, commands) =
+        (fixture.pack(&malformed, &first, &[]), [change("refs/heads/odd", None, Some(&malformed))]);
     let ingest = fixture.begin(&commands).await;
-    let refusal = fixture.stream(&ingest, pack.clone()).await.unwrap_err();
-    assert!(refusal.code == RpcErrorCode::Rejected && refusal.message.contains("missingEmail"), "{refusal}");
+    let failure = fixture.stream(&ingest, pack.clone()).await.unwrap_err();
+    assert!(
+        failure.code == RpcErrorCode::Rejected && failure.message.contains("missingEmail"),
+        "{failure}"
+    );
     let PushFixture { agent, root, work, format } = fixture;
     agent.stop().await;
     for (fsck, expected) in [
@@ -276,8 +316,10 @@ async fn applies_configured_fsck_severities() {
             crate::run(options, CancellationToken::new(), |_| {}).await.unwrap_err().to_string();
         assert!(error.starts_with("agent.fsck") && error.contains(expected), "{error}");
     }
-    let lenient =
-        AgentOptions { fsck: "missingEmail=ignore, badTimezone=warn".to_owned(), ..options(root.path()) };
+    let lenient = AgentOptions {
+        fsck: "missingEmail=ignore, badTimezone=warn".to_owned(),
+        ..options(root.path())
+    };
     let fixture = PushFixture { agent: start(lenient).await, root, work, format };
     fixture.push(1, &commands, pack).await;
     fixture.agent.stop().await;
@@ -288,8 +330,10 @@ async fn legacy_faults_are_accepted_unless_configured_as_errors() {
     let fixture = PushFixture::new().await;
     let tree = fixture.git(&["rev-parse", "HEAD^{tree}"], b"");
     let text = format!("tree {tree}\nauthor n <e> 1 +051800\ncommitter n <e> 1 +0000\n\nx\n");
-    let commit = fixture.git(&["hash-object", "-t", "commit", "-w", "--literally", "--stdin"], text.as_bytes());
-    let (pack, commands) = (fixture.pack(&commit, "", &[]), [change("refs/heads/old", None, Some(&commit))]);
+    let commit = fixture
+        .git(&["hash-object", "-t", "commit", "-w", "--literally", "--stdin"], text.as_bytes());
+    let (pack, commands) =
+        (fixture.pack(&commit, "", &[]), [change("refs/heads/old", None, Some(&commit))]);
     fixture.push(1, &commands, pack.clone()).await;
     let PushFixture { agent, root, work, format } = fixture;
     agent.stop().await;

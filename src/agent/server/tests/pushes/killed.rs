@@ -4,8 +4,8 @@
 //! The agent under test is this test binary, run as a child process.
 
 use super::*;
-use trued_model::wire::{RepackResponse, VerifyResponse};
 use std::process::Child;
+use trued_model::wire::{RepackResponse, VerifyResponse};
 
 const ROOT: &str = "TRUED_TEST_AGENT_ROOT";
 
@@ -16,7 +16,11 @@ async fn agent_to_be_killed() {
     let Some(root) = std::env::var_os(ROOT).map(PathBuf::from) else { return };
     let never = CancellationToken::new();
     let address_file = root.join("address");
-    run(options(&root), never, |address| std::fs::write(address_file, address.to_string()).unwrap()).await.unwrap();
+    run(options(&root), never, |address| {
+        std::fs::write(address_file, address.to_string()).unwrap();
+    })
+    .await
+    .unwrap();
 }
 
 /// A child agent that exits at a failpoint.
@@ -31,11 +35,17 @@ impl ChildAgent {
         std::fs::write(&points, point).unwrap();
         let address_file = fixture.root.path().join("address");
         let _ = std::fs::remove_file(&address_file);
-        Self::run(Command::new(std::env::current_exe().unwrap()), fixture, &points, &address_file).await
+        Self::run(Command::new(std::env::current_exe().unwrap()), fixture, &points, &address_file)
+            .await
     }
 
     /// Starts the agent through the given command, which may trace it.
-    async fn run(mut program: Command, fixture: &PushFixture, points: &Path, address_file: &Path) -> Self {
+    async fn run(
+        mut program: Command,
+        fixture: &PushFixture,
+        points: &Path,
+        address_file: &Path,
+    ) -> Self {
         let child = program
             .args(["--ignored", "--exact", "server::tests::pushes::killed::agent_to_be_killed"])
             .env(ROOT, fixture.root.path())
@@ -43,8 +53,10 @@ impl ChildAgent {
             .stdout(Stdio::null())
             .spawn()
             .unwrap();
-        let address =
-            wait_for(async || std::fs::read_to_string(address_file).ok().filter(|text| !text.is_empty())).await;
+        let address = wait_for(async || {
+            std::fs::read_to_string(address_file).ok().filter(|text| !text.is_empty())
+        })
+        .await;
         Self { child, url: format!("http://{address}") }
     }
 
@@ -73,7 +85,10 @@ async fn killed_at(point: &str) -> (PushFixture, Vec<Change>, RefListing) {
     fixture
         .push(
             1,
-            &[change("refs/heads/a", None, Some(&first)), change("refs/heads/b", None, Some(&first))],
+            &[
+                change("refs/heads/a", None, Some(&first)),
+                change("refs/heads/b", None, Some(&first)),
+            ],
             Vec::new(),
         )
         .await;
@@ -92,8 +107,10 @@ async fn killed_at(point: &str) -> (PushFixture, Vec<Change>, RefListing) {
     fixture.agent.url.clone_from(&child_agent.url);
     let (ingest, _) = fixture.ready(&commands, fixture.pack(&second, &first, &[])).await;
     let prepare = PrepareRequest { base_version: 2, commands: commands.clone() };
-    let requests =
-        [("prepare", serde_json::to_vec(&prepare).unwrap()), ("finish", br#"{"commit":true}"#.to_vec())];
+    let requests = [
+        ("prepare", serde_json::to_vec(&prepare).unwrap()),
+        ("finish", br#"{"commit":true}"#.to_vec()),
+    ];
     for (step, body) in requests {
         let grant = push_grant(Some(2));
         let sent = reqwest::Client::new()
@@ -157,7 +174,8 @@ async fn crash_during_repack_leaves_replica_intact() {
         fixture.agent.stop.cancel();
         (&mut fixture.agent.task).await.unwrap().unwrap();
         let mut child_agent = ChildAgent::start(&fixture, point).await;
-        let grant = Grant { epoch: Some(1), ..grant(Role::Worker, Action::Repair, Some(ID), "alpha") };
+        let grant =
+            Grant { epoch: Some(1), ..grant(Role::Worker, Action::Repair, Some(ID), "alpha") };
         let sent = reqwest::Client::new()
             .post(format!("{}/v1/repositories/{ID}/repack", child_agent.url))
             .header(GRANT_HEADER, grant.sign(&key(&grant.component)));
@@ -170,7 +188,8 @@ async fn crash_during_repack_leaves_replica_intact() {
         assert_eq!(verified.problem, None, "{point}");
         let packed: RepackResponse = run_operation(&fixture, Action::Repair, "repack").await;
         assert_eq!((packed.packs, packed.loose), (1, 0), "{point}: {}", packed.message);
-        let files = std::fs::read_dir(fixture.replica_path().join("objects/pack")).unwrap().flatten();
+        let files =
+            std::fs::read_dir(fixture.replica_path().join("objects/pack")).unwrap().flatten();
         let stems = files.filter_map(|file| file.path().file_stem().map(std::ffi::OsStr::to_owned));
         let mut stems: Vec<_> = stems.filter(|stem| stem != "multi-pack-index").collect();
         stems.sort();
@@ -183,15 +202,18 @@ async fn crash_during_repack_leaves_replica_intact() {
 
 /// Returns the index of the first trace line, starting at `from`, that contains all patterns.
 fn find_after(trace: &[&str], from: usize, patterns: &[&str]) -> usize {
-    let found = trace[from..].iter().position(|line| patterns.iter().all(|pattern| line.contains(pattern)));
-    from + found.unwrap_or_else(|| panic!("no {patterns:?} after line {from}:\n{}", trace[from..].join("\n")))
+    let found =
+        trace[from..].iter().position(|line| patterns.iter().all(|pattern| line.contains(pattern)));
+    from + found.unwrap_or_else(|| {
+        panic!("no {patterns:?} after line {from}:\n{}", trace[from..].join("\n"))
+    })
 }
 
 fn can_trace() -> bool {
     let traced = Command::new("strace").args(["-f", "-o", "/dev/null", "true"]).status();
     let can = traced.is_ok_and(|status| status.success());
     if !can {
-        eprintln!("skipped: strace is not installed or not permitted");
+        trued_runtime::testing::skip("strace is not installed or not permitted");
     }
     can
 }
@@ -204,7 +226,8 @@ async fn traced_agent(fixture: &mut PushFixture, trace: &Path) -> ChildAgent {
     program.args(["-D", "-f", "-y", "-s", "400", "-o"]).arg(trace);
     program.args(["-e", "trace=fsync,fdatasync,rename,renameat,renameat2,write,writev,sendto"]);
     program.arg(std::env::current_exe().unwrap());
-    let traced_agent = ChildAgent::run(program, fixture, Path::new("/dev/null"), &address_file).await;
+    let traced_agent =
+        ChildAgent::run(program, fixture, Path::new("/dev/null"), &address_file).await;
     fixture.agent.url.clone_from(&traced_agent.url);
     traced_agent
 }
@@ -226,23 +249,40 @@ async fn import_is_synced_before_rename_and_response() {
     fixture.import().await;
     drop(agent);
     let response_marker = "receipt\\\":";
-    let text = wait_for(async || std::fs::read_to_string(&trace).ok().filter(|text| text.contains(response_marker))).await;
+    let text = wait_for(async || {
+        std::fs::read_to_string(&trace).ok().filter(|text| text.contains(response_marker))
+    })
+    .await;
     let trace: Vec<&str> = text.lines().filter(|line| !line.contains("resumed>")).collect();
-    let placed = find_after(&trace, 0, &["rename", "staging/7-import.git\"", "repositories/00/07/7.git\""]);
-    for part in
-        ["/HEAD>", "/config>", "/packed-refs>", ".pack>", ".idx>", "/objects/pack>", "/refs>", ".git>"]
-    {
+    let placed =
+        find_after(&trace, 0, &["rename", "staging/7-import.git\"", "repositories/00/07/7.git\""]);
+    for part in [
+        "/HEAD>",
+        "/config>",
+        "/packed-refs>",
+        ".pack>",
+        ".idx>",
+        "/objects/pack>",
+        "/refs>",
+        ".git>",
+    ] {
         let is_written = |line: &&str| line.contains(" write(") && line.contains(part);
         let written = trace[..placed].iter().rposition(is_written).unwrap_or(0);
         let synced = find_after(&trace, written, &["fsync(", "staging/7-import.git", part]);
         assert!(synced < placed, "{part} was synced only after the rename");
     }
     for above in ["/repositories/00>", "/repositories>"] {
-        assert!(find_after(&trace, 0, &["fsync(", above]) < placed, "{above} was synced only after the rename");
+        assert!(
+            find_after(&trace, 0, &["fsync(", above]) < placed,
+            "{above} was synced only after the rename"
+        );
     }
     let named = find_after(&trace, placed, &["fsync(", "repositories/00/07>"]);
     find_after(&trace, named, &[response_marker]);
-    assert!(!trace[..named].iter().any(|line| line.contains(response_marker)), "the response must follow the fsync");
+    assert!(
+        !trace[..named].iter().any(|line| line.contains(response_marker)),
+        "the response must follow the fsync"
+    );
 }
 
 #[tokio::test]
@@ -265,7 +305,10 @@ async fn commit_is_synced_before_response() {
     fixture.push(1, &commands, fixture.pack(&second, &first, &[])).await;
     drop(traced_agent);
     let response_marker = "committed\\\":true";
-    let text = wait_for(async || std::fs::read_to_string(&trace).ok().filter(|text| text.contains(response_marker))).await;
+    let text = wait_for(async || {
+        std::fs::read_to_string(&trace).ok().filter(|text| text.contains(response_marker))
+    })
+    .await;
     // strace splits an interrupted call into two lines. Only the first has the arguments.
     let trace: Vec<&str> = text.lines().filter(|line| !line.contains("resumed>")).collect();
     let pack = find_after(&trace, 0, &["fsync(", "-push/pack/", ".pack"]);

@@ -5,10 +5,20 @@ use trued_model::wire::RepackResponse;
 
 /// Creates a replica with two packs and branch `side` at the tip, using the given pin timeout.
 async fn in_two_packs(pin_timeout: Duration) -> (PushFixture, String) {
-    let fixture = PushFixture::with(ObjectFormat::Sha1, PushSettings { pin_timeout, ..PushSettings::default() }).await;
+    let fixture = PushFixture::with(
+        ObjectFormat::Sha1,
+        PushSettings { pin_timeout, ..PushSettings::default() },
+    )
+    .await;
     let first = fixture.tip();
     let second = fixture.commit("second");
-    fixture.push(1, &[change("refs/heads/side", None, Some(&second))], fixture.pack(&second, &first, &[])).await;
+    fixture
+        .push(
+            1,
+            &[change("refs/heads/side", None, Some(&second))],
+            fixture.pack(&second, &first, &[]),
+        )
+        .await;
     (fixture, second)
 }
 
@@ -24,7 +34,9 @@ async fn stage_push(fixture: &PushFixture) -> (String, [Change; 1]) {
 
 #[tokio::test]
 async fn waiting_push_pins_packs_until_timeout_and_still_commits() {
-    for (pin_timeout, retained) in [(Duration::from_hours(1), true), (Duration::from_millis(20), false)] {
+    for (pin_timeout, retained) in
+        [(Duration::from_hours(1), true), (Duration::from_millis(20), false)]
+    {
         let (fixture, _) = in_two_packs(pin_timeout).await;
         let (ingest, commands) = stage_push(&fixture).await;
         let packed: RepackResponse = run_operation(&fixture, Action::Repair, "repack").await;
@@ -46,7 +58,8 @@ async fn rejects_push_whose_base_was_pruned_after_unpinning() {
     let packed: RepackResponse = run_operation(&fixture, Action::Repair, "repack").await;
     assert!(!packed.message.contains("old packs stay"), "{}", packed.message);
     // Simulate a repack that prunes objects that have been unreachable for 30 days.
-    fixture.git(&[&format!("--git-dir={}", fixture.replica_path().display()), "repack", "-adq"], b"");
+    fixture
+        .git(&[&format!("--git-dir={}", fixture.replica_path().display()), "repack", "-adq"], b"");
     let before = fixture.listing().await;
     // A rejection must not mark the objects as checked.
     for _ in 0..2 {

@@ -42,7 +42,11 @@ fn any_fixture() -> impl Strategy<Value = SchedulerFixture> {
         })
 }
 
-fn finding_of(fixture: &SchedulerFixture, id: i64, row: (i64, usize, usize, i32, i64)) -> Option<Finding> {
+fn finding_of(
+    fixture: &SchedulerFixture,
+    id: i64,
+    row: (i64, usize, usize, i32, i64),
+) -> Option<Finding> {
     let (repository, step, at, priority, opened_at) = row;
     let view = fixture.fleet.repositories.get(&RepositoryId(repository))?;
     let replica = &view.replicas[at % view.replicas.len()];
@@ -60,27 +64,49 @@ fn finding_of(fixture: &SchedulerFixture, id: i64, row: (i64, usize, usize, i32,
 /// Checks that no limit is exceeded, counting attempts independently of the scheduler.
 pub(super) fn check_limits(fixture: &SchedulerFixture) -> Result<(), TestCaseError> {
     for last in [false, true] {
-        let pool: Vec<_> = fixture.running.iter().filter(|entry| (entry.priority_class == PriorityClass::LastReplica) == last).collect();
+        let pool: Vec<_> = fixture
+            .running
+            .iter()
+            .filter(|entry| (entry.priority_class == PriorityClass::LastReplica) == last)
+            .collect();
         prop_assert!(pool.len() <= fixture.fleet_in_flight as usize, "fleet");
         for repair in fixture.repairs.by_name.values() {
-            let repair_attempts: Vec<_> = pool.iter().copied().filter(|entry| entry.repair == repair.name).collect();
-            prop_assert!(repair_attempts.len() <= repair.throttle.in_flight as usize, "in flight of {}", repair.name);
+            let repair_attempts: Vec<_> =
+                pool.iter().copied().filter(|entry| entry.repair == repair.name).collect();
+            prop_assert!(
+                repair_attempts.len() <= repair.throttle.in_flight as usize,
+                "in flight of {}",
+                repair.name
+            );
             check_endpoint_limits(fixture, repair, &repair_attempts)?;
         }
     }
-    let subjects: BTreeSet<_> = fixture.running.iter().map(|entry| entry.subject.exclusion_key()).collect();
+    let subjects: BTreeSet<_> =
+        fixture.running.iter().map(|entry| entry.subject.exclusion_key()).collect();
     prop_assert_eq!(subjects.len(), fixture.running.len(), "two attempts for one subject");
     Ok(())
 }
 
-fn check_endpoint_limits(fixture: &SchedulerFixture, repair: &Repair, attempts: &[&Attempt]) -> Result<(), TestCaseError> {
-    let endpoints =
-        |entry: &Attempt| entry.plan.source_id.into_iter().chain(entry.plan.destination_id).collect::<Vec<_>>();
+fn check_endpoint_limits(
+    fixture: &SchedulerFixture,
+    repair: &Repair,
+    attempts: &[&Attempt],
+) -> Result<(), TestCaseError> {
+    let endpoints = |entry: &Attempt| {
+        entry.plan.source_id.into_iter().chain(entry.plan.destination_id).collect::<Vec<_>>()
+    };
     let throttle = repair.throttle;
     for fileserver in fixture.fleet.fileservers.values() {
-        let count = attempts.iter().filter(|entry| endpoints(entry).contains(&fileserver.id)).count();
-        prop_assert!(count <= throttle.per_fileserver as usize, "{} at {}", repair.name, fileserver.name);
-        let in_rack = |id: &FileserverId| fixture.fleet.fileservers[id].rack_id == fileserver.rack_id;
+        let count =
+            attempts.iter().filter(|entry| endpoints(entry).contains(&fileserver.id)).count();
+        prop_assert!(
+            count <= throttle.per_fileserver as usize,
+            "{} at {}",
+            repair.name,
+            fileserver.name
+        );
+        let in_rack =
+            |id: &FileserverId| fixture.fleet.fileservers[id].rack_id == fileserver.rack_id;
         let count = attempts.iter().filter(|entry| endpoints(entry).iter().any(in_rack)).count();
         prop_assert!(count <= throttle.per_rack as usize, "{} in {}", repair.name, fileserver.rack);
     }
@@ -90,11 +116,13 @@ fn check_endpoint_limits(fixture: &SchedulerFixture, repair: &Repair, attempts: 
 /// Checks that new replicas do not push a disk past the fill limit.
 pub(super) fn check_space(fixture: &SchedulerFixture) -> Result<(), TestCaseError> {
     for entry in fixture.fleet.fileservers.values() {
-        let new = |at: &&Attempt| at.plan.step.creates_replica() && at.plan.destination_id == Some(entry.id);
+        let new = |at: &&Attempt| {
+            at.plan.step.creates_replica() && at.plan.destination_id == Some(entry.id)
+        };
         let arriving: i64 = fixture.running.iter().filter(new).map(|at| at.plan.bytes).sum();
         let full = entry.disk_used + arriving;
         prop_assert!(
-            arriving == 0 || full * 100 <= entry.capacity * fixture.fleet.fill_limit,
+            arriving == 0 || full * 100 <= entry.capacity * fixture.fleet.max_utilization,
             "{} exceeds the fill limit",
             entry.name
         );
@@ -111,13 +139,17 @@ fn apply_decisions(fixture: &mut SchedulerFixture, decisions: &[Admission]) -> V
                 let finding = &fixture.findings[*finding];
                 fixture.running.push(attempt(1_000 + finding.id.0, finding, plan.clone()));
                 *fixture.started.entry(finding.repair.clone().unwrap()).or_insert(0) += 1;
-                if let Some(destination) = plan.destination_id.filter(|_| plan.step.transfers_data()) {
+                if let Some(destination) =
+                    plan.destination_id.filter(|_| plan.step.transfers_data())
+                {
                     *fixture.fleet.arriving.slot(destination) += plan.bytes;
                 }
                 admitted.insert(finding.id);
             }
             // Preemptible attempts transfer no data, so there is no reservation to release.
-            Admission::Preempt { attempt, .. } => fixture.running.retain(|entry| entry.id != *attempt),
+            Admission::Preempt { attempt, .. } => {
+                fixture.running.retain(|entry| entry.id != *attempt);
+            }
             Admission::Defer { .. } => {}
         }
     }
@@ -126,7 +158,9 @@ fn apply_decisions(fixture: &mut SchedulerFixture, decisions: &[Admission]) -> V
 
 fn finish_attempt(fixture: &mut SchedulerFixture, index: usize) {
     let ended = fixture.running.remove(index);
-    if let Some(destination) = ended.plan.destination_id.filter(|_| ended.plan.step.transfers_data()) {
+    if let Some(destination) =
+        ended.plan.destination_id.filter(|_| ended.plan.step.transfers_data())
+    {
         *fixture.fleet.arriving.slot(destination) -= ended.plan.bytes;
     }
 }
@@ -216,7 +250,12 @@ fn a_removing_replica_is_neither_source_nor_subject() {
     for replica in &mut fixture.fleet.repositories.get_mut(&RepositoryId(1)).unwrap().replicas {
         replica.state = ReplicaState::Removing;
     }
-    let fixture = fixture.with_finding(under_replicated(1, 1)).with_finding(replica_finding(2, Step::Verify, 1, 1));
+    let fixture = fixture.with_finding(under_replicated(1, 1)).with_finding(replica_finding(
+        2,
+        Step::Verify,
+        1,
+        1,
+    ));
     assert!(fixture.admit(1).iter().all(|entry| matches!(entry, Admission::Defer { .. })));
 }
 
@@ -225,7 +264,9 @@ fn subject_mismatch_marks_finding_stuck() {
     let mut finding = under_replicated(1, 1);
     finding.subject = Subject::Key("x".to_owned());
     let fixture = SchedulerFixture::new(3, 3).with_finding(finding);
-    assert!(fixture.describe(1).contains("repair re-replicate applies to a repository, not to a key"));
+    assert!(
+        fixture.describe(1).contains("repair re-replicate applies to a repository, not to a key")
+    );
 }
 
 /// Uses the design size of a round: 300 fileservers and the heads of all their priority classes.
@@ -240,10 +281,14 @@ fn large_round_admits_up_to_limit() {
         fixture.findings.push(finding);
     }
     let decisions = fixture.admit(1);
-    let admitted = decisions.iter().filter(|entry| matches!(entry, Admission::Admit { .. })).count();
+    let admitted =
+        decisions.iter().filter(|entry| matches!(entry, Admission::Admit { .. })).count();
     assert_eq!(admitted, 400, "the repair's limit is the bottleneck");
-    let at_limit =
-        Deferral::RepairAtLimit { repair: "re-replicate".to_owned(), limit: 400, per_minute: false };
+    let at_limit = Deferral::RepairAtLimit {
+        repair: "re-replicate".to_owned(),
+        limit: 400,
+        per_minute: false,
+    };
     let is_deferred = |entry: &&Admission| matches!(entry, Admission::Defer { deferral, until: None, .. } if *deferral == at_limit);
     assert_eq!(decisions.iter().filter(is_deferred).count(), 2_000);
 }

@@ -7,19 +7,19 @@
 //! of seeds, and `TRUED_TEST_SEED` runs a single one.
 
 use super::*;
-use trued_model::finding::FindingState;
-use trued_model::fleet::Replica;
-use trued_model::per_id::PerId;
 use crate::safety;
 use crate::testing::finding;
 use crate::view::RepositoryView;
+use trued_model::finding::FindingState;
+use trued_model::fleet::Replica;
+use trued_model::per_id::PerId;
 
 mod forecasts;
 mod generators;
 
 use generators::{SimRng, any_goals, any_repository, apply_step};
 
-const TICK: Millis = 10_000;
+const TICK: trued_model::DurationMs = 10_000;
 /// Number of ticks with faults, and of ticks allowed for convergence afterwards.
 const FAULT_TICKS: u32 = 25;
 const CONVERGENCE_TICKS: u32 = 400;
@@ -35,7 +35,7 @@ struct Simulation {
     seed: u64,
     rng: SimRng,
     tick: u32,
-    now: Millis,
+    now: Timestamp,
     fleet: FleetView,
     repairs: RepairSet,
     fleet_in_flight: u32,
@@ -65,12 +65,15 @@ impl Simulation {
             let view = any_repository(&mut rng, id, servers);
             fleet.repositories.insert(RepositoryId(id), view);
         }
-        let limit =
-            |rng: &mut SimRng, max| if minimal_limits { 1 } else { u32::try_from(1 + rng.below(max)).unwrap() };
-        let throttle = [limit(&mut rng, 5), limit(&mut rng, 3), limit(&mut rng, 4), limit(&mut rng, 8)];
+        let limit = |rng: &mut SimRng, max| {
+            if minimal_limits { 1 } else { u32::try_from(1 + rng.below(max)).unwrap() }
+        };
+        let throttle =
+            [limit(&mut rng, 5), limit(&mut rng, 3), limit(&mut rng, 4), limit(&mut rng, 8)];
         let repairs = repairs(|repair| {
             let entry = &mut repair.throttle;
-            [entry.in_flight, entry.per_fileserver, entry.per_rack, entry.starts_per_minute] = throttle;
+            [entry.in_flight, entry.per_fileserver, entry.per_rack, entry.starts_per_minute] =
+                throttle;
             (repair.retry.first_ms, repair.retry.max_ms) = (1_000, 40_000);
         });
         let fleet_in_flight = limit(&mut rng, 6);
@@ -107,12 +110,18 @@ impl Simulation {
         }
         while self.tick < FAULT_TICKS + CONVERGENCE_TICKS {
             self.step();
-            if self.tick.is_multiple_of(EVALUATE_EVERY) && self.in_flight.is_empty() && self.has_converged() {
+            if self.tick.is_multiple_of(EVALUATE_EVERY)
+                && self.in_flight.is_empty()
+                && self.has_converged()
+            {
                 return;
             }
         }
-        let remaining: Vec<_> =
-            self.open.values().map(|entry| format!("{} {} {:?}", entry.goal, entry.subject, entry.state)).collect();
+        let remaining: Vec<_> = self
+            .open
+            .values()
+            .map(|entry| format!("{} {} {:?}", entry.goal, entry.subject, entry.state))
+            .collect();
         panic!("{}", self.with_context(&format!("did not converge: {remaining:?}")));
     }
 
@@ -166,24 +175,27 @@ impl Simulation {
     /// Finishes due attempts as succeeded, failed or stale.
     fn finish_attempts(&mut self) {
         let tick = self.tick;
-        let (ended, in_flight): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut self.in_flight).into_iter().partition(|entry| entry.ends_at <= tick);
+        let (ended, in_flight): (Vec<_>, Vec<_>) = std::mem::take(&mut self.in_flight)
+            .into_iter()
+            .partition(|entry| entry.ends_at <= tick);
         self.in_flight = in_flight;
         for RunningAttempt { attempt, .. } in ended {
             let fails = self.tick < FAULT_TICKS && self.rng.one_in(5);
             if fails || !self.perform(&attempt) {
                 self.requeue(&attempt, 1);
-            } else if let Some(finding) = self.open.get_mut(&(attempt.goal.clone(), attempt.subject.clone()))
+            } else if let Some(finding) =
+                self.open.get_mut(&(attempt.goal.clone(), attempt.subject.clone()))
             {
                 // Wait for the next evaluation.
-                (finding.state, finding.next_at) = (FindingState::Waiting, Millis::MAX);
+                (finding.state, finding.next_at) = (FindingState::Waiting, Timestamp::MAX);
             }
         }
     }
 
     fn requeue(&mut self, attempt: &Attempt, failed: i32) {
         let random = self.rng.next();
-        let Some(finding) = self.open.get_mut(&(attempt.goal.clone(), attempt.subject.clone())) else {
+        let Some(finding) = self.open.get_mut(&(attempt.goal.clone(), attempt.subject.clone()))
+        else {
             return;
         };
         finding.tries += failed;
@@ -196,24 +208,34 @@ impl Simulation {
     fn perform(&mut self, attempt: &Attempt) -> bool {
         let plan = &attempt.plan;
         let up = |id: &FileserverId| self.fleet.fileservers[id].health == Health::Online;
-        let (Some(repository), Some(destination)) = (plan.repository_id, plan.destination_id) else { return false };
+        let (Some(repository), Some(destination)) = (plan.repository_id, plan.destination_id)
+        else {
+            return false;
+        };
         let reachable = [Some(destination), plan.source_id].into_iter().flatten().all(|id| up(&id));
         let view = &self.fleet.repositories[&repository];
-        let is_healthy = |id: FileserverId| view.replica_on(id).is_some_and(|entry| view.is_authoritative(entry));
+        let is_healthy = |id: FileserverId| {
+            view.replica_on(id).is_some_and(|entry| view.is_authoritative(entry))
+        };
         if !reachable || plan.source_id.is_some_and(|id| !is_healthy(id)) {
             return false;
         }
         // A worker rechecks the other replicas before a removal.
-        let is_removable = || safety::check_removal(&self.fleet, &self.fleet.repositories[&repository], destination).is_ok();
+        let is_removable = || {
+            safety::check_removal(&self.fleet, &self.fleet.repositories[&repository], destination)
+                .is_ok()
+        };
         if plan.step == Step::Remove && !is_removable() {
             return false;
         }
         let view = self.fleet.repositories.get_mut(&repository).unwrap();
-        let (before, replication_factor) = (healthy_replicas(view), view.repository.replication_factor as usize);
+        let (before, replication_factor) =
+            (healthy_replicas(view), view.repository.replication_factor as usize);
         apply_step(plan.step, view, destination, attempt.subject.fileserver());
         let after = healthy_replicas(view);
         let message = format!(
-            "seed {}: {} left {after} of {before} verified replicas, replication factor {replication_factor}",
+            "seed {}: {} left {after} of {before} verified replicas, replication factor \
+             {replication_factor}",
             self.seed, plan.step
         );
         assert!(after >= before.min(replication_factor), "{message}");
@@ -230,7 +252,8 @@ impl Simulation {
         let mut returned = Vec::new();
         for (id, view) in &self.fleet.repositories {
             let counted = |entry: &&Replica| {
-                entry.state == ReplicaState::Live && self.fleet.fileservers[&entry.fileserver_id].counts_for_replication
+                entry.state == ReplicaState::Live
+                    && self.fleet.fileservers[&entry.fileserver_id].counts_for_replication
             };
             let countable = view.replicas.iter().filter(counted).count();
             if countable < view.repository.replication_factor as usize {
@@ -239,30 +262,43 @@ impl Simulation {
             for entry in view.replicas.iter().filter(|entry| !entry.in_sync) {
                 returned.push((Step::Resync, Subject::Replica(*id, entry.fileserver_id), None));
             }
-            for entry in view.replicas.iter().filter(|entry| entry.in_sync && entry.verified_at.is_none()) {
+            for entry in
+                view.replicas.iter().filter(|entry| entry.in_sync && entry.verified_at.is_none())
+            {
                 returned.push((Step::Verify, Subject::Replica(*id, entry.fileserver_id), None));
             }
             for spare in self.surplus_replicas(view) {
                 returned.push((Step::Remove, Subject::Replica(*id, spare), None));
             }
-            for entry in view.replicas.iter().filter(|entry| entry.in_sync && entry.fileserver_id == self.rebalance_source) {
+            for entry in view
+                .replicas
+                .iter()
+                .filter(|entry| entry.in_sync && entry.fileserver_id == self.rebalance_source)
+            {
                 if entry.state == ReplicaState::Live {
                     returned.push((Step::Move, Subject::Replica(*id, entry.fileserver_id), None));
                 }
             }
         }
         let mut open = BTreeMap::new();
-        let replica_count = |entry: &Finding| entry.evidence.get("countable").and_then(serde_json::Value::as_u64);
+        let replica_count =
+            |entry: &Finding| entry.evidence.get("countable").and_then(serde_json::Value::as_u64);
         for (step, subject, replicas) in returned {
-            let Some(&(_, priority)) = self.goals.iter().find(|(of, _)| *of == step) else { continue };
+            let Some(&(_, priority)) = self.goals.iter().find(|(of, _)| *of == step) else {
+                continue;
+            };
             self.ids += 1;
             let mut fresh = Finding { priority, ..finding(self.ids, step, subject) };
-            (fresh.opened_at, fresh.priority_class) =
-                (self.now, if replicas == Some(1) { PriorityClass::LastReplica } else { fresh.priority_class });
-            fresh.evidence.extend(replicas.map(|count| ("countable".to_owned(), serde_json::Value::from(count))));
+            (fresh.opened_at, fresh.priority_class) = (
+                self.now,
+                if replicas == Some(1) { PriorityClass::LastReplica } else { fresh.priority_class },
+            );
+            fresh.evidence.extend(
+                replicas.map(|count| ("countable".to_owned(), serde_json::Value::from(count))),
+            );
             let key = (fresh.goal.clone(), fresh.subject.clone());
             let mut entry = self.open.remove(&key).unwrap_or_else(|| fresh.clone());
-            if entry.next_at == Millis::MAX {
+            if entry.next_at == Timestamp::MAX {
                 // The finding persists after a repair. That was ineffective unless the replica
                 // count grew.
                 entry.ineffective += i32::from(replica_count(&fresh) <= replica_count(&entry));
@@ -277,8 +313,11 @@ impl Simulation {
     /// Returns leaving replicas and one surplus replica, provided that the others meet the
     /// replication factor.
     fn surplus_replicas(&self, view: &RepositoryView) -> Vec<FileserverId> {
-        let healthy: Vec<&Replica> =
-            view.replicas.iter().filter(|entry| safety::is_verified_healthy(&self.fleet, view, entry)).collect();
+        let healthy: Vec<&Replica> = view
+            .replicas
+            .iter()
+            .filter(|entry| safety::is_verified_healthy(&self.fleet, view, entry))
+            .collect();
         let replication_factor = view.repository.replication_factor as usize;
         if healthy.len() < replication_factor {
             return Vec::new();
@@ -306,7 +345,11 @@ impl Simulation {
                     self.start(&ready[finding], plan);
                 }
                 Admission::Preempt { attempt, .. } => {
-                    let index = self.in_flight.iter().position(|entry| entry.attempt.id == attempt).unwrap();
+                    let index = self
+                        .in_flight
+                        .iter()
+                        .position(|entry| entry.attempt.id == attempt)
+                        .unwrap();
                     let victim = self.in_flight.remove(index);
                     assert!(self.repairs.get(&victim.attempt.repair).unwrap().is_preemptible());
                     self.requeue(&victim.attempt, 0);
@@ -321,20 +364,31 @@ impl Simulation {
                 self.started(&repair.name) < repair.throttle.starts_per_minute
                     && crate::plan::plan(entry, repair, &self.fleet, 1).is_ok()
             };
-            let idle = ready.iter().find(is_runnable).map(|entry| format!("{} of {}", entry.goal, entry.subject));
+            let idle = ready
+                .iter()
+                .find(is_runnable)
+                .map(|entry| format!("{} of {}", entry.goal, entry.subject));
             assert_eq!(idle, None, "{}", self.with_context("idle although a repair could start"));
         }
     }
 
     fn decide(&mut self) -> (Vec<Finding>, Vec<Admission>) {
-        let ready: Vec<Finding> =
-            self.open.values().filter(|entry| entry.state == FindingState::Ready).cloned().collect();
-        let running: Vec<Attempt> = self.in_flight.iter().map(|entry| entry.attempt.clone()).collect();
+        let ready: Vec<Finding> = self
+            .open
+            .values()
+            .filter(|entry| entry.state == FindingState::Ready)
+            .cloned()
+            .collect();
+        let running: Vec<Attempt> =
+            self.in_flight.iter().map(|entry| entry.attempt.clone()).collect();
         self.fleet.arriving = PerId::default();
-        for plan in running.iter().map(|entry| &entry.plan).filter(|plan| plan.step.transfers_data()) {
+        for plan in
+            running.iter().map(|entry| &entry.plan).filter(|plan| plan.step.transfers_data())
+        {
             *self.fleet.arriving.slot(plan.destination_id.unwrap()) += plan.bytes;
         }
-        let started = self.repairs.by_name.keys().map(|name| (name.clone(), self.started(name))).collect();
+        let started =
+            self.repairs.by_name.keys().map(|name| (name.clone(), self.started(name))).collect();
         let input = SchedulerInput {
             findings: &ready,
             fleet: &self.fleet,
@@ -353,15 +407,21 @@ impl Simulation {
     /// not apply to them.
     fn started(&self, repair: &str) -> u32 {
         let since = self.tick.saturating_sub(6);
-        u32::try_from(self.starts.iter().filter(|(index, name, _)| *index > since && name == repair).count())
-            .unwrap()
+        u32::try_from(
+            self.starts.iter().filter(|(index, name, _)| *index > since && name == repair).count(),
+        )
+        .unwrap()
     }
 
     fn start(&mut self, finding: &Finding, plan: Plan) {
         self.ids += 1;
         let ends_at = self.tick + 1 + u32::try_from(self.rng.below(4)).unwrap();
         let attempt = attempt(self.ids, finding, plan);
-        self.starts.push((self.tick, attempt.repair.clone(), finding.priority_class != PriorityClass::LastReplica));
+        self.starts.push((
+            self.tick,
+            attempt.repair.clone(),
+            finding.priority_class != PriorityClass::LastReplica,
+        ));
         self.in_flight.push(RunningAttempt { attempt, ends_at });
         self.open.get_mut(&(finding.goal.clone(), finding.subject.clone())).unwrap().state =
             FindingState::Running;
@@ -378,18 +438,30 @@ impl Simulation {
             started: BTreeMap::new(),
             fleet_in_flight: self.fleet_in_flight,
         };
-        super::properties::check_limits(&fixture).unwrap_or_else(|error| panic!("{}", self.with_context(&error.to_string())));
-        super::properties::check_space(&fixture).unwrap_or_else(|error| panic!("{}", self.with_context(&error.to_string())));
+        super::properties::check_limits(&fixture)
+            .unwrap_or_else(|error| panic!("{}", self.with_context(&error.to_string())));
+        super::properties::check_space(&fixture)
+            .unwrap_or_else(|error| panic!("{}", self.with_context(&error.to_string())));
         for repair in self.repairs.by_name.values() {
             let since = self.tick.saturating_sub(6);
-            let rate_limited =
-                self.starts.iter().filter(|(index, name, rate_limited)| *rate_limited && *index > since && *name == repair.name);
+            let rate_limited = self.starts.iter().filter(|(index, name, rate_limited)| {
+                *rate_limited && *index > since && *name == repair.name
+            });
             let started = u32::try_from(rate_limited.count()).unwrap();
-            assert!(started <= repair.throttle.starts_per_minute, "{}", self.with_context("too many starts"));
+            assert!(
+                started <= repair.throttle.starts_per_minute,
+                "{}",
+                self.with_context("too many starts")
+            );
         }
         let (_, second_round) = self.decide();
-        let more = second_round.iter().filter(|entry| matches!(entry, Admission::Admit { .. })).count();
-        assert!(more == 0 || self.preempted, "{}", self.with_context("the round could have admitted more"));
+        let more =
+            second_round.iter().filter(|entry| matches!(entry, Admission::Admit { .. })).count();
+        assert!(
+            more == 0 || self.preempted,
+            "{}",
+            self.with_context("the round could have admitted more")
+        );
     }
 }
 

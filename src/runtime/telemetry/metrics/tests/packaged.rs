@@ -1,6 +1,6 @@
 //! Checks the dashboards and alerts in `packaging/` against the exported metrics.
 
-use super::super::classic::classic;
+use super::super::classic::to_classic;
 use super::super::loops::LoopMetrics;
 use super::*;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,32 +18,32 @@ fn exposed() -> String {
     let (metrics, router) = Metrics::with_router();
     let metrics = metrics.with_loops(&loops);
     let second = Duration::from_secs(1);
-    metrics.goal("a", GoalState::Unmet, 3, false);
-    metrics.severity("a", Severity::High);
-    metrics.goal_muted("a", false);
-    metrics.goals(0, 0);
-    metrics.evaluations("a", GoalState::Unmet, 1);
-    metrics.forecasts([("a", 60)].into_iter());
-    metrics.attempts("resync", "succeeded", 1);
-    metrics.fileservers(Health::Online, 4);
-    metrics.disk("fs-1", "r-1", 1, 2);
-    metrics.locks_removed("fs-1", 0);
-    metrics.backlog(FindingState::Stuck, 0);
-    metrics.backlog_age(1);
-    metrics.health("SQL_AWAY", true);
-    metrics.notifications("sent", 1);
-    metrics.database(true, Some(second));
-    metrics.redis(true);
+    metrics.set_goal_status("a", GoalState::Unmet, 3, false);
+    metrics.set_goal_severity("a", Severity::High);
+    metrics.set_goal_muted("a", false);
+    metrics.set_goal_counts(0, 0);
+    metrics.count_evaluations("a", GoalState::Unmet, 1);
+    metrics.set_forecasts([("a", 60)].into_iter());
+    metrics.count_attempts("resync", "succeeded", 1);
+    metrics.set_fileserver_count(Health::Online, 4);
+    metrics.set_disk_usage("fs-1", "r-1", 1, 2);
+    metrics.set_locks_removed("fs-1", 0);
+    metrics.set_backlog_size(FindingState::Stuck, 0);
+    metrics.set_backlog_age(1);
+    metrics.set_health_code("DATABASE_DOWN", true);
+    metrics.count_notifications("sent", 1);
+    metrics.set_database_status(true, Some(second));
+    metrics.set_redis_up(true);
     loops.evaluated("a", second);
     loops.dispatched(second);
     loops.succeeded("resync", 1, second);
-    router.read("served");
-    router.attempted("begun");
-    router.attempted("failed");
-    router.first_byte(second);
+    router.count_read("served");
+    router.count_read_attempt("started");
+    router.count_read_attempt("failed");
+    router.observe_first_byte(second);
     router.pushes().completed("committed", 1, second);
-    router.pushes().votes("counted", 3);
-    router.pushes().votes("late", 1);
+    router.pushes().count_votes("counted", 3);
+    router.pushes().count_votes("late", 1);
     metrics.text().unwrap()
 }
 
@@ -52,8 +52,10 @@ fn series(text: &str) -> BTreeMap<String, BTreeSet<String>> {
     let mut series: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for line in text.lines().filter(|line| !line.starts_with('#')) {
         let (name, rest) = line.split_at(line.find(['{', ' ']).unwrap());
-        let labels =
-            rest.strip_prefix('{').and_then(|rest| rest.split_once('}')).map_or("", |(labels, _)| labels);
+        let labels = rest
+            .strip_prefix('{')
+            .and_then(|rest| rest.split_once('}'))
+            .map_or("", |(labels, _)| labels);
         let labels = labels.split(',').filter_map(|pair| Some(pair.split_once('=')?.0.to_owned()));
         series.entry(name.to_owned()).or_default().extend(labels);
     }
@@ -64,7 +66,7 @@ fn series(text: &str) -> BTreeMap<String, BTreeSet<String>> {
 fn promtool(arguments: &[&str]) -> Option<Command> {
     let installed = Command::new("promtool").arg("--version").output().is_ok();
     if !installed {
-        eprintln!("skipped: promtool is not installed (Debian has it in the package prometheus)");
+        crate::testing::skip("promtool is not installed (Debian has it in the package prometheus)");
     }
     installed.then(|| {
         let mut command = Command::new("promtool");
@@ -75,7 +77,8 @@ fn promtool(arguments: &[&str]) -> Option<Command> {
 
 fn assert_passes(mut command: Command) {
     let output = command.output().unwrap();
-    let (printed, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let (printed, errors) =
+        (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success() && errors.trim().is_empty(), "{command:?}\n{printed}{errors}");
 }
 
@@ -87,11 +90,18 @@ fn expressions() -> Vec<(String, String)> {
         let board: serde_json::Value =
             serde_json::from_str(&std::fs::read_to_string(&path).unwrap()).unwrap();
         let uid = board["uid"].as_str().unwrap();
-        assert_eq!(uid, format!("trued-{}", path.file_stem().unwrap().to_string_lossy()), "dashboard UIDs must be stable");
+        assert_eq!(
+            uid,
+            format!("trued-{}", path.file_stem().unwrap().to_string_lossy()),
+            "dashboard UIDs must be stable"
+        );
         for panel in board["panels"].as_array().unwrap() {
             for target in panel["targets"].as_array().unwrap() {
                 let source = target["datasource"]["uid"].as_str().unwrap();
-                assert!(matches!(source, "${prometheus}" | "${sql}"), "{panel}: the datasource must be a variable");
+                assert!(
+                    matches!(source, "${prometheus}" | "${sql}"),
+                    "{panel}: the datasource must be a variable"
+                );
                 if let Some(expression) = target["expr"].as_str() {
                     found.push((format!("{uid}: {}", panel["title"]), expression.to_owned()));
                 }
@@ -103,17 +113,20 @@ fn expressions() -> Vec<(String, String)> {
 
 /// Returns the metrics that an expression uses, with their selector labels.
 fn used_metrics(expression: &str) -> Vec<(String, Vec<String>)> {
-    let mut used_metrics = Vec::new();
+    let mut names = Vec::new();
     for (at, _) in expression.match_indices("trued_") {
         let rest = &expression[at..];
         let end = rest.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(rest.len());
-        let selector =
-            rest[end..].strip_prefix('{').and_then(|rest| rest.split_once('}')).map_or("", |(all, _)| all);
-        let label = |pair: &str| pair.split(['=', '!']).next().unwrap_or_default().trim().to_owned();
+        let selector = rest[end..]
+            .strip_prefix('{')
+            .and_then(|rest| rest.split_once('}'))
+            .map_or("", |(all, _)| all);
+        let label =
+            |pair: &str| pair.split(['=', '!']).next().unwrap_or_default().trim().to_owned();
         let labels = selector.split(',').map(label).filter(|label| !label.is_empty()).collect();
-        used_metrics.push((rest[..end].to_owned(), labels));
+        names.push((rest[..end].to_owned(), labels));
     }
-    used_metrics
+    names
 }
 
 #[test]
@@ -124,7 +137,8 @@ fn dashboards_and_alerts_use_existing_metrics() {
     assert!(all.len() > 25, "only {} expressions were found", all.len());
     for (location, expression) in all.into_iter().chain([("trued.rules.yml".to_owned(), rules)]) {
         for (name, labels) in used_metrics(&expression) {
-            let known = series.get(&name).unwrap_or_else(|| panic!("{location}: unknown metric {name}"));
+            let known =
+                series.get(&name).unwrap_or_else(|| panic!("{location}: unknown metric {name}"));
             assert!(
                 labels.iter().all(|label| known.contains(label)),
                 "{location}: {name} has no such label: {labels:?}"
@@ -139,10 +153,10 @@ fn promtool_accepts_metrics_alerts_and_queries() {
     let Some(mut check) = promtool(&["check", "metrics"]) else { return };
     let mut child =
         check.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    child.stdin.take().unwrap().write_all(classic(&exposed()).as_bytes()).unwrap();
+    child.stdin.take().unwrap().write_all(to_classic(&exposed()).as_bytes()).unwrap();
     let output = child.wait_with_output().unwrap();
-    let printed =
-        String::from_utf8_lossy(&output.stderr).into_owned() + &String::from_utf8_lossy(&output.stdout);
+    let printed = String::from_utf8_lossy(&output.stderr).into_owned()
+        + &String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success() && printed.trim().is_empty(), "{printed}");
     assert_passes(promtool(&["check", "rules", "trued.rules.yml"]).unwrap());
     assert_passes(promtool(&["test", "rules", "trued.rules.test.yml"]).unwrap());
@@ -155,7 +169,7 @@ fn promtool_accepts_metrics_alerts_and_queries() {
 /// Builds a `promtool` test that runs each dashboard query over ten scrapes of the real metrics,
 /// with increasing counters, and expects a value.
 fn panel_query_test() -> serde_json::Value {
-    let scraped = classic(&exposed());
+    let scraped = to_classic(&exposed());
     let series = scraped.lines().filter(|line| !line.starts_with('#')).map(|line| {
         let (series, value) = line.rsplit_once(' ').unwrap();
         let name = series.split('{').next().unwrap();
@@ -173,14 +187,17 @@ fn panel_query_test() -> serde_json::Value {
 #[test]
 fn every_alert_has_runbook_and_test() {
     let read = |name: &str| std::fs::read_to_string(packaging(name)).unwrap();
-    let (rules, tests) = (read("prometheus/trued.rules.yml"), read("prometheus/trued.rules.test.yml"));
+    let (rules, tests) =
+        (read("prometheus/trued.rules.yml"), read("prometheus/trued.rules.test.yml"));
     let runbook = std::fs::read_to_string(packaging("../docs/runbook/README.md")).unwrap();
     let mut alert_count = 0;
     for rule in rules.split("- alert: ").skip(1) {
         alert_count += 1;
         let name = rule.lines().next().unwrap();
-        let page =
-            rule.lines().find_map(|line| line.trim().strip_prefix("runbook: docs/runbook/")).expect(name);
+        let page = rule
+            .lines()
+            .find_map(|line| line.trim().strip_prefix("runbook: docs/runbook/"))
+            .expect(name);
         let text = std::fs::read_to_string(packaging("../docs/runbook").join(page)).expect(name);
         assert!(text.contains("## What to do"), "{page}");
         assert!(
@@ -189,7 +206,8 @@ fn every_alert_has_runbook_and_test() {
         );
         let mark = format!("alertname: {name}\n");
         let cases = tests.split(&mark).skip(1);
-        let clears: Vec<_> = cases.map(|pair| pair.trim_start().starts_with("exp_alerts: []")).collect();
+        let clears: Vec<_> =
+            cases.map(|pair| pair.trim_start().starts_with("exp_alerts: []")).collect();
         let fires_and_clears = |case: &[bool]| case == [false, true];
         assert!(
             !clears.is_empty() && clears.chunks(2).all(fires_and_clears),

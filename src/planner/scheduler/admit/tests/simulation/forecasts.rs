@@ -8,17 +8,35 @@ const INITIAL_BACKLOG: i64 = 60;
 /// Samples the backlog at each evaluation until no repository is under-replicated. The seed
 /// determines the limits.
 fn backlog_samples(seed: u64) -> Vec<BacklogSample> {
-    let mut sim = Simulation { fleet: fleet(4, 8), goals: vec![(Step::Replicate, 200)], ..Simulation::new(seed, false) };
+    let mut sim = Simulation {
+        fleet: fleet(4, 8),
+        goals: vec![(Step::Replicate, 200)],
+        ..Simulation::new(seed, false)
+    };
     for id in 1..=INITIAL_BACKLOG {
-        sim.fleet.repositories.insert(RepositoryId(id), repository(id, &[1 + id % 8, 1 + (id + 1) % 8]));
+        sim.fleet
+            .repositories
+            .insert(RepositoryId(id), repository(id, &[1 + id % 8, 1 + (id + 1) % 8]));
     }
     sim.evaluate();
-    let (mut backlog_samples, mut before) = (vec![BacklogSample { at: 0, left: INITIAL_BACKLOG, completed: 0, added: INITIAL_BACKLOG }], INITIAL_BACKLOG);
+    let (mut backlog_samples, mut before) = (
+        vec![BacklogSample { at: 0, left: INITIAL_BACKLOG, completed: 0, added: INITIAL_BACKLOG }],
+        INITIAL_BACKLOG,
+    );
     while before > 0 {
-        assert!(sim.tick < 2 * CONVERGENCE_TICKS, "{}", sim.with_context("the backlog did not drain"));
+        assert!(
+            sim.tick < 2 * CONVERGENCE_TICKS,
+            "{}",
+            sim.with_context("the backlog did not drain")
+        );
         (0..EVALUATE_EVERY).for_each(|_| sim.step());
         let remaining = i64::try_from(sim.open.len()).unwrap();
-        backlog_samples.push(BacklogSample { at: sim.now, left: remaining, completed: before - remaining, added: 0 });
+        backlog_samples.push(BacklogSample {
+            at: sim.now,
+            left: remaining,
+            completed: before - remaining,
+            added: 0,
+        });
         before = remaining;
     }
     backlog_samples
@@ -32,10 +50,12 @@ fn forecast_interval_covers_ninety_percent_of_backlogs() {
         for quarter in 1..=3 {
             let observed = &samples[..samples.len() * quarter / 4];
             let now = observed.last().unwrap().at;
-            let estimate = forecast(observed, now, TICK * Millis::from(EVALUATE_EVERY)).unwrap();
+            let estimate =
+                forecast(observed, now, TICK * trued_model::DurationMs::from(EVALUATE_EVERY))
+                    .unwrap();
             let actual = samples.last().unwrap().at - now;
             total += 1;
-            if actual < estimate.earliest || estimate.most.is_some_and(|latest| actual > latest) {
+            if actual < estimate.earliest || estimate.latest.is_some_and(|latest| actual > latest) {
                 missed.push((seed, actual, estimate));
             }
         }

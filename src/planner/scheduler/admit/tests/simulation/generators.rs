@@ -33,24 +33,32 @@ pub(super) fn apply_step(
 ) {
     match step {
         Step::Resync => {
-            if let Some(entry) = view.replicas.iter_mut().find(|entry| entry.fileserver_id == destination) {
+            if let Some(entry) =
+                view.replicas.iter_mut().find(|entry| entry.fileserver_id == destination)
+            {
                 (entry.in_sync, entry.checksum) = (true, Some(authoritative_checksum()));
             }
         }
-        Step::Replicate => match view.replicas.iter_mut().find(|entry| entry.fileserver_id == destination) {
-            // A leaving replica is retained.
-            Some(entry) => entry.state = ReplicaState::Live,
-            None => view.replicas.push(replica(view.repository.id.0, destination.0)),
-        },
+        Step::Replicate => {
+            match view.replicas.iter_mut().find(|entry| entry.fileserver_id == destination) {
+                // A leaving replica is retained.
+                Some(entry) => entry.state = ReplicaState::Live,
+                None => view.replicas.push(replica(view.repository.id.0, destination.0)),
+            }
+        }
         Step::Move => {
             view.replicas.push(replica(view.repository.id.0, destination.0));
-            if let Some(entry) = view.replicas.iter_mut().find(|entry| Some(entry.fileserver_id) == subject) {
+            if let Some(entry) =
+                view.replicas.iter_mut().find(|entry| Some(entry.fileserver_id) == subject)
+            {
                 entry.state = ReplicaState::Leaving;
             }
         }
         Step::Remove => view.replicas.retain(|entry| entry.fileserver_id != destination),
         Step::Verify => {
-            if let Some(entry) = view.replicas.iter_mut().find(|entry| entry.fileserver_id == destination) {
+            if let Some(entry) =
+                view.replicas.iter_mut().find(|entry| entry.fileserver_id == destination)
+            {
                 entry.verified_at = Some(1);
             }
         }

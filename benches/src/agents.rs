@@ -1,0 +1,265 @@
+//! In-memory fake agents for all fileservers of a synthetic fleet, serving the real protocol on one
+//! port.
+//!
+//! All replicas of a synthetic fleet have the same refs, so the agents store no repositories. They
+//! respond for any repository after a simulated network and disk delay, and accept every grant. An
+//! unreachable agent never responds, like a machine without power.
+
+use axum::Json;
+use axum::body::Body;
+use axum::extract::{Path, Request, State};
+use axum::http::StatusCode;
+use axum::middleware::{self, Next};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post, put};
+use parking_lot::RwLock;
+use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+use trued_db::{Database, fileservers, synthetic_fleet};
+use trued_model::checksum::Checksum;
+use trued_model::fleet::Fileserver;
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::rng::Rng;
+use trued_model::wire::{
+    AgentStatus, ChecksumResponse, CopyResponse, InventoryPage, OperationProgress, QuarantinePage,
+    QuarantineResponse, RepackResponse, RpcError, RpcErrorCode, StreamMessage, TrustedComponents,
+    VerifyResponse,
+};
+use trued_runtime::shutdown::Shutdown;
+
+/// Interval between progress messages of a long operation.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Simulated agent behaviour. The default responds immediately and never fails.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct AgentBehaviour {
+    /// Delay before each response.
+    pub latency: Duration,
+    /// Bytes per second of each transfer. 0 means unlimited.
+    pub bandwidth: i64,
+    /// Failures per million operations.
+    pub failures_per_million: u64,
+}
+
+/// The fake agents of a fleet.
+#[derive(Debug)]
+pub struct SimulatedAgents {
+    behaviour: AgentBehaviour,
+    rng: Rng,
+    fileservers: BTreeMap<String, Fileserver>,
+    unreachable: RwLock<BTreeSet<FileserverId>>,
+    /// Digest of each agent's trusted keys. The controller resends the keys until the agent reports
+    /// this digest.
+    key_digests: RwLock<BTreeMap<String, String>>,
+}
+
+/// Serves a fake agent for each fileserver of a synthetic fleet until shutdown.
+///
+/// # Errors
+/// Fails on a database error or if no port is available.
+pub async fn spawn(
+    db: &Database,
+    behaviour: AgentBehaviour,
+    shutdown: &Shutdown,
+) -> anyhow::Result<Arc<SimulatedAgents>> {
+    let agents = SimulatedAgents::new(fileservers::all(db).await?, behaviour);
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    synthetic_fleet::set_agent_urls(db, &format!("http://{}", listener.local_addr()?)).await?;
+    shutdown.spawn_once(Arc::clone(&agents).serve(listener, shutdown.token()));
+    Ok(agents)
+}
+
+type AgentsState = State<Arc<SimulatedAgents>>;
+type ReplicaPath = Path<(String, RepositoryId)>;
+
+impl SimulatedAgents {
+    /// Creates reachable agents for `fileservers`.
+    #[must_use]
+    pub fn new(fileservers: Vec<Fileserver>, behaviour: AgentBehaviour) -> Arc<Self> {
+        let fileservers =
+            fileservers.into_iter().map(|server| (server.name.clone(), server)).collect();
+        let (unreachable, key_digests) = (RwLock::default(), RwLock::default());
+        Arc::new(Self { behaviour, rng: Rng::new(1), fileservers, unreachable, key_digests })
+    }
+
+    /// Replaces the set of agents that do not respond.
+    pub fn set_unreachable(&self, ids: BTreeSet<FileserverId>) {
+        *self.unreachable.write() = ids;
+    }
+
+    fn is_unreachable(&self, name: &str) -> bool {
+        let unreachable = self.unreachable.read();
+        self.fileservers.get(name).is_none_or(|server| unreachable.contains(&server.id))
+    }
+
+    /// Serves each agent at `http://HOST:PORT/NAME` until stopped.
+    pub async fn serve(self: Arc<Self>, listener: TcpListener, stop: CancellationToken) {
+        let prefix = "/{name}/v1/repositories/{id}";
+        let router = axum::Router::new()
+            .route("/{name}/v1/status", get(status))
+            .route("/{name}/v1/inventory", get(inventory))
+            .route(
+                "/{name}/v1/quarantine",
+                get(async || Json(QuarantinePage { entries: vec![], more: false })),
+            )
+            .route("/{name}/v1/parts", put(put_trusted_keys))
+            .route(&format!("{prefix}/checksum"), post(checksum))
+            .route(&format!("{prefix}/replicate"), post(transfer))
+            .route(&format!("{prefix}/resync"), post(transfer))
+            .route(&format!("{prefix}/verify"), post(verify))
+            .route(&format!("{prefix}/scrub"), post(verify))
+            .route(&format!("{prefix}/repack"), post(repack))
+            .route(&format!("{prefix}/quarantine"), post(quarantine))
+            .route(&format!("{prefix}/identity"), put(async || StatusCode::NO_CONTENT))
+            .layer(middleware::from_fn_with_state(Arc::clone(&self), simulate_latency))
+            .with_state(self);
+        let served = axum::serve(listener, router).with_graceful_shutdown(stop.cancelled_owned());
+        if let Err(error) = served.await {
+            tracing::error!(error = &error as &dyn std::error::Error, "fake agent server failed");
+        }
+    }
+
+    /// Streams one progress line per second for the simulated transfer time, then the result.
+    fn long_operation<T: Serialize>(&self, bytes: i64, done: T) -> Response {
+        let failed = self.rng.next() % 1_000_000 < self.behaviour.failures_per_million;
+        let failure = || RpcError::new(RpcErrorCode::Failed, "simulated failure");
+        let last = if failed { StreamMessage::Error(failure()) } else { StreamMessage::Done(done) };
+        let millis =
+            if self.behaviour.bandwidth > 0 { bytes * 1_000 / self.behaviour.bandwidth } else { 0 };
+        let (left, last) = (Duration::from_millis(millis.unsigned_abs()), encode_line(&last));
+        let progress = encode_line(&StreamMessage::<()>::Progress(OperationProgress {
+            phase: "copying".into(),
+            bytes: 0,
+            total: bytes,
+        }));
+        let lines = futures::stream::unfold(Some((left, last, progress)), async |at| {
+            let (left, last, progress) = at?;
+            tokio::time::sleep(left.min(PROGRESS_INTERVAL)).await;
+            match left.checked_sub(PROGRESS_INTERVAL).filter(|left| !left.is_zero()) {
+                None => Some((Ok::<_, std::convert::Infallible>(last), None)),
+                Some(left) => Some((Ok(progress.clone()), Some((left, last, progress)))),
+            }
+        });
+        Body::from_stream(lines).into_response()
+    }
+}
+
+fn encode_line<T: Serialize>(line: &StreamMessage<T>) -> String {
+    serde_json::to_string(line).unwrap_or_default() + "\n"
+}
+
+/// Middleware that adds network latency. Hangs forever for an unreachable agent.
+async fn simulate_latency(State(agents): AgentsState, request: Request, next: Next) -> Response {
+    let name = request.uri().path().split('/').nth(1).unwrap_or_default();
+    if agents.is_unreachable(name) {
+        std::future::pending::<()>().await;
+    }
+    tokio::time::sleep(agents.behaviour.latency).await;
+    next.run(request).await
+}
+
+async fn status(State(agents): AgentsState, Path(name): Path<String>) -> Response {
+    let Some(server) = agents.fileservers.get(&name) else {
+        return StatusCode::NOT_FOUND.into_response();
+    };
+    let text = |text: &Option<String>| text.clone().unwrap_or_default();
+    let digest = agents.key_digests.read().get(&name).cloned();
+    Json(AgentStatus {
+        fileserver: server.name.clone(),
+        start_id: text(&server.start_id),
+        root_id: text(&server.root_id),
+        root: "/memory".to_owned(),
+        capacity: server.capacity,
+        whole_disk: false,
+        disk_used: server.disk_used,
+        disk_free: server.disk_free,
+        load: 0,
+        processes: 0,
+        long_reads: 0,
+        agent_version: text(&server.agent_version),
+        git_version: text(&server.git_version),
+        inventory_generation: 0,
+        inventory_complete: true,
+        components_digest: digest
+            .unwrap_or_else(|| TrustedComponents { components: Vec::new() }.digest()),
+        locks_removed: 0,
+        highest_repair_epoch: 0,
+        highest_push_epoch: 0,
+        self_test_error: None,
+    })
+    .into_response()
+}
+
+async fn put_trusted_keys(
+    State(agents): AgentsState,
+    Path(name): Path<String>,
+    Json(list): Json<TrustedComponents>,
+) -> StatusCode {
+    agents.key_digests.write().insert(name, list.digest());
+    StatusCode::NO_CONTENT
+}
+
+/// There is no disk, so quarantining leaves nothing behind.
+async fn quarantine(_: ReplicaPath) -> Json<QuarantineResponse> {
+    Json(QuarantineResponse { path: None, bytes: 0 })
+}
+
+async fn inventory(State(agents): AgentsState, Path(name): Path<String>) -> Json<InventoryPage> {
+    let start_id = agents
+        .fileservers
+        .get(&name)
+        .and_then(|server| server.start_id.clone())
+        .unwrap_or_default();
+    Json(InventoryPage { start_id, generation: 0, entries: Vec::new(), more: false })
+}
+
+const fn fixed_checksum() -> Checksum {
+    Checksum { key: 1, sum: synthetic_fleet::CHECKSUM }
+}
+
+async fn checksum(_: ReplicaPath) -> Json<ChecksumResponse> {
+    Json(ChecksumResponse { checksum: fixed_checksum(), refs: 1, journal_version: 0 })
+}
+
+async fn transfer(State(agents): AgentsState, Path((_, id)): ReplicaPath) -> Response {
+    let bytes = synthetic_fleet::bytes(id);
+    agents.long_operation(
+        bytes,
+        CopyResponse {
+            checksum: fixed_checksum(),
+            moved: bytes,
+            bytes,
+            refs_changed: 1,
+            rebuilt: false,
+            generation: 0,
+            message: "simulated transfer".to_owned(),
+        },
+    )
+}
+
+async fn verify(State(agents): AgentsState, Path((_, id)): ReplicaPath) -> Response {
+    agents.long_operation(
+        0,
+        VerifyResponse {
+            checksum: Some(fixed_checksum()),
+            problem: None,
+            journal_version: 0,
+            bytes: synthetic_fleet::bytes(id),
+            packs: 1,
+            loose: 0,
+            indexed: true,
+            generation: 0,
+            deep: false,
+        },
+    )
+}
+
+async fn repack(State(agents): AgentsState, Path((_, id)): ReplicaPath) -> Response {
+    let bytes = synthetic_fleet::bytes(id);
+    let message = "simulated repack".to_owned();
+    agents.long_operation(0, RepackResponse { bytes, packs: 1, loose: 0, indexed: true, message })
+}

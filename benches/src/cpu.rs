@@ -1,0 +1,138 @@
+//! Measures the CPU time of this process and of a local PostgreSQL server.
+//!
+//! PostgreSQL uses one process per connection and per parallel worker. Both running and exited
+//! processes are counted, so the server must have no other users. The kernel's resolution is 10 ms,
+//! so short operations must be repeated.
+
+use std::time::Duration;
+use trued_db::{Database, Result, synthetic_fleet};
+
+/// The kernel's clock tick.
+const TICK: Duration = Duration::from_millis(10);
+
+/// Reads the CPU time of this process and the database.
+#[derive(Debug, Clone, Copy)]
+pub struct CpuClock {
+    server: ServerLocation,
+}
+
+/// Where the database runs, relative to this process.
+#[derive(Debug, Clone, Copy)]
+enum ServerLocation {
+    /// The database runs in this process.
+    InProcess,
+    /// A local server, identified by the postmaster's PID.
+    Local(i32),
+    /// A remote server.
+    Remote,
+}
+
+/// Parses the fields of `/proc/PID/stat` that follow the second field, the program name.
+fn parse_stat(text: &str, program: &str) -> Option<Vec<u64>> {
+    let (before, after) = text.rsplit_once(") ")?;
+    let named = program.is_empty() || before.ends_with(&format!("({program}"));
+    named.then(|| after.split_whitespace().map(|word| word.parse().unwrap_or(0)).collect())
+}
+
+fn read_stat(pid: &str, program: &str) -> Option<Vec<u64>> {
+    parse_stat(&std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?, program)
+}
+
+/// Sums two adjacent tick fields into a duration.
+fn sum_ticks(fields: &[u64], at: usize) -> Duration {
+    let sum: u64 = fields.iter().skip(at).take(2).sum();
+    TICK * u32::try_from(sum).unwrap_or(u32::MAX)
+}
+
+impl CpuClock {
+    /// Determines where the database runs.
+    ///
+    /// # Errors
+    /// Fails on a database error.
+    pub async fn for_database(db: &Database) -> Result<Self> {
+        let Some(backend) = synthetic_fleet::backend_pid(db).await? else {
+            return Ok(Self { server: ServerLocation::InProcess });
+        };
+        let parent =
+            read_stat(&backend.to_string(), "postgres").and_then(|fields| fields.get(1).copied());
+        let parent = parent.and_then(|pid| i32::try_from(pid).ok());
+        Ok(Self { server: parent.map_or(ServerLocation::Remote, ServerLocation::Local) })
+    }
+
+    /// Returns the CPU time of this process and of the server. The latter is `None` for a remote
+    /// server.
+    #[must_use]
+    pub fn cpu_times(self) -> (Duration, Option<Duration>) {
+        let local = read_stat("self", "").map_or(Duration::ZERO, |fields| sum_ticks(&fields, 11));
+        let server = match self.server {
+            ServerLocation::InProcess => Some(Duration::ZERO),
+            ServerLocation::Remote => None,
+            ServerLocation::Local(pid) => server_cpu_time(pid),
+        };
+        (local, server)
+    }
+
+    /// Combined CPU time of this process and the server.
+    #[must_use]
+    pub fn total(self) -> Option<Duration> {
+        let (local, server) = self.cpu_times();
+        server.map(|server| local + server)
+    }
+}
+
+/// CPU time of this process's running threads with the given name. Exited threads are not counted.
+#[must_use]
+pub fn thread_cpu_time(name: &str) -> Duration {
+    let threads = std::fs::read_dir("/proc/self/task").into_iter().flatten();
+    let texts =
+        threads.filter_map(|entry| std::fs::read_to_string(entry.ok()?.path().join("stat")).ok());
+    texts.filter_map(|text| parse_stat(&text, name)).map(|fields| sum_ticks(&fields, 11)).sum()
+}
+
+/// Resident memory of this process, in bytes.
+#[must_use]
+pub fn resident_bytes() -> u64 {
+    read_memory_bytes("VmRSS:")
+}
+
+/// Peak resident memory of this process, in bytes.
+#[must_use]
+pub fn peak_resident_bytes() -> u64 {
+    read_memory_bytes("VmHWM:")
+}
+
+/// Reads a size from `/proc/self/status`, or 0 if it is missing.
+fn read_memory_bytes(key: &str) -> u64 {
+    let text = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let line = text.lines().find(|line| line.starts_with(key)).unwrap_or_default();
+    1_024 * line.split_whitespace().nth(1).and_then(|word| word.parse().ok()).unwrap_or(0)
+}
+
+/// CPU time of the server's exited and running processes.
+fn server_cpu_time(pid: i32) -> Option<Duration> {
+    let exited = sum_ticks(&read_stat(&pid.to_string(), "postgres")?, 13);
+    let processes = std::fs::read_dir("/proc")
+        .ok()?
+        .filter_map(|entry| entry.ok()?.file_name().into_string().ok());
+    let running = processes
+        .filter(|name| name.bytes().all(|byte| byte.is_ascii_digit()))
+        .filter_map(|name| {
+            let fields = read_stat(&name, "postgres")?;
+            (fields.get(1).copied() == u64::try_from(pid).ok()).then(|| sum_ticks(&fields, 11))
+        });
+    Some(exited + running.sum::<Duration>())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_stat_with_spaces_and_parentheses_in_name() {
+        let text = "7 (a (b) c) S 1 7 7 0 -1 4194560 1 2 3 4 150 25 300 40 20 0";
+        let found = parse_stat(text, "").unwrap();
+        assert_eq!(found[1], 1);
+        assert_eq!((sum_ticks(&found, 11), sum_ticks(&found, 13)), (TICK * 175, TICK * 340));
+        assert!(parse_stat(text, "postgres").is_none());
+    }
+}

@@ -1,0 +1,122 @@
+//! Measures a dispatch round for given numbers of open and due findings.
+//!
+//! Runs the real round with all fileservers reachable and the built-in repairs, without their start
+//! rate limit. After each round its attempts are completed and made due again, so every round has
+//! the same load.
+
+use crate::cpu::resident_bytes;
+use crate::{controller, ms};
+use serde::Serialize;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use tokio_util::sync::CancellationToken;
+use trued_controller::ControllerSettings;
+use trued_db::scratch::{ScratchDatabase, SyntheticBacklog};
+use trued_db::{Database, attempts, synthetic_fleet};
+use trued_model::attempt::{AttemptEvent, AttemptOutcome};
+use trued_planner::{RepairSet, library};
+use trued_queue::{AttemptNotifier, ReconcileTrigger};
+
+/// Number of fileservers in the fleet.
+const FILESERVERS: i64 = 300;
+
+/// Benchmark result.
+#[derive(Debug, Clone, Serialize)]
+pub struct DispatchCost {
+    /// Open findings.
+    pub open: i64,
+    /// Findings due at the start of the first round.
+    pub due: i64,
+    /// Number of rounds.
+    pub rounds: usize,
+    /// Duration of the first round.
+    pub first_ms: f64,
+    /// Median round duration.
+    pub median_ms: f64,
+    /// 99th percentile of the round duration.
+    pub p99_ms: f64,
+    /// Total attempts started.
+    pub started: u64,
+    /// Growth of resident memory over all rounds.
+    pub memory_bytes: u64,
+}
+
+/// Fills an empty database and runs `rounds` dispatch rounds.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn measure(
+    scratch: &ScratchDatabase,
+    open: i64,
+    due: i64,
+    rounds: usize,
+) -> anyhow::Result<DispatchCost> {
+    let (db, due) = (scratch.database(), due.min(open));
+    SyntheticBacklog { fileservers: FILESERVERS, open, due }.fill(db).await?;
+    synthetic_fleet::vacuum_and_checkpoint(db).await?;
+    let goals = tempfile::tempdir()?;
+    let (notifier, trigger) = (AttemptNotifier::in_process(), ReconcileTrigger::new());
+    let repairs = Arc::new(unthrottled_repairs()?);
+    let controller =
+        controller(db, goals.path(), &repairs, ControllerSettings::default(), &notifier, &trigger)
+            .await?;
+    let (metrics, before) = (Arc::clone(&controller.metrics), resident_bytes());
+    let mut failed = None;
+    let between = async || {
+        if let Err(error) = finish_all(db).await {
+            failed.get_or_insert(error);
+        }
+    };
+    // Run the pool monitor concurrently, as every process does.
+    let stop = CancellationToken::new();
+    let measuring = async {
+        let durations = controller.measure_dispatch(rounds.max(1), between).await;
+        stop.cancel();
+        durations
+    };
+    let ((), durations) = tokio::join!(db.run_monitor(stop.clone()), measuring);
+    let mut durations = durations?;
+    if let Some(error) = failed {
+        return Err(error);
+    }
+    let first = durations.first().copied().unwrap_or_default();
+    durations.sort_unstable();
+    let percentile = |percent: usize| {
+        durations.get(durations.len() * percent / 100).copied().unwrap_or_default()
+    };
+    Ok(DispatchCost {
+        open,
+        due,
+        rounds: durations.len(),
+        first_ms: ms(first),
+        median_ms: ms(percentile(50)),
+        p99_ms: ms(percentile(99)),
+        started: metrics.admitted.load(Ordering::Relaxed),
+        memory_bytes: resident_bytes().saturating_sub(before),
+    })
+}
+
+/// The built-in repairs without a start rate limit, so that each round starts as many attempts as
+/// allowed.
+fn unthrottled_repairs() -> anyhow::Result<RepairSet> {
+    let mut repairs = library::shipped()?;
+    for repair in repairs.by_name.values_mut() {
+        Arc::make_mut(repair).throttle.starts_per_minute = 1_000_000;
+    }
+    Ok(repairs)
+}
+
+/// Simulates workers that finish all attempts immediately, and agent heartbeats.
+async fn finish_all(db: &Database) -> anyhow::Result<()> {
+    let done = AttemptOutcome {
+        event: AttemptEvent::Succeed,
+        message: "done".into(),
+        bytes: 0,
+        blame: None,
+    };
+    for attempt in attempts::claim(db, "w", 1_000, 600_000, &["replicate"]).await? {
+        attempts::finish(db, attempt.id, attempt.epoch, &done, 0).await?;
+    }
+    synthetic_fleet::reopen_repaired(db).await?;
+    Ok(SyntheticBacklog::record_heartbeats(db).await?)
+}

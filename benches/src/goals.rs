@@ -1,0 +1,129 @@
+//! Measures the evaluation of each built-in goal on a synthetic fleet. As in a controller, sessions
+//! are reset and reused, and all rows are read.
+//!
+//! Goals are evaluated shortly after the fleet's reference time, so results do not depend on its
+//! age. [`super::merge`] measures merging the rows into findings.
+
+use super::cpu::CpuClock;
+use super::{median, ms};
+use anyhow::Context as _;
+use serde::Serialize;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+use tokio::sync::mpsc;
+use trued_db::{Database, candidates, synthetic_fleet};
+use trued_goals::session::GoalEvaluator;
+use trued_goals::{Goal, builtin};
+use trued_model::finding::Violation;
+use trued_model::{DurationMs, Timestamp};
+
+/// Offset from the reference time. One evaluation period, so that a goal finds what became due
+/// since its last run.
+const EVALUATION_OFFSET: DurationMs = 120_000;
+
+/// Cost of one goal.
+#[derive(Debug, Clone, Serialize)]
+pub struct GoalCost {
+    /// Goal name.
+    pub name: String,
+    /// Median duration.
+    pub median_ms: f64,
+    /// Rows returned.
+    pub rows: u64,
+    /// CPU time per evaluation, or `None` if the database is remote.
+    pub cpu_ms: Option<f64>,
+}
+
+/// Cost of all goals.
+#[derive(Debug, Clone, Serialize)]
+pub struct GoalCosts {
+    /// Per-goal results, slowest first.
+    pub goals: Vec<GoalCost>,
+    /// Cost of refreshing the candidate table, which several goals read.
+    pub candidates: GoalCost,
+    /// Sum of all goals and the candidate refresh.
+    pub total: GoalCost,
+}
+
+/// Loads the goals in `files`, or the built-in goals if it is empty.
+///
+/// # Errors
+/// Fails if a file is unreadable, is not a valid goal, or queries an external database.
+pub fn load(db: &Database, files: &[PathBuf]) -> anyhow::Result<Vec<Goal>> {
+    let engine = GoalEvaluator::new(db.url())?.engine();
+    if files.is_empty() {
+        return Ok(builtin::builtin_goals(engine)?);
+    }
+    let read = |path: &PathBuf| {
+        let text =
+            std::fs::read_to_string(path).with_context(|| format!("reading {}", path.display()))?;
+        let goal = Goal::parse(path, &text, engine)?;
+        anyhow::ensure!(
+            goal.uses_fleet_database(),
+            "{} queries an external database",
+            path.display()
+        );
+        Ok(goal)
+    };
+    files.iter().map(read).collect()
+}
+
+/// Evaluates each goal `rounds` times. An uncounted warm-up run loads its pages into the cache, as
+/// regular evaluation would.
+///
+/// # Errors
+/// Fails if the database has no synthetic fleet or a goal does not complete.
+pub async fn measure(db: &Database, rounds: u32, selected: &[Goal]) -> anyhow::Result<GoalCosts> {
+    let now = synthetic_fleet::reference_time(db).await? + EVALUATION_OFFSET;
+    let source = GoalEvaluator::new(db.url())?.with_session_reuse();
+    let cpu = CpuClock::for_database(db).await?;
+    // The first refresh fills the table.
+    candidates::refresh(db).await?;
+    let candidates = measure_rounds("candidates", rounds, cpu, async || {
+        candidates::refresh(db).await?;
+        Ok(0)
+    });
+    let candidates = candidates.await?;
+    let mut goals = Vec::new();
+    for goal in selected {
+        evaluate(&source, goal, now).await?;
+        goals.push(
+            measure_rounds(&goal.name, rounds, cpu, async || evaluate(&source, goal, now).await)
+                .await?,
+        );
+    }
+    goals.sort_by(|a, b| b.median_ms.total_cmp(&a.median_ms));
+    let all = || goals.iter().chain([&candidates]);
+    let total = GoalCost {
+        name: "total".to_owned(),
+        median_ms: all().map(|cost| cost.median_ms).sum(),
+        rows: all().map(|cost| cost.rows).sum(),
+        cpu_ms: all().map(|cost| cost.cpu_ms).sum(),
+    };
+    Ok(GoalCosts { goals, candidates, total })
+}
+
+async fn measure_rounds(
+    name: &str,
+    rounds: u32,
+    cpu: CpuClock,
+    mut run_once: impl AsyncFnMut() -> anyhow::Result<u64>,
+) -> anyhow::Result<GoalCost> {
+    let before = cpu.total();
+    let (mut times, mut rows) = (Vec::new(), 0);
+    for _ in 0..rounds.max(1) {
+        let start = Instant::now();
+        rows = run_once().await?;
+        times.push(start.elapsed());
+    }
+    let cpu_time = cpu.total().zip(before).map(|(after, before)| after.saturating_sub(before));
+    let cpu_ms = cpu_time.map(|cpu_time: Duration| ms(cpu_time / rounds.max(1)));
+    Ok(GoalCost { name: name.to_owned(), median_ms: ms(median(times)), rows, cpu_ms })
+}
+
+async fn evaluate(source: &GoalEvaluator, goal: &Goal, now: Timestamp) -> anyhow::Result<u64> {
+    let (sender, mut receiver) = mpsc::channel::<Vec<Violation>>(4);
+    let read = async { while receiver.recv().await.is_some() {} };
+    let (evaluated, ()) = tokio::join!(source.evaluate_at(goal, Some(now), sender), read);
+    Ok(evaluated?.rows)
+}

@@ -1,0 +1,109 @@
+//! Benchmarks of trued itself, run against synthetic fleets.
+//!
+//! The `trued-bench` binary ([`cli`]) runs them and prints their results. Benchmarks write only to
+//! synthetic fleets and reject a database that contains anything else.
+
+pub mod agents;
+pub mod attempts;
+pub mod claims;
+pub mod cli;
+pub mod cpu;
+pub mod dispatch;
+pub mod goals;
+pub mod growth;
+pub mod isolated_runtime;
+pub mod loss;
+pub mod merge;
+pub mod meter;
+pub mod push_cost;
+pub mod responses;
+
+use base64::Engine as _;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
+use std::time::Duration;
+use trued_controller::{Controller, ControllerSettings};
+use trued_db::Database;
+use trued_goals::library::GoalLibrary;
+use trued_goals::session::GoalEvaluator;
+use trued_model::grant::{Component, Credentials, Role};
+use trued_model::rng::Rng;
+use trued_planner::{RepairSet, library};
+use trued_queue::{AttemptNotifier, ReconcileTrigger};
+use trued_rpc::AgentClient;
+
+/// Dummy credentials. The fake agents do not verify grants.
+fn credentials() -> Credentials {
+    let component = Component {
+        id: "bench".into(),
+        name: "bench".into(),
+        role: Role::Controller,
+        public_key: String::new(),
+    };
+    let secret_key = base64::engine::general_purpose::STANDARD.encode([7; 32]);
+    Credentials {
+        fleet: "sample".into(),
+        component,
+        secret_key,
+        components: vec![],
+        checksum_key: None,
+    }
+}
+
+/// Builds a controller as `trued serve` does.
+async fn controller(
+    db: &Database,
+    goals: &Path,
+    repairs: &Arc<RepairSet>,
+    settings: ControllerSettings,
+    notifier: &AttemptNotifier,
+    trigger: &ReconcileTrigger,
+) -> anyhow::Result<Controller> {
+    let source = GoalEvaluator::new(db.url())?;
+    let subjects =
+        repairs.by_name.iter().map(|(name, repair)| (name.clone(), repair.subject)).collect();
+    Ok(Controller {
+        name: "bench".into(),
+        settings,
+        database: db.clone(),
+        source: source.clone(),
+        goals: GoalLibrary::load(goals, source, subjects).await?,
+        repairs: Arc::clone(repairs).into(),
+        agents: AgentClient::new(&credentials())?,
+        notifier: notifier.clone(),
+        trigger: trigger.clone(),
+        metrics: Arc::default(),
+        rate: Arc::new(AtomicU32::new(100)),
+        rng: Arc::new(Rng::new(1)),
+    })
+}
+
+/// The built-in repairs with their limits lifted.
+fn unlimited_repairs() -> anyhow::Result<RepairSet> {
+    let mut repairs = library::shipped()?;
+    for repair in repairs.by_name.values_mut() {
+        let throttle = &mut Arc::make_mut(repair).throttle;
+        throttle.in_flight = 10_000;
+        throttle.per_fileserver = 10_000;
+        throttle.per_rack = 10_000;
+        throttle.starts_per_minute = u32::MAX;
+    }
+    Ok(repairs)
+}
+
+/// Converts a duration to fractional milliseconds.
+#[must_use]
+pub fn ms(time: Duration) -> f64 {
+    time.as_secs_f64() * 1e3
+}
+
+/// Returns the median, taking the upper one for an even count.
+#[must_use]
+pub fn median(mut times: Vec<Duration>) -> Duration {
+    times.sort_unstable();
+    times.get(times.len() / 2).copied().unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests;

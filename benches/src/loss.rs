@@ -1,0 +1,474 @@
+//! End-to-end benchmark of fileserver loss: the real controller and workers re-replicate the data,
+//! using fake agents.
+//!
+//! Times count from the start of the first evaluation that detects the loss, which excludes the
+//! grace period and the schedule. Settings are the defaults unless overridden.
+
+use super::agents::{self, AgentBehaviour, SimulatedAgents};
+use super::isolated_runtime::IsolatedRuntime;
+use super::meter::{ResourceMeter, ResourceUsage, ratio};
+use super::{cpu, credentials, ms};
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use trued_controller::ControllerSettings;
+use trued_db::goals::{self, EvaluationRow};
+use trued_db::{Database, Engine, fileservers, synthetic_fleet};
+use trued_goals::Goal;
+use trued_goals::builtin;
+use trued_goals::session::{GoalEvaluator, RecheckBatcher};
+use trued_model::finding::Subject;
+use trued_model::id::FileserverId;
+use trued_model::rng::Rng;
+use trued_model::{DurationMs, Timestamp};
+use trued_planner::library;
+use trued_queue::{AttemptNotifier, ReconcileTrigger};
+use trued_rpc::AgentClient;
+use trued_runtime::shutdown::Shutdown;
+use trued_runtime::telemetry::metrics::loops::LoopMetrics;
+use trued_worker::{ProgramRunner, Recheck, Worker};
+
+/// The goal that detects under-replication.
+const GOAL: &str = "replicas-suffice";
+/// Maintenance goals, which always have work: about 230 attempts per second, or one CPU, at 38
+/// million repositories.
+const MAINTENANCE_GOALS: [&str; 3] =
+    ["replicas-verified.sql", "replicas-scrubbed.sql", "replicas-packed.sql"];
+/// Polling interval.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Interval between progress messages.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
+/// Time limit for the first heartbeat of all agents.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_mins(2);
+/// Time limit for the goal's first evaluation. It runs alongside a count of all replicas, which
+/// does not recur for half a day.
+const FIRST_EVALUATION_TIMEOUT: Duration = Duration::from_mins(15);
+
+/// Parameters of the loss scenario.
+#[derive(Debug, Clone)]
+pub struct LossScenario {
+    /// Number of fileservers that fail, unless `racks` is set.
+    pub fileservers: usize,
+    /// Number of whole racks that fail.
+    pub racks: usize,
+    /// Time after which they recover, or `None` for never.
+    pub recover_after: Option<Duration>,
+    /// Time offline after which replicas stop counting.
+    pub grace_period: Duration,
+    /// Goal schedule, or `None` for the default.
+    pub schedule: Option<cron::Schedule>,
+    /// Concurrent attempts of the workers.
+    pub concurrency: usize,
+    /// Behaviour of the fake agents.
+    pub behaviour: AgentBehaviour,
+    /// Whether repair limits are lifted.
+    pub unlimited: bool,
+    /// Whether verification, scrubbing and repacking run concurrently.
+    pub maintenance: bool,
+    /// Time limit for the benchmark.
+    pub timeout: Duration,
+}
+
+/// One evaluation of the goal after the loss.
+#[derive(Debug, Clone, Serialize)]
+pub struct LossEvaluation {
+    /// Seconds since the start of the first evaluation.
+    pub after_s: f64,
+    /// Duration until the last row.
+    pub duration_ms: DurationMs,
+    /// Rows returned.
+    pub findings: i64,
+    /// Findings opened.
+    pub opened: i64,
+    /// Findings closed.
+    pub closed: i64,
+    /// Findings whose reason, priority or evidence changed.
+    pub changed: i64,
+    /// Error, if the evaluation failed. It then changed nothing.
+    pub error: Option<String>,
+}
+
+/// CPU time per component, in milliseconds.
+#[derive(Debug, Clone, Copy, Default, Serialize)]
+pub struct ComponentCpuTime {
+    /// The controller, including all `SQLite` work.
+    pub controller: f64,
+    /// The worker.
+    pub worker: f64,
+    /// PostgreSQL, if it runs locally.
+    pub database: Option<f64>,
+    /// The fake agents, which a real fleet does not have.
+    pub agents: f64,
+}
+
+/// Benchmark result. Times count from the start of the first evaluation that detected the loss.
+#[derive(Debug, Clone, Default, Serialize)]
+pub struct LossReport {
+    /// Time from the failure to that evaluation, due to the grace period and schedule.
+    pub waited_s: Option<f64>,
+    /// Time until the first repair started.
+    pub first_repair_s: Option<f64>,
+    /// Time until all findings were in the backlog.
+    pub backlog_s: Option<f64>,
+    /// Time until all repairs were done or the lost fileservers had returned.
+    pub done_s: Option<f64>,
+    /// Completed repairs.
+    pub attempts: i64,
+    /// Successful attempts per goal, which shows the concurrent work.
+    pub attempts_by_goal: BTreeMap<String, i64>,
+    /// Stale, failed or abandoned attempts of all goals.
+    pub unsuccessful: i64,
+    /// Repairs per second since the first one started.
+    pub attempts_per_s: f64,
+    /// Total resource usage per repair, or `None` if there were no repairs.
+    pub per_attempt: Option<ResourceUsage>,
+    /// Total resource usage.
+    pub total: ResourceUsage,
+    /// CPU time by component.
+    pub cpu_by_process: ComponentCpuTime,
+    /// Peak combined memory of the controller, worker and agents.
+    pub memory_bytes: u64,
+    /// Circuit breakers that tripped.
+    pub breakers: BTreeSet<String>,
+    /// The goal's evaluations.
+    pub evaluations: Vec<LossEvaluation>,
+}
+
+/// Runtimes of the components that do not share the controller's threads.
+struct Runtimes {
+    agents: IsolatedRuntime,
+    worker: IsolatedRuntime,
+}
+
+/// Restores the synthetic fleet, which earlier runs may have changed, and runs the scenario.
+///
+/// # Errors
+/// Fails on a database error or if the database has no synthetic fleet.
+pub async fn run(
+    db: &Database,
+    scenario: &LossScenario,
+    log: impl Fn(&str),
+) -> anyhow::Result<LossReport> {
+    synthetic_fleet::restore(db).await?;
+    let shutdown = Shutdown::new();
+    let goals = tempfile::tempdir()?;
+    builtin::write_builtin(goals.path())?;
+    for name in MAINTENANCE_GOALS.iter().filter(|_| !scenario.maintenance) {
+        std::fs::remove_file(goals.path().join(name))?;
+    }
+    let runtimes = Runtimes {
+        agents: IsolatedRuntime::new("bench-agents")?,
+        worker: IsolatedRuntime::new("bench-worker")?,
+    };
+    let result = async {
+        let (agents_db, behaviour, tasks) =
+            (separate_pool(db).await?, scenario.behaviour, shutdown.clone());
+        let fake_agents = runtimes
+            .agents
+            .run(async move { agents::spawn(&agents_db, behaviour, &tasks).await })
+            .await?;
+        start_components(db, scenario, goals.path(), &shutdown, &runtimes.worker).await?;
+        wait_for_heartbeats(db).await?;
+        log("all agents responded");
+        wait_for_first_evaluation(db).await?;
+        log("initial evaluation finished");
+        simulate_loss(db, scenario, &fake_agents, &runtimes, log).await
+    };
+    let result = result.await;
+    shutdown.finish(Duration::from_secs(30)).await;
+    result
+}
+
+/// Opens a separate pool on PostgreSQL, because connections belong to the runtime that opened them.
+/// SQLite shares the handle.
+async fn separate_pool(db: &Database) -> trued_db::Result<Database> {
+    match db.engine() {
+        Engine::Sqlite => Ok(db.clone()),
+        Engine::Postgres => Database::open(db.url()).await,
+    }
+}
+
+/// Starts the controller, and a worker on its own runtime.
+async fn start_components(
+    db: &Database,
+    scenario: &LossScenario,
+    goals: &std::path::Path,
+    shutdown: &Shutdown,
+    threads: &IsolatedRuntime,
+) -> anyhow::Result<()> {
+    let (notifier, trigger) = (AttemptNotifier::in_process(), ReconcileTrigger::new());
+    let repairs = Arc::new(if scenario.unlimited {
+        super::unlimited_repairs()?
+    } else {
+        library::shipped()?
+    });
+    // More attempts would only wait in the queue, where every dispatch round reads them.
+    let max_in_flight = u32::try_from(2 * scenario.concurrency).unwrap_or(u32::MAX).max(1);
+    let settings = ControllerSettings {
+        schedule: scenario.schedule.clone().or(ControllerSettings::default().schedule),
+        grace_period: scenario.grace_period,
+        max_in_flight: if scenario.unlimited {
+            max_in_flight
+        } else {
+            ControllerSettings::default().max_in_flight
+        },
+        ..ControllerSettings::default()
+    };
+    let controller = super::controller(db, goals, &repairs, settings, &notifier, &trigger).await?;
+    let worker = Worker {
+        name: "bench".into(),
+        settings: trued_worker::WorkerSettings {
+            concurrency: scenario.concurrency,
+            ..trued_worker::WorkerSettings::default()
+        },
+        database: separate_pool(db).await?,
+        agents: AgentClient::new(&credentials())?,
+        repairs: repairs.into(),
+        recheck: Arc::new(BuiltinRecheck::new(GoalEvaluator::new(db.url())?)?),
+        programs: ProgramRunner::new(false),
+        notifications: notifier,
+        trigger,
+        metrics: LoopMetrics::default(),
+        rng: Arc::new(Rng::new(2)),
+    };
+    shutdown.spawn_once(controller.run(shutdown.token()));
+    if scenario.concurrency > 0 {
+        let tasks = shutdown.clone();
+        let spawn_worker = async move {
+            tasks.spawn_once(worker.run(tasks.token()));
+            Ok(())
+        };
+        threads.run(spawn_worker).await?;
+    }
+    Ok(())
+}
+
+/// Rechecks findings against the built-in goals.
+struct BuiltinRecheck {
+    rechecks: RecheckBatcher,
+    goals: BTreeMap<String, Arc<Goal>>,
+}
+
+impl BuiltinRecheck {
+    fn new(source: GoalEvaluator) -> anyhow::Result<Self> {
+        let goals = builtin::builtin_goals(source.engine())?
+            .into_iter()
+            .map(|goal| (goal.name.clone(), Arc::new(goal)))
+            .collect();
+        Ok(Self { rechecks: RecheckBatcher::new(source), goals })
+    }
+}
+
+impl Recheck for BuiltinRecheck {
+    fn is_still_violated<'a>(
+        &'a self,
+        goal: &'a str,
+        subject: &'a Subject,
+    ) -> BoxFuture<'a, Option<bool>> {
+        async move { self.rechecks.is_violated(self.goals.get(goal)?, subject).await.ok() }.boxed()
+    }
+}
+
+async fn wait_for_heartbeats(db: &Database) -> anyhow::Result<()> {
+    let deadline = Instant::now() + HEARTBEAT_TIMEOUT;
+    while fileservers::all(db).await?.iter().any(|server| server.seen_at.is_none()) {
+        anyhow::ensure!(
+            Instant::now() < deadline,
+            "the fake agents did not respond within {HEARTBEAT_TIMEOUT:?}"
+        );
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Waits for the goal's first successful evaluation.
+async fn wait_for_first_evaluation(db: &Database) -> anyhow::Result<()> {
+    let deadline = Instant::now() + FIRST_EVALUATION_TIMEOUT;
+    loop {
+        let last = goals::evaluation_history(db, GOAL, i64::MAX, 1).await?.pop();
+        if last.as_ref().is_some_and(|row| row.error.is_none()) {
+            return Ok(());
+        }
+        let reason = last
+            .and_then(|row| row.error)
+            .unwrap_or_else(|| "the evaluation did not finish".to_owned());
+        anyhow::ensure!(
+            Instant::now() < deadline,
+            "{GOAL} was not evaluated within {FIRST_EVALUATION_TIMEOUT:?}: {reason}"
+        );
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Selects the fileservers that fail: the first ones, or those of the first racks.
+async fn select_failed(
+    db: &Database,
+    scenario: &LossScenario,
+) -> anyhow::Result<BTreeSet<FileserverId>> {
+    let all = fileservers::all(db).await?;
+    let racks: BTreeSet<_> = all.iter().map(|server| server.rack_id).collect();
+    let racks: BTreeSet<_> = racks.into_iter().take(scenario.racks).collect();
+    if scenario.racks > 0 {
+        return Ok(all
+            .iter()
+            .filter(|server| racks.contains(&server.rack_id))
+            .map(|server| server.id)
+            .collect());
+    }
+    let mut ids: Vec<_> = all.iter().map(|server| server.id).collect();
+    ids.sort_unstable();
+    Ok(ids.into_iter().take(scenario.fileservers).collect())
+}
+
+async fn simulate_loss(
+    db: &Database,
+    scenario: &LossScenario,
+    fake_agents: &SimulatedAgents,
+    runtimes: &Runtimes,
+    log: impl Fn(&str),
+) -> anyhow::Result<LossReport> {
+    synthetic_fleet::enable_statement_counts(db).await;
+    let (meter, before) =
+        (ResourceMeter::start(db).await?, (runtimes.worker.cpu_time(), runtimes.agents.cpu_time()));
+    let (start, failed_at) = (Instant::now(), db.now().await?);
+    let ids = select_failed(db, scenario).await?;
+    log(&format!("{} fileservers are now unreachable", ids.len()));
+    fake_agents.set_unreachable(ids);
+    let (mut report, mut down, mut first) = (LossReport::default(), true, None);
+    let (mut poll_duration, mut last_logged) = (Duration::ZERO, Instant::now());
+    let max_rows = max_findings(db)?;
+    while start.elapsed() < scenario.timeout && !is_over(&report, scenario) {
+        // Limit the overhead of polling to a twentieth of the time.
+        tokio::time::sleep(POLL_INTERVAL.max(poll_duration * 20)).await;
+        let poll = Instant::now();
+        if down && scenario.recover_after.is_some_and(|after| start.elapsed() >= after) {
+            log("the fileservers are reachable again");
+            fake_agents.set_unreachable(BTreeSet::new());
+            down = false;
+        }
+        let breakers = trued_db::circuit_breakers::all(db).await?;
+        report.breakers.extend(
+            breakers.into_iter().filter(|breaker| breaker.tripped).map(|breaker| breaker.name),
+        );
+        let rows: Vec<_> = goals::evaluation_history(db, GOAL, i64::MAX, 100).await?;
+        let rows: Vec<_> = rows.into_iter().filter(|row| row.started_at >= failed_at).collect();
+        // A failed evaluation also counts as detection. Without any detection, times count from the
+        // recovery.
+        let detected = |row: &&EvaluationRow| row.opened > 0 || row.error.is_some();
+        first = first.or_else(|| rows.iter().rev().find(detected).map(|row| row.started_at));
+        if first.is_none() && !down {
+            first = Some(db.now().await?);
+        }
+        if let Some(first) = first {
+            let timestamps = LossTimestamps { failed_at, first, now: db.now().await? };
+            record_evaluations(&mut report, timestamps, rows, max_rows);
+            // Counting the backlog while it is being written would slow the write.
+            if report.backlog_s.is_some() || !down {
+                record_repairs(
+                    &mut report,
+                    timestamps,
+                    &synthetic_fleet::progress(db, GOAL, first).await?,
+                    !down,
+                );
+            }
+        }
+        if down && scenario.recover_after.is_some() {
+            // More repairs may follow, because the rest of a rack is detected a few seconds later.
+            report.done_s = None;
+        }
+        if last_logged.elapsed() >= PROGRESS_INTERVAL {
+            log(&format!(
+                "after {} s: {} repairs done",
+                start.elapsed().as_secs(),
+                report.attempts
+            ));
+            last_logged = Instant::now();
+        }
+        // Poll at the full rate until the backlog exists, because the poll time is a reported
+        // result.
+        poll_duration = if report.backlog_s.is_some() { poll.elapsed() } else { Duration::ZERO };
+    }
+    report.per_attempt =
+        (report.attempts > 0).then_some(meter.per_operation(db, report.attempts).await?);
+    report.total = meter.per_operation(db, 1).await?;
+    let worker = ms(runtimes.worker.cpu_time().saturating_sub(before.0));
+    let agents = ms(runtimes.agents.cpu_time().saturating_sub(before.1));
+    let controller = (report.total.cpu_ms - worker - agents).max(0.0);
+    report.cpu_by_process =
+        ComponentCpuTime { controller, worker, database: report.total.database_cpu_ms, agents };
+    report.memory_bytes = cpu::peak_resident_bytes();
+    report.attempts_by_goal =
+        synthetic_fleet::successes_by_goal(db, failed_at).await?.into_iter().collect();
+    report.unsuccessful = synthetic_fleet::count_unsuccessful(db, failed_at).await?;
+    Ok(report)
+}
+
+/// Whether the scenario is over. If the fileservers return, waits for one more evaluation to show
+/// the effect.
+fn is_over(report: &LossReport, scenario: &LossScenario) -> bool {
+    let after = |done: f64| report.evaluations.iter().any(|row| row.after_s > done);
+    report.done_s.is_some_and(|done| scenario.recover_after.is_none() || after(done))
+}
+
+/// The goal's maximum number of stored findings.
+fn max_findings(db: &Database) -> anyhow::Result<i64> {
+    let goal = super::goals::load(db, &[])?.into_iter().find(|goal| goal.name == GOAL);
+    Ok(goal.and_then(|goal| i64::try_from(goal.max_rows).ok()).unwrap_or(i64::MAX))
+}
+
+/// Timestamps by the database clock.
+#[derive(Clone, Copy)]
+struct LossTimestamps {
+    failed_at: Timestamp,
+    /// Start of the first evaluation that detected the loss.
+    first: Timestamp,
+    now: Timestamp,
+}
+
+impl LossTimestamps {
+    fn seconds(self, at: Timestamp) -> f64 {
+        ratio(at - self.first, 1_000)
+    }
+}
+
+fn record_evaluations(
+    report: &mut LossReport,
+    at: LossTimestamps,
+    rows: Vec<EvaluationRow>,
+    max_rows: i64,
+) {
+    report.waited_s = Some(ratio(at.first - at.failed_at, 1_000));
+    // In a flood, the most urgent findings are written, and may be repaired, before the rest.
+    let opened: i64 = rows.iter().map(|row| row.opened).sum();
+    let complete = rows.iter().any(|row| row.opened > 0 && opened >= row.findings.min(max_rows));
+    report.backlog_s = report.backlog_s.or_else(|| complete.then(|| at.seconds(at.now)));
+    let row = |row: EvaluationRow| LossEvaluation {
+        after_s: at.seconds(row.started_at),
+        duration_ms: row.duration_ms,
+        findings: row.findings,
+        opened: row.opened,
+        closed: row.closed,
+        changed: row.changed,
+        error: row.error,
+    };
+    report.evaluations = rows.into_iter().rev().map(row).collect();
+}
+
+fn record_repairs(
+    report: &mut LossReport,
+    at: LossTimestamps,
+    progress: &synthetic_fleet::RepairProgress,
+    recovered: bool,
+) {
+    report.first_repair_s = progress.started_at.map(|started| at.seconds(started));
+    report.attempts = progress.succeeded;
+    if let Some(started) = progress.started_at {
+        report.attempts_per_s = 1_000.0 * ratio(progress.succeeded, at.now - started);
+    }
+    if progress.open == 0 && (progress.succeeded > 0 || recovered) {
+        report.done_s = report.done_s.or_else(|| Some(at.seconds(at.now)));
+    }
+}

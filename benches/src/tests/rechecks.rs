@@ -1,0 +1,147 @@
+//! Tests that batched rechecks return the same results as individual ones.
+
+use super::engines;
+use futures::future::join_all;
+use std::path::Path;
+use std::sync::Arc;
+use trued_db::synthetic_fleet::SyntheticFleet;
+use trued_db::testing::postgres;
+use trued_db::{candidates, with_pool};
+use trued_goals::session::{GoalEvaluator, RecheckBatcher};
+use trued_goals::{Goal, builtin};
+use trued_model::finding::Subject;
+use trued_model::goal::SubjectKind;
+use trued_model::id::{FileserverId, RepositoryId};
+
+const FAULTS: [&str; 2] = [
+    "UPDATE fileservers SET counts_for_replication = FALSE, health = 'offline' WHERE name = 'fs-1'",
+    "UPDATE replicas SET verified_at = repository_id, scrubbed_at = repository_id \
+     WHERE repository_id % 2 = 0",
+];
+
+fn key_goal(source: &GoalEvaluator, rest: &str) -> Arc<Goal> {
+    let text = format!("-- goal: x\n-- summary: X.\n-- subject: key\n{rest}\n");
+    Arc::new(Goal::parse(Path::new("x.sql"), &text, source.engine()).unwrap())
+}
+
+fn key(text: &str) -> Subject {
+    Subject::Key(text.to_owned())
+}
+
+/// Rechecks the subjects in a batch. Retries, because a query may time out on a busy machine.
+async fn recheck_batch(
+    rechecks: &RecheckBatcher,
+    goal: &Arc<Goal>,
+    subjects: &[Subject],
+) -> Vec<bool> {
+    for _ in 0..60 {
+        let results =
+            join_all(subjects.iter().map(|subject| rechecks.recheck_batched(goal, subject))).await;
+        if let Some(all) = results.into_iter().collect() {
+            return all;
+        }
+        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    }
+    panic!("{} does not support batched rechecks", goal.name);
+}
+
+#[tokio::test]
+async fn batched_recheck_matches_evaluation_for_builtin_goals() {
+    for scratch in engines().await {
+        let (db, source) = (scratch.database(), GoalEvaluator::new(scratch.url()).unwrap());
+        let fleet = SyntheticFleet {
+            repositories: 12,
+            fileservers: 6,
+            racks: 6,
+            replication_factor: 3,
+            stale_per_million: 200_000,
+            seed: 1,
+        };
+        fleet.create(db, |_| {}).await.unwrap();
+        for text in FAULTS {
+            with_pool!(db, p => sqlx::query(text).execute(p).await.map(drop)).unwrap();
+        }
+        candidates::refresh(db).await.unwrap();
+        let (rechecks, mut unmet) = (RecheckBatcher::new(source.clone()), 0);
+        for goal in builtin::builtin_goals(source.engine())
+            .unwrap()
+            .into_iter()
+            .filter(|goal| goal.repair.is_some())
+        {
+            let ids = (1..=12).map(RepositoryId);
+            let subjects: Vec<_> = match goal.subject {
+                SubjectKind::Repository => ids.map(Subject::Repository).collect(),
+                _ => ids
+                    .flat_map(|id| [2, 3].map(|on| Subject::Replica(id, FileserverId(on))))
+                    .collect(),
+            };
+            let (goal, (rows, _)) =
+                (Arc::new(goal.clone()), source.collect(&goal, 1_000).await.unwrap());
+            let returned: Vec<_> = subjects
+                .iter()
+                .map(|subject| rows.iter().any(|row| row.subject == *subject))
+                .collect();
+            assert_eq!(recheck_batch(&rechecks, &goal, &subjects).await, returned, "{}", goal.name);
+            unmet += usize::from(returned.contains(&true) && returned.contains(&false));
+        }
+        assert!(unmet >= 4, "only {unmet} goals returned a proper subset of the subjects");
+    }
+}
+
+#[tokio::test]
+async fn recheck_uses_current_rows_and_given_version() {
+    for scratch in engines().await {
+        let source = GoalEvaluator::new(scratch.url()).unwrap();
+        let (rechecks, keys) = (RecheckBatcher::new(source.clone()), ["a", " $1 ", "c"].map(key));
+        let goal = key_goal(&source, "SELECT name AS key FROM racks");
+        assert_eq!(recheck_batch(&rechecks, &goal, &keys).await, [false; 3]);
+        let add = "INSERT INTO racks (name) VALUES ('c')";
+        with_pool!(scratch.database(), p => sqlx::query(add).execute(p).await.map(drop)).unwrap();
+        assert_eq!(recheck_batch(&rechecks, &goal, &keys).await, [false, false, true]);
+        let edit = key_goal(
+            &source,
+            "-- recheck: SELECT 1 WHERE :key = ' $1 ' OR :key = 'a'\nSELECT 'a' AS key",
+        );
+        assert_eq!(recheck_batch(&rechecks, &edit, &keys).await, [true, true, false]);
+    }
+}
+
+#[tokio::test]
+async fn failing_recheck_does_not_affect_its_batch() {
+    let Some(scratch) = postgres().await else { return };
+    let source = GoalEvaluator::new(scratch.url()).unwrap();
+    let goal = key_goal(
+        &source,
+        "-- recheck: SELECT 1 WHERE CAST(:key AS INTEGER) > 1\nSELECT '2' AS key",
+    );
+    let (rechecks, keys) = (RecheckBatcher::new(source), ["1", "no number", "2"].map(key));
+    let results = join_all(keys.iter().map(|subject| rechecks.is_violated(&goal, subject))).await;
+    assert_eq!((&results[0], &results[2]), (&Ok(false), &Ok(true)));
+    assert!(
+        results[1].as_ref().is_err_and(|problem| problem.message.contains("22P02")),
+        "{results:?}"
+    );
+}
+
+#[tokio::test]
+async fn rechecks_share_one_session_and_reconnect() {
+    let Some(scratch) = postgres().await else { return };
+    let source = GoalEvaluator::new(scratch.url()).unwrap();
+    let (goal, rechecks) = (key_goal(&source, "SELECT 'a' AS key"), RecheckBatcher::new(source));
+    let end = "SELECT count(pg_terminate_backend(pid, 5000)) FROM pg_stat_activity \
+         WHERE datname = current_database() AND application_name = 'trued goal' \
+         AND query LIKE '%ROLLBACK'";
+    let mut terminated: i64 = 0;
+    // Retry, because the session closes as idle if the test stalls for a few seconds.
+    for _ in 0..5 {
+        assert_eq!(recheck_batch(&rechecks, &goal, &vec![key("a"); 100]).await, [true; 100]);
+        terminated =
+            with_pool!(scratch.database(), p => sqlx::query_scalar(end).fetch_one(p).await)
+                .unwrap();
+        if terminated > 0 {
+            break;
+        }
+    }
+    assert_eq!(terminated, 1);
+    assert_eq!(rechecks.is_violated(&goal, &key("a")).await, Ok(true));
+}

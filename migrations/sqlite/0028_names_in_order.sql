@@ -1,1 +1,0 @@
--- Of use on PostgreSQL alone: here texts are in the order of their bytes, and so is the index of the names.

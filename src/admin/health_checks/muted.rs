@@ -1,0 +1,46 @@
+//! Mutes of health codes and unmet-goal warnings. A mute has an expiry and a reason. A muted code
+//! raises no alert but is still listed.
+
+use trued_api_types::MutedCode;
+use trued_db::pauses::Pause;
+use trued_model::goal::{GoalState, GoalStatus};
+use trued_model::humanize::format_count;
+
+pub use trued_api_types::mutes::{UNMET, UNMUTABLE_CODES, goal, goal_mute_name, unmutable_code};
+
+/// Returns the active mute of a code or goal warning, without the muted message.
+#[must_use]
+pub fn find_mute(code: &str, pauses: &[Pause]) -> Option<MutedCode> {
+    let mute = pauses.iter().find(|entry| entry.code() == Some(code))?;
+    let until = mute.until.filter(|_| unmutable_code(code).is_none())?;
+    Some(MutedCode {
+        code: code.to_owned(),
+        message: None,
+        by: mute.actor.clone(),
+        reason: mute.reason.clone(),
+        until,
+        since: mute.at,
+    })
+}
+
+/// Whether the goal's unmet warning is muted.
+#[must_use]
+pub fn is_goal_muted(goal: &str, pauses: &[Pause]) -> bool {
+    find_mute(&goal_mute_name(goal), pauses).is_some()
+}
+
+/// Returns the muted goal warnings with their messages.
+pub(super) fn muted_goal_warnings(goals: &[GoalStatus], pauses: &[Pause]) -> Vec<MutedCode> {
+    let to_muted_code = |pause: &Pause| {
+        let code = pause.code()?;
+        let name = goal(code)?;
+        let unmet =
+            goals.iter().find(|entry| entry.goal == name && entry.state == GoalState::Unmet);
+        let message = unmet.map(|entry| {
+            let qualifier = if entry.is_lower_bound { "at least " } else { "" };
+            format!("{name} is unmet, {qualifier}{}", format_count(entry.findings, "finding"))
+        });
+        Some(MutedCode { message, ..find_mute(code, pauses)? })
+    };
+    pauses.iter().filter_map(to_muted_code).collect()
+}

@@ -1,0 +1,146 @@
+//! Operations for push history and the audit log. Both list the newest entries first and paginate
+//! by ID.
+
+use super::error::AdminError;
+use super::repositories::find;
+use super::state::Admin;
+use serde::Deserialize;
+use trued_api_types::{AuditList, AuditLogEntry, PushDetails, PushList, RefChange};
+use trued_db::audit::{self, AuditFilter, AuditRecord};
+use trued_db::pushes::{self, PushRecord};
+use trued_model::checksum::RefTarget;
+use trued_model::wire::push::RefCommand;
+use utoipa::ToSchema;
+
+/// Default page size.
+const DEFAULT_PAGE_SIZE: i64 = 20;
+const MAX_PAGE_SIZE: i64 = 10_000;
+
+/// Pagination parameters of a newest-first list.
+#[derive(Debug, Clone, Copy, Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct HistoryQuery {
+    /// Return only entries with an ID below this one.
+    before: Option<i64>,
+    /// Maximum number of entries to return.
+    limit: Option<i64>,
+}
+
+impl HistoryQuery {
+    /// Returns the exclusive upper bound on IDs.
+    #[must_use]
+    pub fn before(self) -> i64 {
+        self.before.unwrap_or(i64::MAX)
+    }
+
+    /// Returns the page size, clamped to the allowed range.
+    #[must_use]
+    pub fn limit(self) -> i64 {
+        self.limit.unwrap_or(DEFAULT_PAGE_SIZE).clamp(1, MAX_PAGE_SIZE)
+    }
+}
+
+/// Truncates rows fetched with `limit + 1` to `limit`, and returns whether there are more.
+#[must_use]
+pub fn truncate_page<T>(mut rows: Vec<T>, limit: i64) -> (Vec<T>, bool) {
+    let limit = usize::try_from(limit).unwrap_or(usize::MAX);
+    let more = rows.len() > limit;
+    rows.truncate(limit);
+    (rows, more)
+}
+
+/// Lists a repository's pushes, newest first.
+///
+/// # Errors
+/// Fails if the repository does not exist, or on a database error.
+pub async fn pushes(
+    admin: &Admin,
+    name: String,
+    query: HistoryQuery,
+) -> Result<PushList, AdminError> {
+    let repository = find(admin, &name).await?;
+    let limit = query.limit();
+    let (rows, more) = truncate_page(
+        pushes::list_history(&admin.db, repository.id, query.before(), limit + 1).await?,
+        limit,
+    );
+    let next = rows.last().filter(|_| more).map(|row| row.id);
+    Ok(PushList {
+        now: admin.db.now().await?,
+        pushes: rows.into_iter().map(push_details).collect(),
+        next,
+    })
+}
+
+fn push_details(row: PushRecord) -> PushDetails {
+    PushDetails {
+        id: row.id,
+        state: row.state,
+        base_version: row.base_version,
+        router: row.router,
+        recovered_by: row.recovered_by,
+        undecided: row.undecided,
+        refs: row.commands.into_iter().map(ref_change).collect(),
+        changes: row.changes,
+        opened_at: row.opened_at,
+        closed_at: row.closed_at,
+    }
+}
+
+fn ref_change(command: RefCommand) -> RefChange {
+    let target_name = |target| match target {
+        RefTarget::Object(name) | RefTarget::Symbolic(name) => name,
+    };
+    RefChange {
+        name: command.name.to_string(),
+        old: command.old.map(target_name),
+        new: command.new.map(target_name),
+    }
+}
+
+/// Filter and pagination parameters of the audit log.
+#[derive(Debug, Clone, Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct AuditQuery {
+    /// Filter by user.
+    #[serde(default)]
+    actor: String,
+    /// Filter by action, such as `goal.pause`.
+    #[serde(default)]
+    action: String,
+    /// Filter by subject name.
+    #[serde(default)]
+    subject: String,
+    /// Return only entries with an ID below this one.
+    before: Option<i64>,
+    /// Maximum number of entries to return.
+    limit: Option<i64>,
+}
+
+/// Lists audit log entries, newest first.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn changes(admin: &Admin, query: AuditQuery) -> Result<AuditList, AdminError> {
+    let limit = HistoryQuery { before: None, limit: query.limit }.limit();
+    let filter = AuditFilter { actor: query.actor, action: query.action, subject: query.subject };
+    let (rows, next) = audit::page(&admin.db, &filter, query.before, limit).await?;
+    Ok(AuditList {
+        now: admin.db.now().await?,
+        changes: rows.into_iter().map(audit_entry).collect(),
+        next,
+    })
+}
+
+fn audit_entry(row: AuditRecord) -> AuditLogEntry {
+    let detail = row.detail.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
+    AuditLogEntry {
+        id: row.id,
+        at: row.at,
+        actor: row.actor,
+        action: row.action,
+        subject: row.subject,
+        reason: row.reason,
+        detail,
+    }
+}

@@ -1,0 +1,45 @@
+//! Admin operations: the rules behind the REST API, the web UI and offline commands.
+//!
+//! Operations read from the database and write requested changes to it; they never call an agent.
+//! Everything else (signing a grant, waking a controller, resolving a path on an agent) is injected
+//! as [`AdminHooks`]. This crate does not serve HTTP. The caller authenticates and authorizes
+//! the operator, and maps [`AdminError`] to a response.
+//!
+//! [`inventory`] and [`upload`] are the exceptions. They run in the operator's process and call
+//! agents directly.
+
+pub mod adopt;
+pub mod backlog;
+pub mod circuit_breakers;
+pub mod compare;
+pub mod components;
+pub mod drains;
+pub mod dry_run;
+pub mod error;
+pub mod fileservers;
+pub mod forecasts;
+pub mod goals;
+pub mod health_checks;
+pub mod history;
+pub mod imports;
+pub mod inventory;
+pub mod limits;
+pub mod maintenance_leases;
+pub mod mutes;
+pub mod names;
+pub mod overrides;
+pub mod populate;
+pub mod refs;
+pub mod removals;
+pub mod repositories;
+pub mod sampler;
+pub mod secret;
+pub mod state;
+pub mod status;
+pub mod tokens;
+pub mod upload;
+pub mod why;
+pub mod work;
+
+pub use error::{AdminError, ErrorKind};
+pub use state::{Admin, AdminHooks, ConfiguredLimits};

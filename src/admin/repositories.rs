@@ -1,0 +1,366 @@
+//! Operations that list, show and scrub repositories and set their replication factor.
+
+use super::error::{AdminError, did_you_mean};
+use super::fileservers::with_audit;
+use super::overrides;
+use super::removals::{quarantined, removed_by_id};
+use super::state::Admin;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::Deserialize;
+use std::collections::BTreeMap;
+use trued_api_types::{
+    ChangeResponse, ExclusionReason, MAX_REPLICATION_FACTOR, ReplicaDetails, RepositoryDetails,
+    RepositoryList, RepositorySummary, ScrubRequest, SetReplicationFactorRequest,
+};
+use trued_db::pushes::{self, PushBlockers};
+use trued_db::{fileservers, repositories, scrubs};
+use trued_model::fleet::{Fileserver, Health, Replica, ReplicaState, Repository, quorum};
+use trued_model::humanize::format_count;
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::operator::Operator;
+use utoipa::ToSchema;
+
+/// Default page size.
+const DEFAULT_PAGE_SIZE: i64 = 100;
+
+/// Maximum page size.
+const MAX_PAGE_SIZE: i64 = 1_000;
+
+/// Characters that are percent-encoded in clone URLs.
+const URL_ESCAPE_SET: &AsciiSet =
+    &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'_').remove(b'.').remove(b'~').remove(b'+');
+
+/// Filter and pagination parameters of the repository list.
+#[derive(Debug, Clone, Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RepositoryQuery {
+    #[serde(default)]
+    after: String,
+    limit: Option<i64>,
+    #[serde(default)]
+    under_replicated: bool,
+    #[serde(default)]
+    removed: bool,
+}
+
+/// Lists repositories. Removed repositories are paginated by ID, others by name.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn list(admin: &Admin, query: RepositoryQuery) -> Result<RepositoryList, AdminError> {
+    let limit = query.limit.unwrap_or(DEFAULT_PAGE_SIZE).clamp(1, MAX_PAGE_SIZE);
+    let page = if query.removed {
+        let after = query.after.parse().unwrap_or(0);
+        repositories::removed_page(&admin.db, RepositoryId(after), limit).await?
+    } else {
+        repositories::page(&admin.db, &query.after, limit, query.under_replicated).await?
+    };
+    let full = i64::try_from(page.len()).is_ok_and(|count| count >= limit);
+    let key =
+        |last: &Repository| if query.removed { last.id.to_string() } else { last.name.clone() };
+    let next = page.last().filter(|_| full).map(key);
+    let ids: Vec<_> = page.iter().map(|repository| repository.id).collect();
+    let replicas = repositories::replicas_of(&admin.db, &ids).await?;
+    let fleet = fileservers_by_id(admin).await?;
+    let repositories = page.into_iter().map(|repository| {
+        let id = repository.id;
+        let own = replicas.iter().filter(|replica| replica.repository_id == id);
+        repository_summary(repository, own, &fleet)
+    });
+    Ok(RepositoryList { repositories: repositories.collect(), next })
+}
+
+/// Returns why no replica on this fileserver counts as healthy, regardless of its last known state.
+fn exclusion_reason(server: &Fileserver) -> Option<ExclusionReason> {
+    if server.health == Health::Offline {
+        Some(ExclusionReason::Offline)
+    } else if server.empty_since.is_some() {
+        Some(ExclusionReason::RootChanged)
+    } else if server.counts_for_replication {
+        None
+    } else {
+        Some(ExclusionReason::NotCounted)
+    }
+}
+
+fn repository_summary<'a>(
+    repository: Repository,
+    replicas: impl Iterator<Item = &'a Replica>,
+    fleet: &BTreeMap<FileserverId, Fileserver>,
+) -> RepositorySummary {
+    let (mut countable, mut healthy) = (0, 0);
+    for replica in replicas.filter(|replica| replica.state == ReplicaState::Live) {
+        let Some(server) = fleet.get(&replica.fileserver_id) else { continue };
+        countable += u32::from(server.counts_for_replication);
+        healthy += u32::from(replica.in_sync && exclusion_reason(server).is_none());
+    }
+    RepositorySummary {
+        id: repository.id,
+        name: repository.name,
+        object_format: repository.object_format,
+        replication_factor: repository.replication_factor,
+        countable,
+        healthy,
+        voter_count: repository.voter_count,
+        version: repository.version,
+        bytes: repository.bytes,
+        under_replicated: healthy < repository.replication_factor
+            && repository.removed_at.is_none(),
+        removed_at: repository.removed_at,
+    }
+}
+
+/// Returns one repository with its replicas.
+///
+/// # Errors
+/// Fails if the repository does not exist, or on a database error.
+pub async fn show(admin: &Admin, name: String) -> Result<RepositoryDetails, AdminError> {
+    let repository = find(admin, &name).await?;
+    details(admin, repository).await
+}
+
+/// Returns a repository with its replicas.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn details(
+    admin: &Admin,
+    mut repository: Repository,
+) -> Result<RepositoryDetails, AdminError> {
+    if repository.removed_at.is_some()
+        && let Some(removed) = removed_by_id(admin, repository.id).await?
+    {
+        repository = removed;
+    }
+    let fleet = fileservers_by_id(admin).await?;
+    let scrub_times = scrubs::last_scrub_times(&admin.db, repository.id).await?;
+    let mut replicas: Vec<_> = repositories::replicas_of(&admin.db, &[repository.id])
+        .await?
+        .into_iter()
+        .filter_map(|replica| {
+            let server = fleet.get(&replica.fileserver_id)?;
+            let scrubbed_at = scrub_times.get(&server.id).copied();
+            Some(ReplicaDetails {
+                fileserver: server.name.clone(),
+                rack: server.rack.clone(),
+                excluded_reason: exclusion_reason(server),
+                path: (admin.hooks.replica_path)(server, repository.id),
+                state: replica.state,
+                in_sync: replica.in_sync,
+                checksum: replica.checksum.map(|checksum| checksum.display_hash()),
+                verified_at: replica.verified_at,
+                scrubbed_at: scrubbed_at.filter(|at| *at != scrubs::REQUESTED),
+                scrub_pending: scrubbed_at == Some(scrubs::REQUESTED),
+                corruption: replica.corruption,
+            })
+        })
+        .collect();
+    replicas.sort_by(|a, b| a.fileserver.cmp(&b.fileserver));
+    Ok(RepositoryDetails {
+        id: repository.id,
+        clone_url: clone_url(&admin.clone_base, &repository),
+        name: repository.name,
+        replication_factor: repository.replication_factor,
+        voter_count: repository.voter_count,
+        version: repository.version,
+        checksum: repository.checksum.map(|checksum| checksum.display_hash()),
+        removed_at: repository.removed_at,
+        push_wait_reason: push_block_reason(&pushes::blockers(&admin.db, repository.id).await?),
+        replicas,
+        quarantined: quarantined(admin, repository.id).await?,
+    })
+}
+
+/// Describes what blocks pushes, other than an ordinary push in progress.
+fn push_block_reason(write_state: &PushBlockers) -> Option<String> {
+    if let Some(lock) = &write_state.lock {
+        let cause = if lock.reason.is_empty() { "repair in progress" } else { &lock.reason };
+        return Some(format!(
+            "the write lock is held for {} s more unless renewed: {cause}",
+            lock.remaining_ms / 1000 + 1
+        ));
+    }
+    let open_push = write_state.open_push.as_ref()?;
+    match &open_push.undecided {
+        Some(cause) => Some(format!("push {} needs manual intervention: {cause}", open_push.id)),
+        None if open_push.left_ms < 0 => Some(format!(
+            "the router lease of push {} expired {} s ago; the push will be recovered",
+            open_push.id,
+            -open_push.left_ms / 1000
+        )),
+        None => None,
+    }
+}
+
+/// Builds the clone URL from the routers' base URL and the percent-encoded name.
+fn clone_url(base: &str, repository: &Repository) -> Option<String> {
+    if base.is_empty() || repository.removed_at.is_some() {
+        return None;
+    }
+    let name = utf8_percent_encode(repository.name.trim_end_matches(".git"), URL_ESCAPE_SET);
+    Some(format!("{base}/{name}.git"))
+}
+
+/// Sets a repository's replication factor.
+///
+/// # Errors
+/// Fails if the replication factor is out of range, if a push is in progress, or on a database
+/// error.
+pub async fn set_replication_factor(
+    admin: &Admin,
+    operator: Operator,
+    name: String,
+    request: SetReplicationFactorRequest,
+) -> Result<ChangeResponse, AdminError> {
+    check_replication_factor(request.replication_factor)?;
+    let repository = find(admin, &name).await?;
+    if repository.replication_factor == request.replication_factor {
+        let message = format!(
+            "{} of {} {} already configured",
+            format_replica_count(repository.replication_factor),
+            repository.name,
+            is_or_are(repository.replication_factor)
+        );
+        return Ok(ChangeResponse { message, changed: false });
+    }
+    if request.dry_run {
+        let message = format!(
+            "{}: {} would be configured instead of {}",
+            repository.name,
+            format_replica_count(request.replication_factor),
+            repository.replication_factor
+        );
+        return Ok(ChangeResponse { message, changed: false });
+    }
+    let detail = serde_json::json!({ "was": repository.replication_factor, "is": request.replication_factor });
+    let db = with_audit(
+        admin,
+        &operator,
+        "repo.set-replicas",
+        &repository.name,
+        request.reason.as_deref(),
+        detail,
+    );
+    let after =
+        repositories::set_replication_factor(&db, repository.id, request.replication_factor)
+            .await?;
+    let tolerated_failures = after.voter_count.saturating_sub(quorum(after.voter_count));
+    let message = format!(
+        "{}: {} {} configured instead of {}; with {}, pushes succeed while {} of them {} down",
+        repository.name,
+        format_replica_count(after.replication_factor),
+        is_or_are(after.replication_factor),
+        repository.replication_factor,
+        format_count(after.voter_count, "voter"),
+        if tolerated_failures == 0 { "none".to_owned() } else { tolerated_failures.to_string() },
+        if tolerated_failures == 1 || tolerated_failures == 0 { "is" } else { "are" },
+    );
+    Ok(ChangeResponse { message, changed: true })
+}
+
+/// Schedules a scrub of every replica and returns without waiting.
+///
+/// # Errors
+/// Fails if the repository does not exist or was removed, if the scrub goal is not installed, or on
+/// a database error.
+pub async fn scrub(
+    admin: &Admin,
+    operator: Operator,
+    name: String,
+    request: ScrubRequest,
+) -> Result<ChangeResponse, AdminError> {
+    let Repository { id, name, removed_at, .. } = find(admin, &name).await?;
+    if removed_at.is_some() {
+        return Err(AdminError::refused(format!("cannot scrub repository {id}: it was removed")));
+    }
+    overrides::find_goal_status(admin, scrubs::GOAL).await?;
+    if request.dry_run {
+        let message = format!("all replicas of {name} would be scrubbed");
+        return Ok(ChangeResponse { message, changed: false });
+    }
+    let db = with_audit(
+        admin,
+        &operator,
+        "repo.scrub",
+        &name,
+        request.reason.as_deref(),
+        serde_json::json!({ "id": id }),
+    );
+    let replicas = format_count(scrubs::request(&db, id).await?, "replica");
+    (admin.hooks.evaluate)(&[scrubs::GOAL.to_owned()]);
+    let message =
+        format!("scrub requested for {replicas} of {name}; `trued why {name}` shows the results");
+    Ok(ChangeResponse { message, changed: true })
+}
+
+fn format_replica_count(count: u32) -> String {
+    format_count(count, "replica")
+}
+
+const fn is_or_are(count: u32) -> &'static str {
+    if count == 1 { "is" } else { "are" }
+}
+
+/// Validates a replication factor.
+///
+/// # Errors
+/// Fails if it is out of range.
+pub fn check_replication_factor(replication_factor: u32) -> Result<(), AdminError> {
+    if (1..=MAX_REPLICATION_FACTOR).contains(&replication_factor) {
+        return Ok(());
+    }
+    Err(AdminError::bad_request(format!(
+        "cannot configure {}: the replication factor must be 1 to {MAX_REPLICATION_FACTOR}",
+        format_replica_count(replication_factor)
+    )))
+}
+
+/// Finds a repository by name or ID.
+///
+/// # Errors
+/// Fails if there is no match (suggesting a similar name), or on a database error.
+pub async fn find(admin: &Admin, name: &str) -> Result<Repository, AdminError> {
+    if let Some(repository) = look_up(admin, name).await? {
+        return Ok(repository);
+    }
+    let problem = AdminError::not_found(format!("repository {name:?} not found"));
+    if (admin.hooks.goals)().iter().any(|goal| goal.name == name) {
+        let hint = "NAME is a goal: `trued goal show NAME` shows its state, `trued goal run NAME` lists \
+             its violations";
+        return Err(problem.hint(hint.replace("NAME", name)));
+    }
+    // Names are sorted, so one page from the same first character finds likely matches without a
+    // full scan.
+    let start: String = name.chars().take(1).collect();
+    let candidates = repositories::page(&admin.db, &start, DEFAULT_PAGE_SIZE, false).await?;
+    Err(match did_you_mean(name, candidates.iter().map(|repository| repository.name.as_str())) {
+        Some(hint) => problem.hint(hint),
+        None => problem.hint("list repositories with `trued repo list`"),
+    })
+}
+
+/// Looks up a repository by name or ID.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn look_up(admin: &Admin, name: &str) -> Result<Option<Repository>, AdminError> {
+    if let Some(repository) = repositories::by_name(&admin.db, name).await? {
+        return Ok(Some(repository));
+    }
+    let Ok(number) = name.parse() else { return Ok(None) };
+    Ok(repositories::by_id(&admin.db, RepositoryId(number)).await?)
+}
+
+/// Returns all fileservers keyed by ID.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn fileservers_by_id(
+    admin: &Admin,
+) -> Result<BTreeMap<FileserverId, Fileserver>, AdminError> {
+    Ok(fileservers::all(&admin.db)
+        .await?
+        .into_iter()
+        .map(|fileserver| (fileserver.id, fileserver))
+        .collect())
+}

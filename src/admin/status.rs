@@ -1,0 +1,376 @@
+//! Operation for the fleet status, including health codes.
+
+use super::drains::{forecast_seconds, progress};
+use super::error::AdminError;
+use super::forecasts;
+use super::goals::with_file_errors;
+use super::health_checks::{self, HealthInputs};
+use super::overrides;
+use super::state::Admin;
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use trued_api_types::{
+    BacklogSummary, BackpressureStatus, CircuitBreakerStatus, ComponentStatus, DrainSummary,
+    FileserverSummary, FleetStatus, GoalSummary,
+};
+use trued_db::components::{self, ComponentHeartbeat};
+use trued_db::drains::{self, Drain};
+use trued_db::pauses::{self, Pause};
+use trued_db::report::BacklogCounts;
+use trued_db::{circuit_breakers, fileservers, goals, inventory, pushes};
+use trued_goals::Goal;
+use trued_model::circuit_breaker::CircuitBreaker;
+use trued_model::finding::FindingState;
+use trued_model::fleet::Fileserver;
+use trued_model::goal::GoalStatus;
+use trued_model::{DurationMs, Timestamp};
+
+/// Timeout for reading the status.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(8);
+/// Number of retries after a broken connection. Every connection in the pool may be broken.
+const MAX_RETRIES: usize = 20;
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Components send a heartbeat every 30 seconds. After this long without one they are reported as
+/// down.
+const HEARTBEAT_TIMEOUT: DurationMs = 120_000;
+
+/// Returns the fleet status.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn show(admin: &Admin) -> Result<FleetStatus, AdminError> {
+    read(admin).await
+}
+
+/// Reads the fleet status. Returns a reduced status if the database is unreachable.
+///
+/// # Errors
+/// Fails on any other database error.
+pub async fn read(admin: &Admin) -> Result<FleetStatus, AdminError> {
+    let db_error = admin.db.health().problem();
+    if admin.db.health().is_down() {
+        return Ok(status_without_database(admin, &db_error.unwrap_or_default()));
+    }
+    let reading = async {
+        // Retry if the connection broke mid-query. The next connection may work or may be broken
+        // too.
+        for _ in 0..MAX_RETRIES {
+            match read_all(admin, admin.db.health().problem().as_deref()).await {
+                Err(_) if admin.db.health().problem().is_none() => {
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
+                read => return read,
+            }
+        }
+        read_all(admin, None).await
+    };
+    match tokio::time::timeout(STATUS_TIMEOUT, reading).await {
+        Ok(Ok(status)) => Ok(status),
+        Ok(Err(problem)) => match admin.db.health().problem() {
+            Some(db_error) => Ok(status_without_database(admin, &db_error)),
+            None => Err(problem),
+        },
+        Err(_) => {
+            let db_error = admin.db.health().problem();
+            Ok(status_without_database(
+                admin,
+                db_error.as_deref().unwrap_or("the database did not respond in time"),
+            ))
+        }
+    }
+}
+
+/// Builds the status reported while the database is unavailable.
+fn status_without_database(admin: &Admin, db_error: &str) -> FleetStatus {
+    let (redis, repairs) = (admin.redis_error(), admin.limits.repairs.load_error());
+    let missing_files = health_checks::missing_repair_files(admin);
+    let inputs = HealthInputs {
+        goals: &[],
+        backlog: &BacklogCounts::default(),
+        fileservers: &[],
+        drains: &[],
+        breakers: &[],
+        unknown_replicas: &[],
+        ahead_of_database: &[],
+        recent_pushes: pushes::RecentPushCounts::default(),
+        stalled: &[],
+        overdue_goals: &[],
+        invalid_overrides: &[],
+        repair_file_error: repairs.as_deref(),
+        missing_repair_files: &missing_files,
+        database_error: Some(db_error),
+        redis_error: redis.as_deref(),
+        pauses: &[],
+        now: 0,
+    };
+    FleetStatus {
+        goals: Vec::new(),
+        backlog: backlog_summary(inputs.backlog, 0),
+        forecasts: Vec::new(),
+        fileservers: Vec::new(),
+        components: Vec::new(),
+        drains: Vec::new(),
+        breakers: Vec::new(),
+        backpressure: None,
+        health: health_checks::report(&inputs),
+        notes: Vec::new(),
+    }
+}
+
+async fn read_all(admin: &Admin, db_error: Option<&str>) -> Result<FleetStatus, AdminError> {
+    let now = admin.db.now().await?;
+    (admin.hooks.reload_goals)().await;
+    let entries = (admin.hooks.goals)();
+    let states = with_file_errors(goals::states(&admin.db).await?, &entries);
+    let counts = admin.sampler.backlog(&admin.db).await?;
+    let all = fileservers::all(&admin.db).await?;
+    let breakers = circuit_breakers::all(&admin.db).await?;
+    let held: BTreeMap<_, _> =
+        circuit_breakers::held_counts(&admin.db).await?.into_iter().collect();
+    let rows = rows(admin, &all).await?;
+    let heartbeats = components::heartbeats(&admin.db).await?;
+    let drains = drains::all(&admin.db).await?;
+    let unknown = inventory::count_unknown(&admin.db).await?;
+    let ahead = pushes::repositories_ahead_of_database(&admin.db).await?;
+    let recent_pushes =
+        pushes::recent_counts(&admin.db, now - health_checks::PUSH_FAILURE_WINDOW).await?;
+    let stalled = health_checks::stalled(&admin.db, &counts, now).await?;
+    let overdue = health_checks::overdue_goals(admin, &states, now).await?;
+    let invalid_overrides = overrides::invalid_overrides(admin).await?;
+    let (redis, repairs) = (admin.redis_error(), admin.limits.repairs.load_error());
+    let missing_files = health_checks::missing_repair_files(admin);
+    let pauses = pauses::all(&admin.db).await?;
+    let inputs = HealthInputs {
+        goals: &states,
+        backlog: &counts,
+        fileservers: &all,
+        drains: &drains,
+        breakers: &breakers,
+        unknown_replicas: &unknown,
+        ahead_of_database: &ahead,
+        recent_pushes,
+        stalled: &stalled,
+        overdue_goals: &overdue,
+        invalid_overrides: &invalid_overrides,
+        repair_file_error: repairs.as_deref(),
+        missing_repair_files: &missing_files,
+        database_error: db_error,
+        redis_error: redis.as_deref(),
+        pauses: &pauses,
+        now,
+    };
+    let health = health_checks::report(&inputs);
+    let running_goal =
+        |name: &str| entries.iter().find(|entry| entry.name == name)?.running.as_deref();
+    let summary = |status: GoalStatus| {
+        let running_goal = running_goal(&status.goal);
+        goal_summary(status, &pauses, running_goal)
+    };
+    Ok(FleetStatus {
+        goals: states.into_iter().map(summary).collect(),
+        backlog: backlog_summary(&counts, now),
+        forecasts: forecasts::rows(admin, now).await?,
+        fileservers: rows,
+        components: heartbeats
+            .into_iter()
+            .map(|item| component_status(item, &admin.component_id, now))
+            .collect(),
+        drains: drains.iter().map(|item| drain_summary(admin, item, now)).collect(),
+        breakers: breakers
+            .into_iter()
+            .filter(|item| !item.is_reset())
+            .map(|item| breaker_status(item, &held))
+            .collect(),
+        backpressure: backpressure(admin),
+        health,
+        notes: collect_notes(admin),
+    })
+}
+
+/// Collects warnings that raise no health code.
+fn collect_notes(admin: &Admin) -> Vec<String> {
+    let mut notes = admin.db.health().warnings;
+    notes.extend(admin.source.note().map(str::to_owned));
+    notes
+}
+
+/// Returns the `sql` backpressure status while the controller is throttled.
+fn backpressure(admin: &Admin) -> Option<BackpressureStatus> {
+    let rate_percent = admin.rate_percent.load(Ordering::Relaxed);
+    let db_health = admin.db.health();
+    let millis = |time: Duration| DurationMs::try_from(time.as_millis()).unwrap_or(DurationMs::MAX);
+    (rate_percent < 100).then(|| BackpressureStatus {
+        name: "sql".to_owned(),
+        rate_percent,
+        round_trip_ms: db_health.round_trip.map(millis),
+        lag_ms: millis(db_health.replication_lag),
+    })
+}
+
+fn component_status(
+    heartbeat: ComponentHeartbeat,
+    own_id: &str,
+    now: Timestamp,
+) -> ComponentStatus {
+    ComponentStatus {
+        down: heartbeat.seen_at.is_none_or(|at| now - at > HEARTBEAT_TIMEOUT),
+        is_self: heartbeat.id == own_id,
+        name: heartbeat.id,
+        role: heartbeat.role,
+        seen_at: heartbeat.seen_at,
+    }
+}
+
+fn drain_summary(admin: &Admin, drain: &Drain, now: Timestamp) -> DrainSummary {
+    let (percent, estimate) =
+        progress(drain, &admin.sampler.drain_history.samples(drain, now), now);
+    let [seconds_left, min_seconds_left, max_seconds_left] = forecast_seconds(estimate);
+    DrainSummary {
+        name: drain.name.clone(),
+        percent,
+        left: drain.left,
+        seconds_left,
+        min_seconds_left,
+        max_seconds_left,
+        processes: drain.processes,
+        lost: drain.lost_at.is_some(),
+    }
+}
+
+fn breaker_status(breaker: CircuitBreaker, held: &BTreeMap<String, i64>) -> CircuitBreakerStatus {
+    CircuitBreakerStatus {
+        held: held.get(&breaker.name).copied().unwrap_or(0),
+        name: breaker.name,
+        reason: breaker.reason,
+        since: breaker.since,
+        tripped: breaker.tripped,
+        approved_at: breaker.approved_at,
+    }
+}
+
+/// Returns fileserver summaries with replica counts.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn rows(admin: &Admin, all: &[Fileserver]) -> Result<Vec<FileserverSummary>, AdminError> {
+    let counts: BTreeMap<_, _> =
+        fileservers::replica_counts(&admin.db).await?.into_iter().collect();
+    Ok(all
+        .iter()
+        .map(|fileserver| {
+            fileserver_summary(fileserver, counts.get(&fileserver.id).copied().unwrap_or(0))
+        })
+        .collect())
+}
+
+fn fileserver_summary(fileserver: &Fileserver, replicas: i64) -> FileserverSummary {
+    FileserverSummary {
+        name: fileserver.name.clone(),
+        rack: fileserver.rack.clone(),
+        intent: fileserver.intent,
+        health: fileserver.health,
+        counts_for_replication: fileserver.counts_for_replication,
+        replicas,
+        disk_used: fileserver.disk_used,
+        disk_free: fileserver.disk_free,
+    }
+}
+
+/// Builds a goal's summary from its status, its pause and its running version, if any.
+#[must_use]
+pub fn goal_summary(
+    status: GoalStatus,
+    pauses: &[Pause],
+    running_goal: Option<&Goal>,
+) -> GoalSummary {
+    GoalSummary {
+        paused: overrides::find_pause(pauses, &status.goal, running_goal),
+        no_version: status.file_error.is_some() && status.digest.is_none(),
+        file_error: status.file_error.clone(),
+        name: status.goal,
+        state: status.state,
+        findings: status.findings,
+        is_lower_bound: status.is_lower_bound,
+        evaluated_at: status.evaluated_at,
+        duration_ms: status.duration_ms,
+        error: status.error.or(status.file_error),
+    }
+}
+
+fn backlog_summary(counts: &BacklogCounts, now: Timestamp) -> BacklogSummary {
+    BacklogSummary {
+        total: counts.total(),
+        waiting: counts.of(FindingState::Waiting),
+        ready: counts.of(FindingState::Ready),
+        running: counts.of(FindingState::Running),
+        held: counts.of(FindingState::Blocked),
+        stuck: counts.of(FindingState::Stuck),
+        oldest_seconds: counts.oldest.map(|oldest| (now - oldest).max(0) / 1_000),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use trued_model::goal::GoalState;
+    use trued_model::grant::Role;
+
+    fn goal(name: &str, state: GoalState, findings: i64) -> GoalStatus {
+        GoalStatus {
+            goal: name.into(),
+            state,
+            findings,
+            is_lower_bound: false,
+            evaluated_at: Some(1),
+            finished_at: Some(1),
+            duration_ms: Some(2),
+            error: None,
+            failures: 0,
+            file_error: None,
+            digest: None,
+            completed_digest: None,
+            rolled_back_digest: None,
+            rolled_back_at: None,
+        }
+    }
+
+    // The reported total includes every open finding.
+    #[test]
+    fn backlog_total_includes_all_states() {
+        let states: Vec<_> = FindingState::ALL
+            .iter()
+            .zip([1, 20, 300, 4_000, 50_000])
+            .map(|(s, n)| (*s, n))
+            .collect();
+        let summary = backlog_summary(&BacklogCounts { states, ..BacklogCounts::default() }, 0);
+        assert_eq!(summary.total, 54_321);
+        assert_eq!(
+            summary.waiting + summary.ready + summary.running + summary.held + summary.stuck,
+            summary.total
+        );
+    }
+
+    #[test]
+    fn component_is_down_without_recent_heartbeat() {
+        let row = |seen_at| {
+            component_status(
+                ComponentHeartbeat { id: "c-1".into(), role: Role::Controller, seen_at },
+                "c-1",
+                1_000_000,
+            )
+        };
+        assert!(row(Some(940_000)).is_self && !row(Some(940_000)).down);
+        assert!(row(Some(870_000)).down && row(None).down);
+    }
+
+    #[test]
+    fn falls_back_to_file_error() {
+        let status = GoalStatus {
+            file_error: Some("goals/a.sql:7:12: no".into()),
+            ..goal("a", GoalState::Met, 0)
+        };
+        assert_eq!(goal_summary(status, &[], None).error.as_deref(), Some("goals/a.sql:7:12: no"));
+    }
+}

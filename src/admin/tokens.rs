@@ -1,0 +1,156 @@
+//! Admin operations that create, list and revoke API tokens.
+
+use super::components::check_name;
+use super::error::{AdminError, reason};
+use super::fileservers::{record_audit, with_audit};
+use super::secret;
+use super::state::Admin;
+use serde::Deserialize;
+use trued_api_types::{
+    ChangeResponse, CreateTokenRequest, CreateTokenResponse, RevokeTokenRequest, TokenDetails,
+    TokenList,
+};
+use trued_db::tokens::{self, NewToken, TokenRow};
+use trued_model::DurationMs;
+use trued_model::operator::Operator;
+use utoipa::ToSchema;
+
+/// Default page size.
+const DEFAULT_PAGE_SIZE: i64 = 100;
+const MAX_PAGE_SIZE: i64 = 1_000;
+
+/// Maximum lifetime of an expiring token: ten years.
+const MAX_TOKEN_LIFETIME: DurationMs = 3_653 * 86_400_000;
+
+/// Pagination parameters of the token list.
+#[derive(Debug, Clone, Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct TokenQuery {
+    #[serde(default)]
+    after: String,
+    limit: Option<i64>,
+}
+
+/// Lists API tokens without their secrets.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn list(admin: &Admin, query: TokenQuery) -> Result<TokenList, AdminError> {
+    let limit = query.limit.unwrap_or(DEFAULT_PAGE_SIZE).clamp(1, MAX_PAGE_SIZE);
+    let mut rows = tokens::page(&admin.db, &query.after, limit + 1).await?;
+    let more = i64::try_from(rows.len()).is_ok_and(|count| count > limit);
+    rows.truncate(usize::try_from(limit).unwrap_or(usize::MAX));
+    let next = rows.last().filter(|_| more).map(|row| row.name.clone());
+    Ok(TokenList {
+        now: admin.db.now().await?,
+        tokens: rows.into_iter().map(token_details).collect(),
+        next,
+    })
+}
+
+fn token_details(row: TokenRow) -> TokenDetails {
+    TokenDetails {
+        name: row.name,
+        role: row.role,
+        created_at: row.created_at,
+        created_by: row.created_by,
+        expires_at: row.expires_at,
+        used_at: row.used_at,
+        revoked_at: row.revoked_at,
+    }
+}
+
+/// Validates the request, generates a token and stores its hash.
+///
+/// # Errors
+/// Fails if the name or lifetime is invalid, if the name was used before, or on a database error.
+pub async fn issue_token(
+    db: &trued_db::Database,
+    operator: &Operator,
+    request: &CreateTokenRequest,
+) -> Result<CreateTokenResponse, AdminError> {
+    check_name("a token", &request.name)?;
+    if request.name == Operator::LOCAL {
+        return Err(AdminError::bad_request("the name local is reserved for loopback requests"));
+    }
+    if request.ttl_ms.is_some_and(|lifetime| !(1_000..=MAX_TOKEN_LIFETIME).contains(&lifetime)) {
+        return Err(AdminError::bad_request(
+            "the token lifetime must be between one second and ten years, or unlimited",
+        ));
+    }
+    let response = |token, expires_at| CreateTokenResponse {
+        name: request.name.clone(),
+        role: request.role,
+        token,
+        expires_at,
+    };
+    if request.dry_run {
+        return Ok(response(None, None));
+    }
+    let token = secret::generate()?;
+    let hash =
+        secret::hash(&token).ok_or_else(|| AdminError::failed("generated token is malformed"))?;
+    let new = NewToken {
+        name: &request.name,
+        role: request.role,
+        hash: &hash,
+        created_by: &operator.name,
+        ttl: request.ttl_ms,
+    };
+    let expires_at = tokens::create(db, &new).await?;
+    Ok(response(Some(token), expires_at))
+}
+
+/// Creates an API token. The secret is returned only once.
+///
+/// # Errors
+/// Same as [`issue_token`].
+pub async fn create(
+    admin: &Admin,
+    operator: Operator,
+    request: CreateTokenRequest,
+) -> Result<CreateTokenResponse, AdminError> {
+    let response = issue_token(&admin.db, &operator, &request).await?;
+    if response.token.is_some() {
+        let detail = serde_json::json!({ "role": request.role, "expires_at": response.expires_at });
+        record_audit(
+            admin,
+            &operator,
+            "token.create",
+            &request.name,
+            request.reason.as_deref(),
+            detail,
+        )
+        .await?;
+    }
+    Ok(response)
+}
+
+/// Revokes an API token. Idempotent.
+///
+/// # Errors
+/// Fails if the token does not exist, if the reason is missing, or on a database error.
+pub async fn revoke(
+    admin: &Admin,
+    operator: Operator,
+    name: String,
+    request: RevokeTokenRequest,
+) -> Result<ChangeResponse, AdminError> {
+    let reason = reason(&request.reason)?;
+    let found = tokens::by_name(&admin.db, &name).await?;
+    let found = found.ok_or_else(|| {
+        AdminError::not_found(format!("token {name:?} not found"))
+            .hint("list tokens with `trued token list`")
+    })?;
+    if found.revoked_at.is_some() || request.dry_run {
+        let message = match found.revoked_at {
+            Some(_) => format!("token {name} is already revoked"),
+            None => format!("token {name} would be revoked"),
+        };
+        return Ok(ChangeResponse { message, changed: false });
+    }
+    let detail = serde_json::json!({ "role": found.role });
+    let db = with_audit(admin, &operator, "token.revoke", &name, Some(reason), detail);
+    let changed = tokens::revoke(&db, &name).await?;
+    Ok(ChangeResponse { message: format!("token {name} is revoked"), changed })
+}

@@ -1,0 +1,308 @@
+//! Operation that explains one subject: each goal's result, pending repairs and past attempts.
+
+use super::error::{AdminError, did_you_mean};
+use super::state::Admin;
+use super::{fileservers, overrides, repositories};
+use serde::Deserialize;
+use trued_api_types::{BacklogRow, SubjectGoalResult, SubjectReport};
+use trued_db::pauses::Pause;
+use trued_db::report::{TimelineSubject, keyed, timeline};
+use trued_db::{goals, pauses};
+use trued_goals::library::GoalEntry;
+use trued_goals::schedule::Timetable;
+use trued_model::Timestamp;
+use trued_model::finding::Subject;
+use trued_model::fleet::{Fileserver, Repository};
+use trued_model::goal::{GoalState, GoalStatus, SubjectKind};
+use utoipa::ToSchema;
+
+/// Maximum number of open findings, and of active attempts, in a report.
+const MAX_OPEN_ITEMS: i64 = 200;
+
+/// Maximum number of finished attempts, and of closed findings, in a report.
+const MAX_FINISHED_ITEMS: i64 = 50;
+
+/// Query parameters that select the subject.
+#[derive(Debug, Clone, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SubjectQuery {
+    subject: String,
+}
+
+/// A subject resolved to its database rows.
+enum ResolvedSubject {
+    Repository(Repository),
+    Replica(Repository, Fileserver),
+    Fileserver(Fileserver),
+}
+
+/// Explains a subject: a repository or fileserver name or ID, `REPOSITORY@FILESERVER`, or a subject
+/// as shown in findings, including `key:…`.
+///
+/// # Errors
+/// Fails if the subject does not exist, or on a database error.
+pub async fn show(admin: &Admin, query: SubjectQuery) -> Result<SubjectReport, AdminError> {
+    // A repository with this name takes precedence.
+    if let Some(key @ Subject::Key(_)) = Subject::parse(&query.subject)
+        && repositories::look_up(admin, &query.subject).await?.is_none()
+    {
+        return key_report(admin, &key.to_string()).await;
+    }
+    let resolved = resolve(admin, &query.subject).await?;
+    let timeline_subject = resolved.timeline_subject();
+    let mut open = timeline::open(&admin.db, timeline_subject, MAX_OPEN_ITEMS + 1).await?;
+    let more = i64::try_from(open.len()).is_ok_and(|count| count > MAX_OPEN_ITEMS);
+    open.truncate(usize::try_from(MAX_OPEN_ITEMS).unwrap_or(usize::MAX));
+    let states = goals::states(&admin.db).await?;
+    let entries = super::goals::entries(admin).await?;
+    let mut attempts = timeline::live(&admin.db, timeline_subject, MAX_OPEN_ITEMS).await?;
+    attempts.extend(timeline::finished(&admin.db, timeline_subject, MAX_FINISHED_ITEMS).await?);
+    let pauses = pauses::all(&admin.db).await?;
+    let flags = match resolved.repository() {
+        Some(item) => timeline::inventory_drift(&admin.db, item.id).await?,
+        None => Vec::new(),
+    };
+    let created_at = match resolved.repository() {
+        Some(item) => trued_db::repositories::created_at(&admin.db, item.id).await?,
+        None => None,
+    };
+    let now = admin.db.now().await?;
+    let result = states.into_iter().map(|status| {
+        let predates_repository = predates_repository(&status, created_at);
+        let result = goal_result(status, &open, more, &entries, &pauses);
+        if predates_repository && result.findings.is_empty() {
+            mark_unevaluated(admin, result, &entries, now)
+        } else {
+            result
+        }
+    });
+    Ok(SubjectReport {
+        subject: resolved.to_string(),
+        id: resolved.subject().to_string(),
+        now,
+        goals: result.collect(),
+        flags,
+        attempts,
+        closed: timeline::closed(&admin.db, timeline_subject, MAX_FINISHED_ITEMS).await?,
+        repository: match resolved.repository() {
+            Some(item) => Some(repositories::details(admin, item.clone()).await?),
+            None => None,
+        },
+        fileserver: match resolved {
+            ResolvedSubject::Fileserver(item) => Some(fileservers::details(admin, item).await?),
+            _ => None,
+        },
+    })
+}
+
+/// Builds the report for a `key:…` subject. Includes only goals that are about keys.
+async fn key_report(admin: &Admin, subject: &str) -> Result<SubjectReport, AdminError> {
+    let open = keyed::open(&admin.db, subject, MAX_OPEN_ITEMS).await?;
+    let attempts = keyed::attempts(&admin.db, subject, MAX_FINISHED_ITEMS).await?;
+    let closed = keyed::closed(&admin.db, subject, MAX_FINISHED_ITEMS).await?;
+    if open.is_empty() && attempts.is_empty() && closed.is_empty() {
+        let problem =
+            AdminError::not_found(format!("no goal has reported a finding for {subject:?}"));
+        return Err(problem.hint("`trued goal run NAME` lists the keys that a goal returns"));
+    }
+    let entries = super::goals::entries(admin).await?;
+    let is_about_keys = |name: &str| {
+        let entry = entries.iter().find(|entry| entry.name == name);
+        let running = entry.and_then(|entry| entry.running.as_ref());
+        running.is_some_and(|goal| goal.subject == SubjectKind::Key)
+    };
+    let pauses = pauses::all(&admin.db).await?;
+    let mut states = goals::states(&admin.db).await?;
+    states.retain(|item| {
+        is_about_keys(&item.goal) || open.iter().any(|finding| finding.goal == item.goal)
+    });
+    Ok(SubjectReport {
+        subject: subject.replacen(':', " ", 1),
+        id: subject.to_owned(),
+        now: admin.db.now().await?,
+        repository: None,
+        fileserver: None,
+        goals: states
+            .into_iter()
+            .map(|status| goal_result(status, &open, false, &entries, &pauses))
+            .collect(),
+        flags: Vec::new(),
+        attempts,
+        closed,
+    })
+}
+
+/// Builds one goal's result from the subject's open findings. `more` means that `open` was
+/// truncated.
+fn goal_result(
+    status: GoalStatus,
+    open: &[BacklogRow],
+    more: bool,
+    entries: &[GoalEntry],
+    pauses: &[Pause],
+) -> SubjectGoalResult {
+    let findings: Vec<_> =
+        open.iter().filter(|finding| finding.goal == status.goal).cloned().collect();
+    let entry = entries.iter().find(|entry| entry.name == status.goal);
+    let running_goal = entry.and_then(|entry| entry.running.as_deref());
+    let row_limit = running_goal.map_or(u64::MAX, |goal| goal.max_rows);
+    SubjectGoalResult {
+        unknown_reason: if findings.is_empty() {
+            uncertainty_reason(&status, row_limit, more)
+        } else {
+            None
+        },
+        findings,
+        paused: overrides::find_pause(pauses, &status.goal, running_goal),
+        goal: status.goal,
+        state: status.state,
+        evaluated_at: status.evaluated_at,
+        not_evaluated: false,
+        due_at: None,
+    }
+}
+
+/// Whether the goal's last result predates the repository. Always false for an unknown goal, which
+/// has no result.
+fn predates_repository(status: &GoalStatus, created_at: Option<Timestamp>) -> bool {
+    status.state != GoalState::Unknown
+        && status
+            .finished_at
+            .zip(created_at)
+            .is_some_and(|(finished, created_at)| finished < created_at)
+}
+
+/// Marks a result as not yet evaluated, with the next scheduled evaluation if known.
+fn mark_unevaluated(
+    admin: &Admin,
+    result: SubjectGoalResult,
+    entries: &[GoalEntry],
+    now: Timestamp,
+) -> SubjectGoalResult {
+    let entry = entries.iter().find(|entry| entry.name == result.goal);
+    let running_goal = entry.and_then(|entry| entry.running.as_deref());
+    let (default_schedule, repairs) =
+        (admin.sampler.default_schedule.as_ref(), admin.limits.repairs.snapshot());
+    let times = running_goal
+        .and_then(|goal| Timetable::for_goal(goal, default_schedule, &repairs.preemptible_names()));
+    let due_at = times.and_then(|times| times.after(now).next());
+    SubjectGoalResult { not_evaluated: true, due_at, unknown_reason: None, ..result }
+}
+
+/// Explains why a goal with no finding for the subject may still be unmet for it: the goal's rows
+/// or the subject's findings were truncated.
+fn uncertainty_reason(status: &GoalStatus, row_limit: u64, more: bool) -> Option<String> {
+    if status.state != GoalState::Unmet {
+        return None;
+    }
+    if status.is_lower_bound || u64::try_from(status.findings).is_ok_and(|found| found > row_limit)
+    {
+        return Some("it returns more rows than are stored (max-rows)".to_owned());
+    }
+    more.then(|| format!("more than {MAX_OPEN_ITEMS} findings are open for this subject"))
+}
+
+impl ResolvedSubject {
+    fn timeline_subject(&self) -> TimelineSubject {
+        match self {
+            Self::Repository(repo) => TimelineSubject::Repository(repo.id),
+            Self::Replica(repo, server) => TimelineSubject::Replica(repo.id, server.id),
+            Self::Fileserver(server) => TimelineSubject::Fileserver(server.id),
+        }
+    }
+
+    fn subject(&self) -> Subject {
+        match self {
+            Self::Repository(repo) => Subject::Repository(repo.id),
+            Self::Replica(repo, server) => Subject::Replica(repo.id, server.id),
+            Self::Fileserver(server) => Subject::Fileserver(server.id),
+        }
+    }
+
+    fn repository(&self) -> Option<&Repository> {
+        match self {
+            Self::Repository(repo) | Self::Replica(repo, _) => Some(repo),
+            Self::Fileserver(_) => None,
+        }
+    }
+}
+
+impl std::fmt::Display for ResolvedSubject {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Repository(repo) => write!(f, "repository {}", repo.name),
+            Self::Replica(repo, server) => write!(f, "replica of {} on {}", repo.name, server.name),
+            Self::Fileserver(server) => write!(f, "fileserver {}", server.name),
+        }
+    }
+}
+
+/// Resolves the subject syntax that [`show`] accepts, except for keys.
+async fn resolve(admin: &Admin, text: &str) -> Result<ResolvedSubject, AdminError> {
+    match Subject::parse(text) {
+        Some(Subject::Repository(id)) => return resolve_repository(admin, &id.to_string()).await,
+        Some(Subject::Fileserver(id)) => {
+            return Ok(ResolvedSubject::Fileserver(fileservers::find_by_id(admin, id).await?));
+        }
+        Some(Subject::Replica(id, server)) => {
+            let item = repositories::find(admin, &id.to_string()).await?;
+            return Ok(ResolvedSubject::Replica(
+                item,
+                fileservers::find_by_id(admin, server).await?,
+            ));
+        }
+        Some(Subject::Key(_)) | None => {}
+    }
+    if let Some(item) = repositories::look_up(admin, text).await? {
+        return Ok(ResolvedSubject::Repository(item));
+    }
+    let all = trued_db::fileservers::all(&admin.db).await?;
+    if let Some(item) = all.iter().find(|item| item.name == text) {
+        return Ok(ResolvedSubject::Fileserver(item.clone()));
+    }
+    if let Some((name, server)) = text.rsplit_once('@') {
+        let item = repositories::find(admin, name).await?;
+        return Ok(ResolvedSubject::Replica(item, fileservers::find(admin, server).await?));
+    }
+    if let Some(hint) = did_you_mean(text, all.iter().map(|item| item.name.as_str())) {
+        let message = format!("{text:?} is neither a repository nor a fileserver");
+        return Err(AdminError::not_found(message).hint(hint));
+    }
+    resolve_repository(admin, text).await
+}
+
+async fn resolve_repository(admin: &Admin, name: &str) -> Result<ResolvedSubject, AdminError> {
+    Ok(ResolvedSubject::Repository(repositories::find(admin, name).await?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn truncated_results_are_uncertain() {
+        let unmet = GoalStatus { state: GoalState::Unmet, findings: 9, ..GoalStatus::new("a") };
+        assert_eq!(uncertainty_reason(&unmet, 9, false), None);
+        assert!(uncertainty_reason(&unmet, 8, false).unwrap().contains("max-rows"));
+        assert!(uncertainty_reason(&unmet, 9, true).unwrap().contains("more than 200"));
+        let truncated = GoalStatus { is_lower_bound: true, ..unmet.clone() };
+        assert!(uncertainty_reason(&truncated, 9, false).is_some());
+        let met = GoalStatus { state: GoalState::Met, findings: 0, ..unmet };
+        assert_eq!(uncertainty_reason(&met, 9, true), None, "the goal is met for all subjects");
+    }
+
+    #[test]
+    fn ignores_evaluation_older_than_repository() {
+        let met =
+            GoalStatus { state: GoalState::Met, finished_at: Some(20), ..GoalStatus::new("a") };
+        assert!(
+            predates_repository(&met, Some(21))
+                && !predates_repository(&met, Some(20))
+                && !predates_repository(&met, None)
+        );
+        assert!(
+            !predates_repository(&GoalStatus { state: GoalState::Unknown, ..met }, Some(21)),
+            "an unknown goal has no result"
+        );
+    }
+}

@@ -1,0 +1,205 @@
+//! Request and response types of mutating endpoints.
+
+use serde::{Deserialize, Serialize};
+use trued_model::fleet::{Intent, ObjectFormat};
+use trued_model::grant::{Endpoint, Role, SignedReceipt};
+use trued_model::id::RepositoryId;
+use utoipa::ToSchema;
+
+/// Request to add a fileserver.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct AddFileserverRequest {
+    /// Fileserver name.
+    pub name: String,
+    /// The fileserver's rack.
+    pub rack: String,
+    /// URL of the fileserver's agent.
+    pub url: String,
+    /// The agent's public key. The CLI generates the key pair; the private key is never sent.
+    pub public_key: String,
+    /// Reason for the audit log.
+    #[serde(default)]
+    pub reason: Option<String>,
+    /// Validate the request without changing anything.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// Request to add a component.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct AddComponentRequest {
+    /// Component name, also used as its ID.
+    pub name: String,
+    /// The component's role.
+    pub role: Role,
+    /// The component's public key.
+    pub public_key: String,
+    /// Reason for the audit log.
+    #[serde(default)]
+    pub reason: Option<String>,
+    /// Validate the request without changing anything.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// Request to revoke a component.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RevokeComponentRequest {
+    /// Reason for the audit log. Required.
+    pub reason: String,
+    /// Validate the request without changing anything.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// Everything a new component needs to start, except its private key.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub struct FleetMembership {
+    /// Fleet ID.
+    pub fleet: String,
+    /// All components.
+    pub components: Vec<trued_model::grant::Component>,
+    /// The checksum key. Returned only for agents.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checksum_key: Option<trued_model::checksum::ChecksumKey>,
+}
+
+/// Request to change a fileserver's intent.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SetIntentRequest {
+    /// The new intent.
+    pub intent: Intent,
+    /// Reason for the audit log.
+    #[serde(default)]
+    pub reason: Option<String>,
+    /// Validate the request without changing anything.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// Request to change the URL of a fileserver's agent.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SetUrlRequest {
+    /// URL of the fileserver's agent.
+    pub url: String,
+    /// Reason for the audit log.
+    #[serde(default)]
+    pub reason: Option<String>,
+    /// Validate the request without changing anything.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// Request to change a repository's replication factor.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SetReplicationFactorRequest {
+    /// The new replication factor.
+    pub replication_factor: u32,
+    /// Reason for the audit log.
+    #[serde(default)]
+    pub reason: Option<String>,
+    /// Validate the request without changing anything.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// Requests a scrub of every replica of a repository.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ScrubRequest {
+    /// Reason for the audit log.
+    #[serde(default)]
+    pub reason: Option<String>,
+    /// Validate the request without changing anything.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// Request to release a goal's circuit breakers, or a single one.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ApproveRequest {
+    /// Goal name.
+    #[serde(default)]
+    pub goal: Option<String>,
+    /// Full name of the circuit breaker.
+    #[serde(default)]
+    pub breaker: Option<String>,
+    /// Reason for the audit log. Required.
+    pub reason: String,
+    /// Validate the request without changing anything.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// Result of a change or a dry run.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ChangeResponse {
+    /// Human-readable description of the result.
+    pub message: String,
+    /// Whether anything was changed.
+    pub changed: bool,
+}
+
+/// Request to plan an import.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct PlanImportRequest {
+    /// Repository name.
+    pub name: String,
+    /// Git object format.
+    pub object_format: ObjectFormat,
+    /// Replication factor.
+    pub replication_factor: u32,
+    /// Estimated size of one replica.
+    pub bytes: i64,
+    /// Fileservers that ran out of space during the upload and must be replaced.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub full: Vec<String>,
+    /// Validate the request without changing anything.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// Placement and grants for an import.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ImportPlan {
+    /// ID that the repository will have; 0 in a dry run.
+    pub id: RepositoryId,
+    /// Repository name.
+    pub name: String,
+    /// Replication factor.
+    pub replication_factor: u32,
+    /// Minimum number of replicas needed to create the repository.
+    pub quorum: u32,
+    /// Upload targets, each with its grant.
+    pub replicas: Vec<ImportTarget>,
+}
+
+/// One upload target of an import.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ImportTarget {
+    /// The destination fileserver.
+    pub to: Endpoint,
+    /// The fileserver's rack.
+    pub rack: String,
+    /// Grant header value to send to the agent.
+    pub grant: String,
+}
+
+/// Request to finish an import.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct FinishImportRequest {
+    /// Receipts signed by the agents.
+    pub receipts: Vec<SignedReceipt>,
+    /// Reason for the audit log.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+}

@@ -1,0 +1,83 @@
+//! API types for finished attempts, pushes and the audit log.
+
+use super::{AttemptRow, RefChange};
+use serde::{Deserialize, Serialize};
+use trued_model::Timestamp;
+use utoipa::ToSchema;
+
+/// A page of finished attempts.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct FinishedAttemptList {
+    /// Time of the request.
+    pub now: Timestamp,
+    /// Attempts, by descending ID.
+    pub attempts: Vec<AttemptRow>,
+    /// Value of `before` for the next page; null on the last page.
+    pub next: Option<i64>,
+}
+
+/// A page of a repository's pushes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct PushList {
+    /// Time of the request.
+    pub now: Timestamp,
+    /// Pushes, newest first.
+    pub pushes: Vec<PushDetails>,
+    /// Value of `before` for the next page; null on the last page.
+    pub next: Option<i64>,
+}
+
+/// A push and its outcome.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct PushDetails {
+    /// Push ID.
+    pub id: i64,
+    /// `open`, `committed` or `aborted`.
+    pub state: String,
+    /// Repository version that the push is based on.
+    pub base_version: i64,
+    /// The router that handled it.
+    pub router: String,
+    /// The component that recovered it, if its router did not close it.
+    pub recovered_by: Option<String>,
+    /// Why the push needs manual recovery; null if it does not.
+    pub undecided: Option<String>,
+    /// The ref updates, truncated for a large push. `changes` is the full count.
+    pub refs: Vec<RefChange>,
+    /// Total number of ref updates.
+    pub changes: i64,
+    /// When the push started.
+    pub opened_at: Timestamp,
+    /// When the push finished.
+    pub closed_at: Option<Timestamp>,
+}
+
+/// A page of the audit log.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct AuditList {
+    /// Time of the request.
+    pub now: Timestamp,
+    /// Entries, newest first. A page may be short even if another follows.
+    pub changes: Vec<AuditLogEntry>,
+    /// Value of `before` for the next page; null on the last page.
+    pub next: Option<i64>,
+}
+
+/// An audit log entry.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct AuditLogEntry {
+    /// Entry ID.
+    pub id: i64,
+    /// Time of the change.
+    pub at: Timestamp,
+    /// Token name, or `local` for a loopback request without a token.
+    pub actor: String,
+    /// The action, such as `goal.pause`.
+    pub action: String,
+    /// Name of the changed object.
+    pub subject: String,
+    /// Reason given for the change.
+    pub reason: Option<String>,
+    /// Old and new values.
+    pub detail: serde_json::Value,
+}

@@ -1,0 +1,200 @@
+//! Response types that map directly to database rows. The `sqlx` feature derives `FromRow`.
+
+use serde::{Deserialize, Serialize};
+use trued_model::finding::FindingState;
+use trued_model::{DurationMs, Timestamp};
+use utoipa::ToSchema;
+
+/// An open finding with its repository and fileserver names resolved.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct BacklogRow {
+    /// Finding ID.
+    pub id: i64,
+    /// The violated goal.
+    pub goal: String,
+    /// Subject of the finding.
+    pub subject: String,
+    /// Repository name.
+    pub repository: Option<String>,
+    /// Fileserver name.
+    pub fileserver: Option<String>,
+    /// Repair name.
+    pub repair: Option<String>,
+    /// State of the finding's repair.
+    pub state: FindingState,
+    /// Priority. Higher values are repaired first.
+    pub priority: i32,
+    /// Reason given by the goal.
+    pub reason: Option<String>,
+    /// Reason why the repair is deferred.
+    pub wait_reason: Option<String>,
+    /// Number of candidate fileservers, if the repair is deferred because every one of them already
+    /// has a replica. Absent otherwise.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub occupied_fileservers: Option<u32>,
+    /// Time at which the finding was opened.
+    pub opened_at: Timestamp,
+    /// Number of failed attempts.
+    pub tries: i32,
+    /// Number of attempts after which the goal still returned the finding.
+    pub ineffective: i32,
+    /// Earliest time of the next attempt.
+    pub next_at: Timestamp,
+    /// Latest progress message of the running attempt.
+    pub progress: Option<String>,
+}
+
+impl BacklogRow {
+    /// Display name of the subject.
+    #[must_use]
+    pub fn subject_name(&self) -> String {
+        match (&self.repository, &self.fileserver) {
+            (Some(repository), Some(fileserver)) => format!("{repository}@{fileserver}"),
+            (Some(name), None) | (None, Some(name)) => name.clone(),
+            (None, None) => self.subject.clone(),
+        }
+    }
+
+    /// The repair's progress or deferral reason. Empty if dispatch has not considered the finding
+    /// yet.
+    #[must_use]
+    pub fn status_text(&self) -> &str {
+        self.progress.as_deref().or(self.wait_reason.as_deref()).unwrap_or_default()
+    }
+}
+
+/// A live attempt with its repository and fileserver names resolved.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(feature = "sqlx", derive(sqlx::FromRow))]
+pub struct LiveAttemptRow {
+    /// Attempt ID.
+    pub id: i64,
+    /// Finding ID.
+    pub finding_id: i64,
+    /// Goal name.
+    pub goal: String,
+    /// Subject of the finding.
+    pub subject: String,
+    /// Repository name.
+    pub repository: Option<String>,
+    /// Repair name.
+    pub repair: String,
+    /// Repair step.
+    pub step: String,
+    /// Sequence number among the finding's attempts.
+    pub number: i32,
+    /// `queued` or `running`.
+    pub state: String,
+    /// Priority. Higher values are claimed first.
+    pub priority: i32,
+    /// Name of the source fileserver.
+    pub source: Option<String>,
+    /// Name of the destination fileserver.
+    pub destination: Option<String>,
+    /// Worker that claimed the attempt.
+    pub worker: Option<String>,
+    /// Expiry of the worker's lease.
+    pub lease_until: Option<Timestamp>,
+    /// Bytes expected to be transferred.
+    pub bytes: i64,
+    /// Time at which the attempt was admitted.
+    pub queued_at: Timestamp,
+    /// Time at which the attempt was claimed.
+    pub started_at: Option<Timestamp>,
+    /// Latest progress message.
+    pub progress: Option<String>,
+}
+
+/// A live or finished attempt.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(feature = "sqlx", derive(sqlx::FromRow))]
+pub struct AttemptRow {
+    /// Attempt ID.
+    pub id: i64,
+    /// Goal name.
+    pub goal: String,
+    /// Subject of the finding.
+    pub subject: String,
+    /// Repair name.
+    pub repair: String,
+    /// Repair step.
+    pub step: String,
+    /// Sequence number among the finding's attempts.
+    pub number: i32,
+    /// `queued`, `running`, or the outcome.
+    pub state: String,
+    /// Name of the source fileserver.
+    pub source: Option<String>,
+    /// Name of the destination fileserver.
+    pub destination: Option<String>,
+    /// Worker that claimed the attempt.
+    pub worker: Option<String>,
+    /// Bytes expected or transferred.
+    pub bytes: i64,
+    /// Time at which the attempt was admitted.
+    pub queued_at: Timestamp,
+    /// Time at which the attempt was claimed.
+    pub started_at: Option<Timestamp>,
+    /// Time at which the attempt finished.
+    pub finished_at: Option<Timestamp>,
+    /// Result or progress message.
+    pub message: Option<String>,
+}
+
+/// A closed finding.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(feature = "sqlx", derive(sqlx::FromRow))]
+pub struct ClosedFindingRow {
+    /// Finding ID.
+    pub id: i64,
+    /// The violated goal.
+    pub goal: String,
+    /// Subject of the finding.
+    pub subject: String,
+    /// Fileserver name.
+    pub fileserver: Option<String>,
+    /// Repair name.
+    pub repair: Option<String>,
+    /// Reason given by the goal.
+    pub reason: Option<String>,
+    /// Time at which the finding was opened.
+    pub opened_at: Timestamp,
+    /// Time at which the finding was closed.
+    pub closed_at: Timestamp,
+    /// Number of failed attempts.
+    pub tries: i32,
+}
+
+/// Inventory drift recorded for one replica.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(feature = "sqlx", derive(sqlx::FromRow))]
+pub struct InventoryDriftRow {
+    /// Fileserver name.
+    pub fileserver: String,
+    /// `missing`, `changed`, `untracked`, or a message if the replica is ahead of the database.
+    pub found: String,
+    /// Time at which the drift was first detected.
+    pub since: Timestamp,
+}
+
+/// A finished or failed evaluation.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(feature = "sqlx", derive(sqlx::FromRow))]
+pub struct EvaluationRow {
+    /// Evaluation ID.
+    pub id: i64,
+    /// Start time.
+    pub started_at: Timestamp,
+    /// Duration in milliseconds.
+    pub duration_ms: DurationMs,
+    /// Number of rows returned.
+    pub findings: i64,
+    /// Number of findings opened.
+    pub opened: i64,
+    /// Number of findings closed.
+    pub closed: i64,
+    /// Number of findings updated.
+    pub changed: i64,
+    /// The error, if the evaluation failed. A failed evaluation changes no findings.
+    pub error: Option<String>,
+}

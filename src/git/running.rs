@@ -1,0 +1,484 @@
+//! A running git process: its pipes, exit status and cleanup on drop.
+
+use std::fs::File;
+use std::future::Future;
+use std::os::fd::OwnedFd;
+use std::os::unix::process::ExitStatusExt as _;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use rustix::fs::FlockOperation;
+use rustix::process::{Pid, Signal, kill_process_group, test_kill_process_group};
+use tokio::io::{
+    AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, BufReader,
+};
+use tokio::process::{Child, ChildStdin, ChildStdout, Command};
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::{GitError, GitState, GitThrottle};
+
+/// Time between SIGTERM and SIGKILL.
+const TERM_GRACE_PERIOD: Duration = Duration::from_secs(2);
+/// Maximum bytes of stderr to keep.
+const MAX_STDERR: usize = 16 * 1024;
+/// Portion of the stderr buffer that unimportant lines may fill.
+const MAX_STDERR_NOISE: usize = MAX_STDERR / 4;
+/// Maximum bytes of stdout that [`RunningGit::finish`] keeps if the caller did not take the pipe.
+const MAX_UNREAD_STDOUT: usize = 1024 * 1024;
+
+/// Git messages that indicate a lack of memory or file descriptors.
+const RESOURCE_ERRORS: [&str; 4] =
+    ["out of memory", "Out of memory", "Cannot allocate memory", "Too many open files"];
+/// Git messages that indicate a full disk.
+const DISK_FULL_ERRORS: [&str; 2] = ["No space left on device", "Disk quota exceeded"];
+
+/// The exit status and output of a git process.
+#[derive(Debug)]
+pub struct GitOutput {
+    /// Exit code, or `None` if terminated by a signal.
+    pub code: Option<i32>,
+    /// The terminating signal, if any.
+    pub signal: Option<i32>,
+    /// Standard output, up to the size limit.
+    pub stdout: Vec<u8>,
+    /// Standard error, up to 16 KiB.
+    pub stderr: String,
+}
+
+impl GitOutput {
+    /// Whether the exit code was 0.
+    #[must_use]
+    pub fn ok(&self) -> bool {
+        self.code == Some(0)
+    }
+
+    /// Whether the process was killed externally, for example by the OOM killer. This says nothing
+    /// about the repository.
+    #[must_use]
+    pub fn was_killed(&self) -> bool {
+        let signals = [Signal::KILL, Signal::TERM, Signal::INT, Signal::HUP];
+        signals.iter().any(|signal| self.signal == Some(signal.as_raw()))
+    }
+
+    /// Whether the process was killed or ran out of memory or file descriptors. This says nothing
+    /// about the repository.
+    #[must_use]
+    pub fn ran_out_of_resources(&self) -> bool {
+        self.was_killed() || self.stderr_contains_any(&RESOURCE_ERRORS)
+    }
+
+    /// Whether git reported that the local disk is full.
+    #[must_use]
+    pub fn hit_disk_full(&self) -> bool {
+        self.stderr_contains_any(&DISK_FULL_ERRORS)
+    }
+
+    /// Searches the local git's messages. Lines relayed from the remote end share the pipe and are
+    /// ignored.
+    fn stderr_contains_any(&self, patterns: &[&str]) -> bool {
+        let is_remote =
+            |line: &str| line.starts_with("remote: ") || line.contains("remote error: ");
+        // Remote progress lines end with a carriage return.
+        let mut lines = self.stderr.split(['\n', '\r']).filter(|line| !is_remote(line));
+        lines.any(|line| patterns.iter().any(|pattern| line.contains(pattern)))
+    }
+
+    /// Whether git hit a disk read error. Git memory-maps packs, so an unreadable page raises
+    /// SIGBUS instead of an error.
+    #[must_use]
+    pub fn hit_read_error(&self) -> bool {
+        self.signal == Some(Signal::BUS.as_raw())
+    }
+
+    /// Returns stderr, or a description of the exit status if stderr is empty.
+    #[must_use]
+    pub fn error_message(&self) -> String {
+        match (self.stderr.trim(), self.code) {
+            ("", Some(code)) => format!("git exited with code {code} and no message"),
+            ("", None) => "git was terminated by a signal".to_owned(),
+            (error_message, _) => error_message.to_owned(),
+        }
+    }
+}
+
+/// A running git process with pipes. Dropping it terminates the whole process group.
+#[derive(Debug)]
+pub struct RunningGit {
+    /// Pipe to standard input.
+    pub stdin: Option<ChildStdin>,
+    /// Pipe from standard output.
+    pub stdout: Option<ChildStdout>,
+    git_process: Option<GitProcess>,
+}
+
+/// The child process and its bookkeeping.
+#[derive(Debug)]
+struct GitProcess {
+    child: Child,
+    group: Option<Pid>,
+    stderr: oneshot::Receiver<Vec<u8>>,
+    shared: Arc<GitState>,
+    /// Stays open for the lifetime of the process.
+    span: tracing::Span,
+}
+
+impl Drop for GitProcess {
+    fn drop(&mut self) {
+        self.shared.running.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl RunningGit {
+    pub(super) fn start(
+        mut process: Command,
+        shared: &Arc<GitState>,
+        span: tracing::Span,
+        is_noise: fn(&str) -> bool,
+    ) -> Result<Self, GitError> {
+        let mut child = process.spawn().map_err(GitError::Start)?;
+        let group = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
+        shared.running.fetch_add(1, Ordering::Relaxed);
+        let (stdin, stdout, stderr) =
+            (child.stdin.take(), child.stdout.take(), child.stderr.take());
+        let (sender, stderr_receiver) = oneshot::channel();
+        shared.reaper.spawn(async move {
+            let _ = sender.send(capture_stderr(stderr, is_noise).await);
+        });
+        let git_process =
+            GitProcess { child, group, stderr: stderr_receiver, shared: Arc::clone(shared), span };
+        Ok(Self { stdin, stdout, git_process: Some(git_process) })
+    }
+
+    /// Closes stdin and waits for the process to exit. Collects up to 1 MiB of stdout if the caller
+    /// did not take the pipe.
+    ///
+    /// # Errors
+    /// See [`GitError`].
+    pub async fn finish(
+        self,
+        timeout: Duration,
+        cancel: &CancellationToken,
+    ) -> Result<GitOutput, GitError> {
+        self.communicate(&[], MAX_UNREAD_STDOUT, timeout, cancel).await
+    }
+
+    /// Writes `input` to stdin, collects stdout up to the size limit and waits for the process to
+    /// exit.
+    ///
+    /// # Errors
+    /// See [`GitError`].
+    pub async fn communicate(
+        mut self,
+        input: &[u8],
+        max_output: usize,
+        timeout: Duration,
+        cancel: &CancellationToken,
+    ) -> Result<GitOutput, GitError> {
+        let deadline = Instant::now() + timeout;
+        let (stdin, stdout) = (self.stdin.take(), self.stdout.take());
+        let exchange = async {
+            let feed = async {
+                write_stdin(stdin, input).await;
+                Ok(())
+            };
+            tokio::try_join!(feed, read_stdout(stdout, max_output)).map(|((), output)| output)
+        };
+        let output = match with_deadline(deadline, cancel, exchange).await {
+            Ok(output) => output,
+            Err(error) => return Err(self.abort(error).await),
+        };
+        // Leave the process in `self` until it exits, so that dropping this future terminates it.
+        let Some(git_process) = &mut self.git_process else {
+            return Err(GitError::Io(std::io::Error::other("the process was already awaited")));
+        };
+        let waited = with_deadline(deadline, cancel, async {
+            git_process.child.wait().await.map_err(GitError::Io)
+        })
+        .await;
+        let status = match waited {
+            Ok(status) => status,
+            Err(error) => return Err(self.abort(error).await),
+        };
+        git_process.span.record("exit", status.code());
+        let stderr = match self.git_process.take() {
+            Some(git_process) => git_process.stderr_text().await,
+            None => String::new(),
+        };
+        Ok(GitOutput { code: status.code(), signal: status.signal(), stdout: output, stderr })
+    }
+
+    /// Like [`RunningGit::finish`], but throttled and with `input` on stdin. Reports the running
+    /// time to the callback.
+    ///
+    /// # Errors
+    /// See [`GitError`].
+    pub async fn finish_throttled(
+        self,
+        input: &[u8],
+        throttle: GitThrottle,
+        timeout: Duration,
+        cancel: &CancellationToken,
+        on_progress: impl Fn(&str, Duration),
+    ) -> Result<GitOutput, GitError> {
+        let group = self.git_process.as_ref().and_then(|git_process| git_process.group);
+        let signal = move |signal| {
+            if let Some(group) = group {
+                let _ = kill_process_group(group, signal);
+            }
+        };
+        tokio::select! {
+            // Poll for exit first: afterwards the process ID may be reused.
+            biased;
+            result = self.communicate(input, MAX_UNREAD_STDOUT, timeout, cancel) => result,
+            () = throttle.run(signal, on_progress) => Err(GitError::Cancelled),
+        }
+    }
+
+    /// Like [`RunningGit::finish`], with `input` on stdin and a size limit on stdout. Every second,
+    /// reports the CPU time of the process and its children to the callback. The value stays
+    /// constant if git hangs.
+    ///
+    /// # Errors
+    /// See [`GitError`].
+    pub async fn finish_with_progress(
+        self,
+        input: &[u8],
+        max_output: usize,
+        timeout: Duration,
+        cancel: &CancellationToken,
+        on_progress: &(dyn Fn(Duration) + Send + Sync),
+    ) -> Result<GitOutput, GitError> {
+        let Some(process) = self.git_process.as_ref().and_then(|git_process| git_process.group)
+        else {
+            return self.communicate(input, max_output, timeout, cancel).await;
+        };
+        tokio::select! {
+            // Poll for exit first: afterwards the process ID may be reused.
+            biased;
+            result = self.communicate(input, max_output, timeout, cancel) => result,
+            () = report_cpu_time(process, on_progress) => Err(GitError::Cancelled),
+        }
+    }
+
+    /// Terminates the process group and waits for it to exit. Termination continues if this future
+    /// is dropped.
+    pub async fn terminate(mut self) {
+        self.stdin = None;
+        self.stdout = None;
+        if let Some(git_process) = self.git_process.take() {
+            let reaper = git_process.shared.reaper.clone();
+            let _ = reaper.spawn(git_process.terminate()).await;
+        }
+    }
+
+    async fn abort(self, error: GitError) -> GitError {
+        self.terminate().await;
+        error
+    }
+}
+
+impl Drop for RunningGit {
+    fn drop(&mut self) {
+        let Some(git_process) = self.git_process.take() else { return };
+        let reaper = git_process.shared.reaper.clone();
+        match tokio::runtime::Handle::try_current() {
+            Ok(runtime) => drop(reaper.spawn_on(git_process.terminate(), &runtime)),
+            // There is no runtime to wait in, so kill immediately.
+            Err(_) => git_process.signal(Signal::KILL),
+        }
+    }
+}
+
+impl GitProcess {
+    fn signal(&self, signal: Signal) {
+        if let Some(group) = self.group {
+            // This fails only if the process group is already empty.
+            let _ = kill_process_group(group, signal);
+        }
+    }
+
+    async fn terminate(mut self) {
+        self.signal(Signal::TERM);
+        // A stopped process does not handle SIGTERM until it is resumed.
+        self.signal(Signal::CONT);
+        let result = tokio::time::timeout(TERM_GRACE_PERIOD, self.child.wait()).await;
+        // Children may outlive git itself, so always kill the group.
+        self.signal(Signal::KILL);
+        if result.is_err() {
+            let _ = self.child.wait().await;
+        }
+        self.wait_for_group_exit().await;
+    }
+
+    /// Waits until the process group is empty. The wait is limited because an unreaped zombie stays
+    /// in the group forever.
+    async fn wait_for_group_exit(&self) {
+        let Some(group) = self.group else { return };
+        for _ in 0..100 {
+            if test_kill_process_group(group).is_err() {
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    }
+
+    async fn stderr_text(mut self) -> String {
+        let stderr_text = tokio::time::timeout(TERM_GRACE_PERIOD, &mut self.stderr).await;
+        let stderr_text = stderr_text.ok().and_then(Result::ok).unwrap_or_default();
+        String::from_utf8_lossy(&stderr_text).into_owned()
+    }
+}
+
+async fn with_deadline<T>(
+    deadline: Instant,
+    cancel: &CancellationToken,
+    work: impl Future<Output = Result<T, GitError>>,
+) -> Result<T, GitError> {
+    tokio::select! {
+        biased;
+        () = cancel.cancelled() => Err(GitError::Cancelled),
+        result = work => result,
+        () = tokio::time::sleep_until(deadline) => Err(GitError::TimedOut),
+    }
+}
+
+/// Writes all input. Errors are ignored: if git stops reading early, its exit status explains why.
+async fn write_stdin(stdin: Option<ChildStdin>, input: &[u8]) {
+    if let Some(mut stdin) = stdin {
+        let _ = stdin.write_all(input).await;
+        let _ = stdin.shutdown().await;
+    }
+}
+
+async fn read_stdout(stdout: Option<ChildStdout>, max_output: usize) -> Result<Vec<u8>, GitError> {
+    let mut output = Vec::new();
+    if let Some(stdout) = stdout {
+        let limit = u64::try_from(max_output).unwrap_or(u64::MAX).saturating_add(1);
+        stdout.take(limit).read_to_end(&mut output).await.map_err(GitError::Io)?;
+    }
+    if output.len() > max_output { Err(GitError::OutputTooLarge(max_output)) } else { Ok(output) }
+}
+
+/// Keeps the start of stderr and drains the rest so that git does not block. Noise lines are never
+/// truncated, because the next line would then appear to be part of them.
+async fn capture_stderr(
+    stderr: Option<impl AsyncRead + Unpin>,
+    is_noise: fn(&str) -> bool,
+) -> Vec<u8> {
+    let mut captured = Vec::new();
+    let Some(stderr) = stderr else { return captured };
+    let (mut stderr, mut line) = (BufReader::new(stderr), Vec::new());
+    while matches!(
+        (&mut stderr).take(MAX_STDERR as u64).read_until(b'\n', &mut line).await,
+        Ok(1..)
+    ) {
+        let is_noise = is_noise(String::from_utf8_lossy(&line).trim_end());
+        let max_output = if is_noise { MAX_STDERR_NOISE } else { MAX_STDERR };
+        let remaining = max_output.saturating_sub(captured.len());
+        if !is_noise || line.len() <= remaining {
+            captured.extend_from_slice(&line[..remaining.min(line.len())]);
+        }
+        line.clear();
+    }
+    captured
+}
+
+/// Time between samples of CPU time.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of processes to sample. Git starts only a few children.
+const MAX_PROCESSES: usize = 64;
+
+/// Periodically reports the CPU time of a process and its descendants, until dropped.
+pub(super) async fn report_cpu_time(process: Pid, on_progress: &(dyn Fn(Duration) + Send + Sync)) {
+    loop {
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
+        on_progress(tree_cpu_time(process));
+    }
+}
+
+fn tree_cpu_time(process: Pid) -> Duration {
+    let (mut ticks, mut pending) = (0, vec![process.as_raw_nonzero().get()]);
+    for _ in 0..MAX_PROCESSES {
+        let Some(pid) = pending.pop() else { break };
+        let proc_dir = Path::new("/proc").join(pid.to_string());
+        ticks += std::fs::read_to_string(proc_dir.join("stat"))
+            .ok()
+            .and_then(|text| parse_ticks(&text))
+            .unwrap_or(0);
+        let children =
+            std::fs::read_to_string(proc_dir.join("task").join(pid.to_string()).join("children"));
+        pending.extend(
+            children
+                .unwrap_or_default()
+                .split_whitespace()
+                .filter_map(|child| child.parse::<i32>().ok()),
+        );
+    }
+    Duration::from_millis(
+        ticks.saturating_mul(1_000) / rustix::param::clock_ticks_per_second().max(1),
+    )
+}
+
+/// Sums the user and system ticks of a process and its exited children. These fields follow the
+/// command name; see `proc(5)`.
+fn parse_ticks(stat: &str) -> Option<u64> {
+    let (_, fields) = stat.rsplit_once(')')?;
+    let ticks =
+        fields.split_whitespace().skip(11).take(4).map(|number| number.parse::<u64>().unwrap_or(0));
+    Some(ticks.sum())
+}
+
+/// Returns a descriptor with a shared lock on the file, for git to inherit. Fails if the file is
+/// locked exclusively, which means that the caller does not hold the shared lock that it should.
+///
+/// An `flock` belongs to the open file, not the process. Each git process gets its own open file
+/// with a shared lock. A writer also holds a shared lock, after briefly taking it exclusively. A
+/// restarted agent therefore cannot write until its predecessor's git processes have exited.
+pub(super) fn open_shared(path: &Path) -> std::io::Result<OwnedFd> {
+    if let Some(directory) = path.parent() {
+        std::fs::create_dir_all(directory)?;
+    }
+    let file = File::options().read(true).write(true).create(true).truncate(false).open(path)?;
+    rustix::fs::flock(&file, FlockOperation::NonBlockingLockShared)?;
+    Ok(file.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rustix::process::{Signal, kill_process_group};
+    use std::os::unix::process::CommandExt as _;
+    use std::process::Child;
+
+    #[test]
+    fn parses_ticks_after_arbitrary_command_name() {
+        let stat = "17785 (a) b) S 17784 17785 17785 0 -1 4194560 16563 656574 1 87 7 18 1182 666 20 0 1 \
+             0 60447";
+        assert_eq!(parse_ticks(stat), Some(7 + 18 + 1182 + 666));
+        assert_eq!(parse_ticks("nothing"), None);
+    }
+
+    #[test]
+    fn counts_child_cpu_time_but_not_sleep() {
+        // Both scripts eventually exit on their own.
+        let spawn = |script: &str| {
+            let mut shell = std::process::Command::new("sh");
+            shell.args(["-c", script]).process_group(0).spawn().unwrap()
+        };
+        let busy = spawn("(i=0; while [ $i -lt 5000000 ]; do i=$((i+1)); done) & wait");
+        let idle = spawn("sleep 20 & wait");
+        let pid = |child: &Child| Pid::from_raw(i32::try_from(child.id()).unwrap()).unwrap();
+        while tree_cpu_time(pid(&busy)) < Duration::from_millis(300) {
+            std::thread::yield_now();
+        }
+        assert!(tree_cpu_time(pid(&idle)) < Duration::from_millis(200));
+        for mut child in [busy, idle] {
+            let _ = kill_process_group(pid(&child), Signal::KILL);
+            child.wait().unwrap();
+        }
+    }
+}

@@ -1,0 +1,547 @@
+//! Tracks fileserver health for this router: failure detectors, heartbeats to offline fileservers,
+//! and observations reported to the database. This state is local to the router. Controllers decide
+//! fleet-wide health.
+//!
+//! Each fileserver has a [`FailureDetector`], which is driven by this router's traffic.
+//!
+//! Three consecutive failures mark the fileserver offline for this router, and one success restores
+//! it. An offline fileserver gets heartbeats instead of reads. After a successful heartbeat it is
+//! on probation and gets one probe read at a time, whose result decides. A fileserver that answers
+//! status requests but cannot run git therefore stays out of rotation.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use trued_db::Database;
+use trued_db::routing::{self, FileserverObservation};
+use trued_model::grant::Endpoint;
+use trued_model::id::FileserverId;
+use trued_model::rng::Rng;
+use trued_rpc::AgentClient;
+use trued_runtime::telemetry::metrics::router::RouterMetrics;
+
+use super::balancer::FileserverSnapshot;
+
+/// Interval between heartbeats to an offline fileserver.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// Heartbeat timeout.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval between reports to the database. Half the age at which controllers ignore an
+/// observation.
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+/// Older observations are not reported.
+const MAX_OBSERVATION_AGE: Duration = Duration::from_secs(10);
+/// How long a fileserver that reported being busy is tried last.
+const BUSY_FOR: Duration = Duration::from_secs(5);
+/// Limit on tracked fileservers, larger than any fleet.
+const MAX_TRACKED: usize = 20_000;
+
+/// This router's health state for all fileservers.
+#[derive(Debug)]
+pub struct HealthTracker {
+    agents: AgentClient,
+    metrics: Arc<RouterMetrics>,
+    states: Mutex<BTreeMap<FileserverId, FileserverState>>,
+}
+
+/// The tracker's record of one fileserver. See [`FileserverSnapshot`] for the load fields.
+#[derive(Debug)]
+struct FileserverState {
+    endpoint: Endpoint,
+    detector: FailureDetector,
+    running: i64,
+    busy_until: Option<Instant>,
+    load: Option<i64>,
+    /// Time of the last conclusive request or failed heartbeat.
+    observed_at: Option<Instant>,
+}
+
+/// Tracks one request to a fileserver. Dropping it without an outcome counts as inconclusive.
+#[derive(Debug)]
+pub struct RequestGuard {
+    tracker: Arc<HealthTracker>,
+    fileserver: FileserverId,
+    probe: bool,
+    recorded: bool,
+}
+
+impl HealthTracker {
+    /// Creates an empty tracker.
+    #[must_use]
+    pub fn new(agents: AgentClient, metrics: Arc<RouterMetrics>) -> Self {
+        Self { agents, metrics, states: Mutex::default() }
+    }
+
+    /// Returns the current view of a fileserver.
+    pub fn snapshot(&self, fileserver: FileserverId, now: Instant) -> FileserverSnapshot {
+        let states = self.states.lock();
+        let Some(state) = states.get(&fileserver) else {
+            return FileserverSnapshot {
+                health: LocalHealth::Online,
+                may_try: true,
+                running: 0,
+                busy: false,
+                load: None,
+            };
+        };
+        FileserverSnapshot {
+            health: state.detector.health(),
+            may_try: state.detector.may_try(),
+            running: state.running,
+            busy: state.busy_until.is_some_and(|until| until > now),
+            load: state.load,
+        }
+    }
+
+    /// Records the start of a request to a fileserver.
+    pub fn begin(self: &Arc<Self>, fileserver: FileserverId, endpoint: &Endpoint) -> RequestGuard {
+        let mut states = self.states.lock();
+        if states.len() >= MAX_TRACKED {
+            states.retain(|_, state| state.running > 0);
+        }
+        let state = states.entry(fileserver).or_insert_with(|| FileserverState {
+            endpoint: endpoint.clone(),
+            detector: FailureDetector::default(),
+            running: 0,
+            busy_until: None,
+            load: None,
+            observed_at: None,
+        });
+        state.endpoint = endpoint.clone();
+        state.running += 1;
+        let probe = state.detector.begin();
+        RequestGuard { tracker: Arc::clone(self), fileserver, probe, recorded: false }
+    }
+
+    /// Records that a fileserver reported being busy.
+    pub fn mark_busy(&self, fileserver: FileserverId, now: Instant) {
+        if let Some(state) = self.states.lock().get_mut(&fileserver) {
+            state.busy_until = Some(now + BUSY_FOR);
+        }
+    }
+
+    /// Applies a request's outcome. `probe` is whether the request was the probation probe.
+    fn record_outcome(
+        &self,
+        fileserver: FileserverId,
+        outcome: RequestOutcome,
+        probe: bool,
+        now: Instant,
+    ) {
+        let mut states = self.states.lock();
+        let Some(state) = states.get_mut(&fileserver) else { return };
+        let changed = state.detector.end(outcome, probe);
+        if outcome != RequestOutcome::Inconclusive {
+            // Report nothing about a fileserver that has failed but is not yet offline.
+            let undecided = outcome == RequestOutcome::Failure
+                && state.detector.health() == LocalHealth::Online;
+            state.observed_at = (!undecided).then_some(now);
+        }
+        if changed {
+            log_transition(state);
+            // Once the fileserver is online, the load in the database is newer than the last
+            // heartbeat's.
+            state.load = state.load.filter(|_| state.detector.health() != LocalHealth::Online);
+        }
+        self.update_gauge(&states);
+    }
+
+    /// Applies the result of a heartbeat. `load` is `None` if the heartbeat failed.
+    fn record_heartbeat(&self, fileserver: FileserverId, load: Option<i64>, now: Instant) {
+        let mut states = self.states.lock();
+        let Some(state) = states.get_mut(&fileserver) else { return };
+        if load.is_none() {
+            // Do not report during probation, so that controllers can bring the fileserver back and
+            // reads can probe it.
+            state.observed_at = Some(now);
+        }
+        state.load = load;
+        if state.detector.record_heartbeat(load.is_some()) {
+            log_transition(state);
+        }
+        self.update_gauge(&states);
+    }
+
+    fn update_gauge(&self, states: &BTreeMap<FileserverId, FileserverState>) {
+        let offline =
+            states.values().filter(|state| state.detector.health() != LocalHealth::Online).count();
+        self.metrics.set_offline_count(offline);
+    }
+
+    /// Returns the fileservers that need heartbeats.
+    fn offline_fileservers(&self) -> Vec<(FileserverId, Endpoint)> {
+        let states = self.states.lock();
+        let offline_fileservers =
+            states.iter().filter(|(_, state)| state.detector.health() != LocalHealth::Online);
+        offline_fileservers.map(|(id, state)| (*id, state.endpoint.clone())).collect()
+    }
+
+    /// Returns the observations that are recent enough to report.
+    fn recent_observations(&self, now: Instant) -> Vec<FileserverObservation> {
+        let states = self.states.lock();
+        let recent_observations = states.iter().filter(|(_, state)| {
+            state.observed_at.is_some_and(|at| at + MAX_OBSERVATION_AGE > now)
+        });
+        let observed = |(id, state): (&FileserverId, &FileserverState)| FileserverObservation {
+            fileserver: *id,
+            online: state.detector.health() == LocalHealth::Online,
+        };
+        recent_observations.map(observed).collect()
+    }
+}
+
+fn log_transition(state: &FileserverState) {
+    let name = &state.endpoint.name;
+    match state.detector.health() {
+        LocalHealth::Online => {
+            tracing::info!(fileserver.name = name, "fileserver is back online for this router");
+        }
+        LocalHealth::Probation => tracing::debug!(
+            fileserver.name = name,
+            "fileserver answered a heartbeat; starting probation"
+        ),
+        LocalHealth::Offline => {
+            tracing::warn!(fileserver.name = name, "fileserver marked offline for this router");
+        }
+    }
+}
+
+impl RequestGuard {
+    /// Records the request's outcome, unless one was already recorded.
+    pub fn end(&mut self, outcome: RequestOutcome) {
+        if !self.recorded {
+            self.recorded = true;
+            self.tracker.record_outcome(self.fileserver, outcome, self.probe, Instant::now());
+        }
+    }
+
+    /// Records a failure after the response had started.
+    pub fn record_stream_failure(&mut self) {
+        self.recorded = true;
+        self.tracker.record_outcome(
+            self.fileserver,
+            RequestOutcome::Failure,
+            false,
+            Instant::now(),
+        );
+    }
+}
+
+impl Drop for RequestGuard {
+    fn drop(&mut self) {
+        self.end(RequestOutcome::Inconclusive);
+        if let Some(state) = self.tracker.states.lock().get_mut(&self.fileserver) {
+            state.running -= 1;
+        }
+    }
+}
+
+/// Sends heartbeats to offline fileservers until stopped.
+pub async fn run_heartbeats(tracker: Arc<HealthTracker>, rng: Arc<Rng>, stop: CancellationToken) {
+    loop {
+        tokio::select! {
+            () = stop.cancelled() => return,
+            () = tokio::time::sleep(rng.jitter(HEARTBEAT_INTERVAL)) => {}
+        }
+        let mut requests: FuturesUnordered<_> = tracker
+            .offline_fileservers()
+            .into_iter()
+            .map(|(id, endpoint)| {
+                let agents = tracker.agents.clone();
+                async move {
+                    let response = tokio::time::timeout(
+                        HEARTBEAT_TIMEOUT,
+                        agents.status(&endpoint, HEARTBEAT_TIMEOUT),
+                    )
+                    .await;
+                    let healthy = response
+                        .ok()
+                        .and_then(Result::ok)
+                        .filter(|status| status.self_test_error.is_none());
+                    (id, healthy.map(|status| status.load))
+                }
+            })
+            .collect();
+        while let Some((id, load)) = requests.next().await {
+            tracker.record_heartbeat(id, load, Instant::now());
+        }
+    }
+}
+
+/// Reports observations to the database until stopped.
+pub async fn run_reporter(
+    tracker: Arc<HealthTracker>,
+    db: Database,
+    name: String,
+    rack: String,
+    stop: CancellationToken,
+) {
+    loop {
+        tokio::select! {
+            () = stop.cancelled() => return,
+            () = tokio::time::sleep(REPORT_INTERVAL) => {}
+        }
+        let recent_observations = tracker.recent_observations(Instant::now());
+        if recent_observations.is_empty() {
+            continue;
+        }
+        let write = tokio::time::timeout(
+            REPORT_INTERVAL,
+            routing::record_observations(&db, &name, &rack, &recent_observations),
+        );
+        if let Ok(Err(error)) = write.await {
+            let error = &error as &dyn std::error::Error;
+            tracing::debug!(error, "cannot record fileserver observations");
+        }
+    }
+}
+
+/// Consecutive failures that mark a fileserver offline.
+pub const FAILURE_THRESHOLD: u32 = 3;
+
+/// A fileserver's health as seen by one router.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LocalHealth {
+    /// Receives requests normally.
+    Online,
+    /// Receives one probe read at a time.
+    Probation,
+    /// Receives heartbeats. Pushes wait for it only briefly.
+    Offline,
+}
+
+/// Failure detection state for one fileserver.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FailureDetector {
+    health: LocalHealth,
+    failures: u32,
+    /// Whether the probe request is in flight.
+    probe: bool,
+}
+
+impl Default for FailureDetector {
+    fn default() -> Self {
+        Self { health: LocalHealth::Online, failures: 0, probe: false }
+    }
+}
+
+/// The result of a request, as evidence of the fileserver's health.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RequestOutcome {
+    /// The request succeeded.
+    Success,
+    /// The request failed because of the fileserver.
+    Failure,
+    /// No evidence: the client disconnected, or the rejection was specific to this replica.
+    Inconclusive,
+}
+
+impl FailureDetector {
+    /// Returns the current health.
+    #[must_use]
+    pub const fn health(self) -> LocalHealth {
+        self.health
+    }
+
+    /// Returns whether a request may be sent now.
+    #[must_use]
+    pub const fn may_try(self) -> bool {
+        match self.health {
+            LocalHealth::Online => true,
+            LocalHealth::Probation => !self.probe,
+            LocalHealth::Offline => false,
+        }
+    }
+
+    /// Records the start of a request. Returns whether it is the probation probe.
+    pub const fn begin(&mut self) -> bool {
+        let probe = matches!(self.health, LocalHealth::Probation) && !self.probe;
+        self.probe = self.probe || probe;
+        probe
+    }
+
+    /// Records the result of a request. Returns whether the health changed.
+    pub fn end(&mut self, outcome: RequestOutcome, probe: bool) -> bool {
+        let previous = self.health;
+        self.probe = self.probe && !probe;
+        match outcome {
+            RequestOutcome::Success => *self = Self::default(),
+            RequestOutcome::Failure => {
+                self.failures = self.failures.saturating_add(1);
+                if self.failures >= FAILURE_THRESHOLD || self.health != LocalHealth::Online {
+                    self.health = LocalHealth::Offline;
+                    self.probe = false;
+                }
+            }
+            RequestOutcome::Inconclusive => {}
+        }
+        previous != self.health
+    }
+
+    /// Records the result of a heartbeat. Returns whether the health changed.
+    pub const fn record_heartbeat(&mut self, succeeded: bool) -> bool {
+        match (self.health, succeeded) {
+            (LocalHealth::Offline, true) => {
+                self.health = LocalHealth::Probation;
+                self.probe = false;
+                true
+            }
+            (LocalHealth::Probation, false) => {
+                self.health = LocalHealth::Offline;
+                true
+            }
+            _ => false,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use trued_runtime::telemetry::metrics::Metrics;
+
+    use super::super::balancer::tests::test_replica;
+    use super::super::push::testing::agents;
+    use super::{FAILURE_THRESHOLD, *};
+
+    fn tracker() -> Arc<HealthTracker> {
+        Arc::new(HealthTracker::new(agents(), Arc::new(Metrics::with_router().1)))
+    }
+
+    #[tokio::test]
+    async fn failing_fileserver_is_not_reported_until_offline() {
+        let (tracker, replica) = (tracker(), test_replica(1, "r1"));
+        let reported = || {
+            tracker
+                .recent_observations(Instant::now())
+                .into_iter()
+                .map(|observation| observation.online)
+                .collect::<Vec<_>>()
+        };
+        tracker.begin(replica.fileserver, &replica.endpoint).end(RequestOutcome::Success);
+        assert_eq!(reported(), [true]);
+        for _ in 1..FAILURE_THRESHOLD {
+            tracker.begin(replica.fileserver, &replica.endpoint).end(RequestOutcome::Failure);
+            assert!(reported().is_empty());
+        }
+        tracker.begin(replica.fileserver, &replica.endpoint).end(RequestOutcome::Failure);
+        assert_eq!(reported(), [false]);
+    }
+
+    #[tokio::test]
+    async fn probation_is_not_reported_until_probe_fails() {
+        let (tracker, replica, now) = (tracker(), test_replica(1, "r1"), Instant::now());
+        let (id, after) = (replica.fileserver, |seconds| now + Duration::from_secs(seconds));
+        let reported = |at| {
+            tracker
+                .recent_observations(at)
+                .into_iter()
+                .map(|observation| observation.online)
+                .collect::<Vec<_>>()
+        };
+        for _ in 0..FAILURE_THRESHOLD {
+            tracker.begin(replica.fileserver, &replica.endpoint).end(RequestOutcome::Failure);
+        }
+        tracker.record_heartbeat(id, None, after(20));
+        assert_eq!(reported(after(21)), [false], "a failed heartbeat is reported as offline");
+        tracker.record_heartbeat(id, Some(0), after(29));
+        assert_eq!(tracker.snapshot(id, after(31)).health, LocalHealth::Probation);
+        assert!(reported(after(31)).is_empty());
+        tracker.record_outcome(id, RequestOutcome::Failure, true, after(40));
+        tracker.record_heartbeat(id, Some(0), after(41));
+        assert_eq!(
+            reported(after(42)),
+            [false],
+            "a later heartbeat does not override a failed probe"
+        );
+    }
+
+    fn offline() -> FailureDetector {
+        let mut detector = FailureDetector::default();
+        for _ in 0..FAILURE_THRESHOLD {
+            detector.end(RequestOutcome::Failure, false);
+        }
+        detector
+    }
+
+    #[test]
+    fn three_consecutive_failures_mark_offline() {
+        let mut detector = FailureDetector::default();
+        assert!(
+            !detector.end(RequestOutcome::Failure, false)
+                && !detector.end(RequestOutcome::Failure, false)
+        );
+        detector.end(RequestOutcome::Success, false);
+        assert!(
+            !detector.end(RequestOutcome::Failure, false)
+                && !detector.end(RequestOutcome::Failure, false)
+        );
+        detector.end(RequestOutcome::Inconclusive, false);
+        assert!(detector.end(RequestOutcome::Failure, false));
+        assert_eq!((detector.health(), detector.may_try()), (LocalHealth::Offline, false));
+    }
+
+    #[test]
+    fn heartbeat_allows_single_deciding_probe() {
+        let mut detector = offline();
+        assert!(detector.record_heartbeat(true) && detector.may_try());
+        assert!(detector.begin());
+        assert!(!detector.may_try() && !detector.begin(), "only one probe at a time");
+        assert!(detector.end(RequestOutcome::Failure, true));
+        assert_eq!(detector.health(), LocalHealth::Offline);
+        detector.record_heartbeat(true);
+        let probe = detector.begin();
+        assert!(detector.end(RequestOutcome::Success, probe));
+        assert_eq!(detector, FailureDetector::default());
+    }
+
+    #[test]
+    fn inconclusive_probe_allows_another() {
+        let mut detector = offline();
+        detector.record_heartbeat(true);
+        let probe = detector.begin();
+        assert!(!detector.end(RequestOutcome::Inconclusive, probe));
+        assert!(detector.may_try());
+        assert!(detector.record_heartbeat(false), "a failed heartbeat ends probation");
+    }
+
+    #[test]
+    fn any_success_restores_online() {
+        let mut detector = offline();
+        assert!(
+            detector.end(RequestOutcome::Success, false),
+            "for example a long clone that started earlier"
+        );
+        assert_eq!(detector.health(), LocalHealth::Online);
+    }
+
+    proptest! {
+        #[test]
+        fn at_most_one_probe_and_none_while_offline(
+            actions in prop::collection::vec((0..4_u8, any::<bool>()), 0..200)
+        ) {
+            let (mut detector, mut running) = (FailureDetector::default(), Vec::new());
+            for (action, flag) in actions {
+                match action {
+                    0 if detector.may_try() => {
+                        let probe = detector.begin();
+                        prop_assert_eq!(probe, detector.health() == LocalHealth::Probation);
+                        running.push(probe);
+                    }
+                    1 => if let Some(probe) = running.pop() {
+                        detector.end(if flag { RequestOutcome::Success } else { RequestOutcome::Failure }, probe);
+                    },
+                    2 => if let Some(probe) = running.pop() { detector.end(RequestOutcome::Inconclusive, probe); },
+                    _ => { detector.record_heartbeat(flag); }
+                }
+                prop_assert!(detector.health() != LocalHealth::Offline || !detector.may_try());
+            }
+        }
+    }
+}

@@ -1,0 +1,264 @@
+//! Coordinates a push, from the request to the status report.
+//!
+//! The router streams the pack to all replicas, opens the push in the database once a quorum is
+//! ready, collects votes, commits if a quorum agrees, and records the outcome. Only then does it
+//! report `ok`. A client disconnect cancels a push that is not yet open; an open push always runs
+//! to completion. An unknown outcome is never reported as `ok`. The caller is responsible for
+//! authorization.
+
+use super::health_tracker::HealthTracker;
+use crate::health_tracker::{LocalHealth, RequestOutcome};
+use crate::push_recovery::{PushRecovery, RecoveryOutcome, RecoveryTimeouts};
+use bytes::Bytes;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use trued_db::health::DatabaseState;
+use trued_db::pushes::PushReplica;
+use trued_db::{Database, repairs, repositories};
+use trued_model::DurationMs;
+use trued_model::checksum::ChecksumKey;
+use trued_model::hidden_refs::HiddenRefs;
+use trued_model::id::RepositoryId;
+use trued_model::rng::Rng;
+use trued_planner::{Repair, library};
+use trued_queue::ReconcileTrigger;
+use trued_rpc::AgentClient;
+use trued_runtime::body::ByteStream;
+use trued_runtime::shutdown::Shutdown;
+use trued_runtime::telemetry::PushMetrics;
+
+mod advertise;
+pub mod commands;
+mod commit;
+mod fanout;
+pub mod pktline;
+mod policy;
+mod receive;
+mod ref_update;
+mod report;
+mod snapshot;
+mod upload;
+mod write_queue;
+
+pub use advertise::{advertise, advertise_empty};
+pub use policy::pre_receive::{PreReceiveHook, PreReceiveSettings};
+pub use receive::{receive_pack, reject_unavailable};
+pub use ref_update::{is_empty, populate, set_head, update_refs};
+
+/// Name of the repair with which workers recover pushes.
+const RECOVERY_REPAIR: &str = "settle";
+
+/// Error message while the database is down.
+const DATABASE_DOWN_MESSAGE: &str = "pushes are unavailable: the database is down";
+
+/// Push configuration.
+#[derive(Debug, Clone)]
+pub struct PushSettings {
+    /// Refs that clients may not change: full names, or prefixes ending in `*`.
+    pub protected: Vec<String>,
+    /// Refs that are not advertised to clients and that clients cannot update.
+    pub hidden_refs: HiddenRefs,
+    /// Maximum pack size in bytes. 0 means unlimited.
+    pub max_pack_size: u64,
+    /// Maximum number of ref updates in one push.
+    pub max_ref_updates: usize,
+    /// How long a push waits for earlier pushes.
+    pub queue_timeout: Duration,
+    /// Lease duration of an open push.
+    pub lease: Duration,
+    /// How long a replica may accept no data before it is dropped.
+    pub stall_timeout: Duration,
+    /// Timeout for listing a replica's refs.
+    pub list_refs_timeout: Duration,
+    /// Timeout for short agent calls.
+    pub rpc_timeout: Duration,
+    /// Idle timeout for an agent that is checking a pack.
+    pub idle_timeout: Duration,
+    /// How long to wait for the remaining replicas after a quorum has responded.
+    pub straggler_timeout: Duration,
+    /// Interval between keepalives to a waiting client.
+    pub keepalive_interval: Duration,
+    /// How long to retry recording the outcome while the database is down.
+    pub record_timeout: Duration,
+}
+
+impl Default for PushSettings {
+    fn default() -> Self {
+        Self {
+            protected: Vec::new(),
+            hidden_refs: HiddenRefs::default(),
+            max_pack_size: 10 << 30,
+            max_ref_updates: 100_000,
+            queue_timeout: Duration::from_secs(30),
+            lease: Duration::from_secs(20),
+            stall_timeout: Duration::from_secs(10),
+            list_refs_timeout: Duration::from_secs(30),
+            rpc_timeout: Duration::from_secs(10),
+            idle_timeout: Duration::from_secs(15),
+            straggler_timeout: Duration::from_secs(2),
+            keepalive_interval: Duration::from_secs(5),
+            record_timeout: Duration::from_secs(10),
+        }
+    }
+}
+
+/// A cache of the replicas that may serve reads of each repository.
+pub trait RouteInvalidator: std::fmt::Debug + Send + Sync {
+    /// Invalidates a repository's cached route after its set of readable replicas changed.
+    fn invalidate(&self, name: &str);
+}
+
+/// Shared state and dependencies for coordinating pushes.
+#[derive(Debug)]
+pub struct PushCoordinator {
+    /// The database, which serializes pushes.
+    pub database: Database,
+    /// Agent client with the router's credentials.
+    pub agents: AgentClient,
+    /// The fleet's checksum key.
+    pub checksum_key: ChecksumKey,
+    /// The router's name, recorded in its push rows.
+    pub router: String,
+    /// Push configuration.
+    pub settings: PushSettings,
+    /// The pre-receive hook, if configured.
+    pub pre_receive_hook: Option<PreReceiveHook>,
+    /// Triggers goal evaluation when a replica misses a push.
+    pub reconcile_trigger: ReconcileTrigger,
+    /// The router's route cache, invalidated when a replica misses a push.
+    pub route_cache: OnceLock<Arc<dyn RouteInvalidator>>,
+    /// The router's fileserver health tracker, updated by pushes as well as reads.
+    pub health_tracker: OnceLock<Arc<HealthTracker>>,
+    /// Push metrics.
+    pub metrics: PushMetrics,
+    /// Source of jitter.
+    pub rng: Arc<Rng>,
+    /// Tracks open pushes, so that shutdown waits for them.
+    pub tasks: Shutdown,
+}
+
+impl PushCoordinator {
+    /// Recovers a repository's open push if its lease has expired or it matches `own`, an ID and
+    /// epoch.
+    async fn recover_push(
+        &self,
+        id: RepositoryId,
+        own: Option<(i64, i64)>,
+    ) -> trued_db::Result<RecoveryOutcome> {
+        let (database, agents, timeouts) =
+            (&self.database, &self.agents, self.recovery_timeouts(id).await?);
+        let recovery =
+            PushRecovery { database, agents, owner: &self.router, timeouts, progress: None };
+        recovery.recover(id, own).await
+    }
+
+    /// Returns the recovery timeouts. The stall timeout matches that of workers: it comes from the
+    /// repair definition stored in the database, or else the built-in one.
+    async fn recovery_timeouts(&self, id: RepositoryId) -> trued_db::Result<RecoveryTimeouts> {
+        let definitions = repairs::definitions(&self.database).await?;
+        let stored = definitions
+            .get(RECOVERY_REPAIR)
+            .and_then(|text| Repair::parse(RECOVERY_REPAIR, RECOVERY_REPAIR, text).ok());
+        let repair = stored.or_else(|| library::shipped().ok()?.get(RECOVERY_REPAIR).cloned());
+        let bytes = repositories::by_id(&self.database, id).await?.map_or(0, |row| row.bytes);
+        let deadline_ms =
+            repair.and_then(|repair| u64::try_from(repair.deadline.for_bytes(bytes)).ok());
+        let stall_timeout = deadline_ms.map(Duration::from_millis);
+        let PushSettings { lease, straggler_timeout, .. } = self.settings;
+        Ok(RecoveryTimeouts {
+            lease,
+            straggler: straggler_timeout,
+            stall: stall_timeout,
+            ..RecoveryTimeouts::default()
+        })
+    }
+
+    /// Returns why the database cannot accept pushes, according to the pool monitor. This rejects
+    /// pushes before the upload, and the monitor has already logged the cause.
+    fn database_unavailable(&self) -> Option<&'static str> {
+        match self.database.health().state {
+            DatabaseState::Available => None,
+            DatabaseState::ReadOnly { .. }
+            | DatabaseState::WaitingForStandby { .. }
+            | DatabaseState::Unwritable { .. } => {
+                Some("pushes are unavailable: the database is not writable")
+            }
+            DatabaseState::Down { .. } => Some(DATABASE_DOWN_MESSAGE),
+        }
+    }
+
+    /// Returns whether this router has marked the replica's fileserver offline.
+    fn is_offline(&self, replica: &PushReplica) -> bool {
+        let now = tokio::time::Instant::now();
+        self.health_tracker.get().is_some_and(|health_tracker| {
+            health_tracker.snapshot(replica.id, now).health == LocalHealth::Offline
+        })
+    }
+
+    /// Records the result of a push request to a replica in the metrics and the health tracker.
+    fn record_try(&self, replica: &PushReplica, outcome: &str, result: RequestOutcome) {
+        self.metrics.uploaded(outcome);
+        if let Some(health_tracker) = self.health_tracker.get() {
+            health_tracker.begin(replica.id, &replica.endpoint).end(result);
+        }
+    }
+
+    fn lease_ms(&self) -> DurationMs {
+        DurationMs::try_from(self.settings.lease.as_millis()).unwrap_or(DurationMs::MAX)
+    }
+}
+
+/// An authorized push.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PushContext {
+    /// The target repository.
+    pub repository: RepositoryId,
+    /// The user name returned by the authorizer.
+    pub pusher: String,
+}
+
+/// The reply to a `git-receive-pack` request. Rejected refs are part of the report, not errors.
+pub struct PushResult {
+    /// Pkt-lines for the client: keepalives while the push runs, then the status report. Never
+    /// empty.
+    pub report: ByteStream,
+}
+
+impl std::fmt::Debug for PushResult {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("PushResult").finish_non_exhaustive()
+    }
+}
+
+impl PushResult {
+    /// Wraps a report that is already final and so needs no keepalives.
+    fn complete(report: impl Into<Bytes>) -> Self {
+        let report: Bytes = report.into();
+        Self { report: Box::pin(futures::stream::iter([Ok(report)])) }
+    }
+}
+
+/// Why no advertisement or status report can be sent. The request changed no ref.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum PushError {
+    /// The repository does not exist or was removed.
+    #[error("repository not found")]
+    NotFound,
+    /// The request stream failed before its end.
+    #[error("the push was interrupted")]
+    Interrupted,
+    /// The request is not a valid `git-receive-pack` request.
+    #[error("{0}")]
+    Malformed(String),
+    /// The commands exceed the size limit.
+    #[error("{0}")]
+    TooLarge(String),
+    /// Pushes are temporarily unavailable, and the client may retry.
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+#[cfg(any(test, feature = "test-util"))]
+pub mod testing;
+#[cfg(test)]
+mod tests;

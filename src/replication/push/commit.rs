@@ -1,0 +1,387 @@
+//! Runs an open push to completion: prepare, vote, commit and record the outcome.
+//!
+//! A vote is not a commit. The push is committed only when a quorum has applied it and the database
+//! records that. If commits were sent but too few were acknowledged, the router fences and recovers
+//! its own push like any other in-doubt push.
+
+use super::PushCoordinator;
+use super::upload::{PushParticipant, StagedReplicas};
+use crate::push_recovery::RecoveryOutcome;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use std::time::Duration;
+use tokio::time::Instant;
+use trued_db::pushes::{self, OpenPush, PushHandle};
+use trued_model::fleet::quorum;
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::push::{Ballot, VoteOutcome, tally};
+use trued_model::wire::push::{FinishRequest, FinishResponse, PrepareRequest, RefCommand, Vote};
+use trued_rpc::CallError;
+
+/// Base timeout for preparing. Each command adds one millisecond.
+const PREPARE_BASE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Base timeout for committing, which is longer because it syncs files and directories.
+const COMMIT_BASE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Interval between attempts to record the outcome.
+const RETRY_INTERVAL: Duration = Duration::from_millis(300);
+
+/// The outcome of an open push.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum CommitOutcome {
+    /// The push is committed.
+    Committed {
+        /// Whether a reachable replica missed the push.
+        needs_resync: bool,
+        /// Whether any replica that served reads may lack the push.
+        routes_stale: bool,
+    },
+    /// The push was aborted, with a message for the client.
+    Aborted(String),
+    /// The outcome is not yet known.
+    Unknown {
+        /// Message for the client.
+        reason: String,
+        /// Whether any replica that served reads may lack the push.
+        routes_stale: bool,
+    },
+}
+
+impl CommitOutcome {
+    /// Committed by recovery, which may have left any replica out of sync.
+    const RECOVERED: Self = Self::Committed { needs_resync: true, routes_stale: true };
+
+    /// Returns an unknown outcome in which replicas may differ.
+    const fn unknown(reason: String) -> Self {
+        Self::Unknown { reason, routes_stale: true }
+    }
+}
+
+/// An open push and its participants.
+pub(super) struct PushTransaction<'a> {
+    pub(super) coordinator: &'a PushCoordinator,
+    pub(super) repository: RepositoryId,
+    pub(super) open: &'a OpenPush,
+    pub(super) staged: &'a StagedReplicas,
+    pub(super) commands: &'a [RefCommand],
+}
+
+impl PushTransaction<'_> {
+    /// Runs the push to completion while renewing its lease.
+    pub(super) async fn run(&self) -> CommitOutcome {
+        let result = tokio::select! {
+            biased;
+            result = self.vote_and_commit() => result,
+            () = self.renew_lease() => Some(self.look_up_outcome().await),
+        };
+        match result {
+            Some(result) => result,
+            // Recover outside the `select!`: recovery takes over the push, which ends this renewal,
+            // and renews the lease itself.
+            None => self.recover().await,
+        }
+    }
+
+    /// Returns `None` if commits were sent but too few replicas acknowledged them.
+    async fn vote_and_commit(&self) -> Option<CommitOutcome> {
+        let ballots = self.vote().await;
+        let (base, new, voter_count) = (&self.open.base, &self.open.new, self.open.voter_count);
+        let tally = tally(&ballots, voter_count, base, new);
+        let VoteOutcome::Commit { voters: agreeing } = tally.outcome else {
+            return Some(self.abort(&ballots, &tally.diverged).await);
+        };
+        self.coordinator.metrics.count_votes("counted", agreeing.len());
+        self.coordinator
+            .metrics
+            .count_votes("lost", ballots.len() - agreeing.len() - tally.diverged.len());
+        self.coordinator.metrics.count_votes("diverged", tally.diverged.len());
+        let (committed_voters, committed_followers, bytes) = self.commit(&agreeing).await;
+        if committed_voters.len() < quorum(voter_count) as usize {
+            self.coordinator.metrics.quorum_missed();
+            return None;
+        }
+        let in_sync: Vec<FileserverId> =
+            committed_voters.into_iter().chain(committed_followers).collect();
+        Some(self.record_commit(&in_sync, bytes).await)
+    }
+
+    fn handle(&self) -> PushHandle {
+        let (id, epoch, base_version) = (self.open.id, self.open.epoch, self.open.base_version);
+        PushHandle { repository: self.repository, id, epoch, base_version }
+    }
+
+    /// Renews the lease. Returns when another process has taken over the push.
+    async fn renew_lease(&self) {
+        loop {
+            tokio::time::sleep(self.coordinator.settings.lease / 3).await;
+            let (db, lease) = (&self.coordinator.database, self.coordinator.lease_ms());
+            match pushes::renew(db, self.open.id, self.open.epoch, lease).await {
+                Ok(true) => {}
+                Ok(false) => return,
+                Err(error) => {
+                    tracing::warn!(
+                        error = &error as &dyn std::error::Error,
+                        "cannot renew push lease"
+                    );
+                }
+            }
+        }
+    }
+
+    /// Returns `base` plus one millisecond per command.
+    fn timeout_for(&self, base: Duration) -> Duration {
+        base + Duration::from_millis(self.commands.len() as u64)
+    }
+
+    fn participants_in(&self, ids: &[FileserverId]) -> Vec<&PushParticipant> {
+        self.staged
+            .ready
+            .iter()
+            .filter(|participant| ids.contains(&participant.replica.id))
+            .collect()
+    }
+
+    async fn prepare(&self, participant: &PushParticipant) -> Result<Vote, CallError> {
+        let request = PrepareRequest {
+            base_version: self.open.base_version,
+            commands: self.commands.to_vec(),
+        };
+        let (agents, to, timeout) = (
+            &self.coordinator.agents,
+            &participant.replica.endpoint,
+            self.timeout_for(PREPARE_BASE_TIMEOUT),
+        );
+        agents
+            .prepare(to, self.repository, &participant.ingest, self.open.epoch, &request, timeout)
+            .await
+    }
+
+    /// Commits or aborts the prepared push on one replica.
+    async fn finish(
+        &self,
+        participant: &PushParticipant,
+        commit: bool,
+    ) -> Result<FinishResponse, CallError> {
+        let request = FinishRequest { commit };
+        let (agents, to, timeout) = (
+            &self.coordinator.agents,
+            &participant.replica.endpoint,
+            self.timeout_for(COMMIT_BASE_TIMEOUT),
+        );
+        agents
+            .finish(to, self.repository, &participant.ingest, self.open.epoch, &request, timeout)
+            .await
+    }
+
+    /// Prepares the push on every voter and collects the votes. After a quorum agrees, waits only
+    /// briefly for the rest.
+    async fn vote(&self) -> Vec<(FileserverId, Ballot)> {
+        let voters = &self.open.participants.voters;
+        let mut ballots: Vec<_> = voters.iter().map(|id| (*id, Ballot::Pending)).collect();
+        let mut calls: FuturesUnordered<_> =
+            self.participants_in(voters)
+                .into_iter()
+                .map(|participant| async move {
+                    (participant.replica.id, self.prepare(participant).await)
+                })
+                .collect();
+        let mut until = Instant::now() + self.timeout_for(PREPARE_BASE_TIMEOUT);
+        while let Ok(Some((id, vote))) = tokio::time::timeout_at(until, calls.next()).await {
+            let ballot = vote.map_or_else(
+                |error| {
+                    let error = &error as &dyn std::error::Error;
+                    tracing::info!(error, fileserver.id = %id, push.id = self.open.id, "replica did not vote");
+                    Ballot::Failed
+                },
+                Ballot::Cast,
+            );
+            if let Some(entry) = ballots.iter_mut().find(|(voter, _)| *voter == id) {
+                entry.1 = ballot;
+            }
+            match tally(&ballots, self.open.voter_count, &self.open.base, &self.open.new).outcome {
+                VoteOutcome::Abort => break,
+                VoteOutcome::Commit { .. } => {
+                    until = until.min(Instant::now() + self.coordinator.settings.straggler_timeout);
+                }
+                VoteOutcome::Wait => {}
+            }
+        }
+        ballots
+    }
+
+    /// Records a failed vote in the database, then aborts the push on every participant.
+    async fn abort(
+        &self,
+        ballots: &[(FileserverId, Ballot)],
+        diverged: &[FileserverId],
+    ) -> CommitOutcome {
+        let agree = ballots
+            .iter()
+            .filter(|(id, ballot)| matches!(ballot, Ballot::Cast(_)) && !diverged.contains(id));
+        let (agree, needed) = (agree.count(), quorum(self.open.voter_count));
+        self.coordinator.metrics.count_votes("counted", agree);
+        self.coordinator.metrics.count_votes("diverged", diverged.len());
+        self.coordinator.metrics.count_votes("lost", ballots.len() - agree - diverged.len());
+        self.coordinator.metrics.quorum_missed();
+        // No commit was sent, so no replica can have the push even if it misses the abort.
+        let closed = self
+            .persist_result(|| pushes::abort(&self.coordinator.database, self.handle(), diverged))
+            .await;
+        let calls: FuturesUnordered<_> =
+            self.staged.ready.iter().map(|participant| self.finish(participant, false)).collect();
+        let aborts = calls.for_each(|_| async {});
+        let _ = tokio::time::timeout(self.coordinator.settings.straggler_timeout, aborts).await;
+        let reason = format!(
+            "{agree} of {} replicas agreed, {needed} required: try again",
+            self.open.voter_count
+        );
+        match closed {
+            Some(true) | None => CommitOutcome::Aborted(reason),
+            Some(false) => self.look_up_outcome().await,
+        }
+    }
+
+    /// Commits on the agreeing voters and the followers, and aborts on the rest. Returns the voters
+    /// and followers that committed, and the size of the largest replica.
+    async fn commit(
+        &self,
+        agreeing: &[FileserverId],
+    ) -> (Vec<FileserverId>, Vec<FileserverId>, i64) {
+        trued_runtime::shutdown::failpoint("push.verdict");
+        let selection = &self.open.participants;
+        let mut calls: FuturesUnordered<_> = self
+            .staged
+            .ready
+            .iter()
+            .map(|participant| async move {
+                let id = participant.replica.id;
+                let response = if agreeing.contains(&id) {
+                    self.finish(participant, true).await
+                } else if selection.followers.contains(&id) {
+                    self.follow(participant).await
+                } else {
+                    self.finish(participant, false).await
+                };
+                (id, response)
+            })
+            .collect();
+        let (mut committed_voters, mut committed_followers, mut bytes) =
+            (Vec::new(), Vec::new(), 0);
+        let mut until = Instant::now() + self.timeout_for(COMMIT_BASE_TIMEOUT);
+        while let Ok(Some((id, response))) = tokio::time::timeout_at(until, calls.next()).await {
+            match response {
+                Ok(response) if response.committed && response.checksum == self.open.new => {
+                    bytes = bytes.max(response.bytes);
+                    if agreeing.contains(&id) {
+                        &mut committed_voters
+                    } else {
+                        &mut committed_followers
+                    }
+                    .push(id);
+                }
+                Ok(_) => {}
+                Err(error) => {
+                    let error = &error as &dyn std::error::Error;
+                    tracing::info!(error, fileserver.id = %id, push.id = self.open.id, "replica did not commit");
+                }
+            }
+            if committed_voters.len() >= quorum(self.open.voter_count) as usize {
+                until = until.min(Instant::now() + self.coordinator.settings.straggler_timeout);
+            }
+        }
+        trued_runtime::shutdown::failpoint("push.done");
+        (committed_voters, committed_followers, bytes)
+    }
+
+    /// Prepares the push on a follower, and commits it if the checksums match.
+    async fn follow(&self, participant: &PushParticipant) -> Result<FinishResponse, CallError> {
+        let vote = self.prepare(participant).await?;
+        let in_sync = vote.before == self.open.base && vote.after == self.open.new;
+        self.finish(participant, in_sync).await
+    }
+
+    /// Records that a quorum has committed. `bytes` is the size of the largest replica.
+    async fn record_commit(&self, in_sync: &[FileserverId], bytes: i64) -> CommitOutcome {
+        let (db, new) = (&self.coordinator.database, &self.open.new);
+        let routes_stale = in_sync.len() < self.staged.readable_count;
+        match self.persist_result(|| pushes::commit(db, self.handle(), new, in_sync, bytes)).await {
+            Some(true) => CommitOutcome::Committed {
+                needs_resync: in_sync.len() < self.staged.targets.len(),
+                routes_stale,
+            },
+            Some(false) => self.look_up_outcome().await,
+            None => CommitOutcome::Unknown {
+                reason:
+                    "the replicas committed the push, but the database went down before recording \
+                     it; it will be recovered: fetch and check before pushing again"
+                        .to_owned(),
+                routes_stale,
+            },
+        }
+    }
+
+    /// Records an outcome, retrying for a limited time while the database is down. Returns whether
+    /// this router still owned the push, or `None` on timeout.
+    async fn persist_result<F>(&self, write: impl Fn() -> F) -> Option<bool>
+    where
+        F: Future<Output = trued_db::Result<bool>>,
+    {
+        let until = Instant::now() + self.coordinator.settings.record_timeout;
+        let mut is_first = true;
+        loop {
+            match tokio::time::timeout_at(until, write()).await {
+                Ok(Ok(written)) => return Some(written),
+                // Log only the first error. Retries fail for the same reason.
+                Ok(Err(error)) if std::mem::take(&mut is_first) => {
+                    let error = &error as &dyn std::error::Error;
+                    tracing::warn!(
+                        error,
+                        push.id = self.open.id,
+                        "cannot record push outcome; retrying"
+                    );
+                }
+                Ok(Err(_)) => {}
+                Err(_) => return None,
+            }
+            if Instant::now() >= until {
+                return None;
+            }
+            tokio::time::sleep(self.coordinator.rng.jitter(RETRY_INTERVAL)).await;
+        }
+    }
+
+    /// Fences the replicas and recovers this push.
+    async fn recover(&self) -> CommitOutcome {
+        let own = Some((self.open.id, self.open.epoch));
+        match self.coordinator.recover_push(self.repository, own).await {
+            Ok(RecoveryOutcome::Committed) => CommitOutcome::RECOVERED,
+            Ok(RecoveryOutcome::Aborted) => {
+                CommitOutcome::Aborted("too few replicas committed the push: try again".to_owned())
+            }
+            Ok(RecoveryOutcome::NothingToDo) => self.look_up_outcome().await,
+            Ok(RecoveryOutcome::Pending(reason) | RecoveryOutcome::NeedsOperator(reason)) => {
+                CommitOutcome::unknown(format!("{reason}; {UNKNOWN_OUTCOME_HINT}"))
+            }
+            Err(error) => {
+                tracing::warn!(error = &error as &dyn std::error::Error, "push recovery failed");
+                CommitOutcome::unknown(UNKNOWN_OUTCOME_HINT.to_owned())
+            }
+        }
+    }
+
+    /// Looks up the outcome of a push that another process took over.
+    async fn look_up_outcome(&self) -> CommitOutcome {
+        match pushes::was_committed(&self.coordinator.database, self.open.id).await {
+            Ok(Some(true)) => CommitOutcome::RECOVERED,
+            Ok(Some(false)) => CommitOutcome::Aborted(
+                "the router lost its lease and the push was aborted: try again".to_owned(),
+            ),
+            Ok(None) | Err(_) => {
+                CommitOutcome::unknown(format!("the router lost its lease; {UNKNOWN_OUTCOME_HINT}"))
+            }
+        }
+    }
+}
+
+/// Advice for the client when the outcome is unknown.
+const UNKNOWN_OUTCOME_HINT: &str =
+    "the push is in doubt and will be recovered: fetch and check before pushing again";

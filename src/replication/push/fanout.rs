@@ -1,0 +1,199 @@
+//! Copies one stream to several replicas through bounded buffers.
+//!
+//! The slowest active replica sets the rate. A replica that stalls is dropped and its request
+//! aborted, so its agent never mistakes a partial pack for a complete one. Only a few chunks are
+//! buffered per replica.
+
+use bytes::Bytes;
+use futures::future::join_all;
+use futures::{Stream, StreamExt as _};
+use std::io;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+use trued_model::id::FileserverId;
+use trued_runtime::body::{ByteStream, drain_up_to};
+
+/// Maximum size of a forwarded chunk.
+const CHUNK_SIZE: usize = 64 * 1024;
+/// Chunks buffered per replica.
+const BUFFERED_CHUNKS: usize = 8;
+
+/// The sending side of one replica's stream.
+pub(super) struct ReplicaSink {
+    id: FileserverId,
+    sender: Option<mpsc::Sender<io::Result<Bytes>>>,
+    abort_token: CancellationToken,
+}
+
+/// Why the fan-out stopped early.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum FanoutError {
+    /// The client's stream failed.
+    #[error("the push was interrupted")]
+    Interrupted(#[source] io::Error),
+    /// The pack exceeds the size limit.
+    #[error("the pack is larger than {0} bytes, which is the server's limit")]
+    TooLarge(u64),
+    /// All replicas stopped receiving.
+    #[error("no replica is accepting the pack")]
+    NoReceivers,
+}
+
+/// Creates a replica's sink, the stream that it feeds, and a token that is cancelled when the sink
+/// is aborted.
+pub(super) fn replica_sink(
+    id: FileserverId,
+) -> (ReplicaSink, impl Stream<Item = io::Result<Bytes>> + Send + 'static, CancellationToken) {
+    let (sender, receiver) = mpsc::channel(BUFFERED_CHUNKS);
+    let abort_token = CancellationToken::new();
+    let stream = futures::stream::unfold(
+        Some((receiver, abort_token.clone())),
+        |open| async move {
+            let (mut receiver, abort_token) = open?;
+            tokio::select! {
+                biased;
+                // End the stream after this error.
+                () = abort_token.cancelled() => Some((Err(aborted_error()), None)),
+                piece = receiver.recv() => piece.map(|piece| (piece, Some((receiver, abort_token)))),
+            }
+        },
+    );
+    (
+        ReplicaSink { id, sender: Some(sender), abort_token: abort_token.clone() },
+        stream,
+        abort_token,
+    )
+}
+
+/// Returns the error that tells a reader that the pack is incomplete.
+fn aborted_error() -> io::Error {
+    io::Error::new(io::ErrorKind::ConnectionAborted, "upload aborted")
+}
+
+/// Copies a stream to all sinks and returns the byte count. The sinks are closed on success and
+/// aborted on failure.
+pub(super) async fn fan_out(
+    mut body: ByteStream,
+    mut sinks: Vec<ReplicaSink>,
+    stall_timeout: Duration,
+    max_bytes: u64,
+) -> Result<u64, FanoutError> {
+    let mut bytes = 0;
+    while let Some(chunk) = body.next().await {
+        let mut chunk = match chunk {
+            Ok(chunk) => chunk,
+            Err(error) => {
+                sinks.iter_mut().for_each(ReplicaSink::abort);
+                return Err(FanoutError::Interrupted(error));
+            }
+        };
+        bytes += chunk.len() as u64;
+        if max_bytes > 0 && bytes > max_bytes {
+            sinks.iter_mut().for_each(ReplicaSink::abort);
+            drain_up_to(body, max_bytes).await;
+            return Err(FanoutError::TooLarge(max_bytes));
+        }
+        while !chunk.is_empty() {
+            let piece = chunk.split_to(chunk.len().min(CHUNK_SIZE));
+            join_all(sinks.iter_mut().map(|sink| sink.send(piece.clone(), stall_timeout))).await;
+        }
+        if sinks.iter().all(|sink| sink.sender.is_none()) {
+            drain_up_to(body, max_bytes).await;
+            return Err(FanoutError::NoReceivers);
+        }
+    }
+    Ok(bytes)
+}
+
+impl ReplicaSink {
+    async fn send(&mut self, piece: Bytes, stall_timeout: Duration) {
+        let Some(sender) = &self.sender else { return };
+        match tokio::time::timeout(stall_timeout, sender.send(Ok(piece))).await {
+            Ok(Ok(())) => {}
+            // The replica's request has ended and reports its own error.
+            Ok(Err(_)) => self.sender = None,
+            Err(_) => {
+                tracing::info!(fileserver.id = %self.id, "replica stalled; dropping it from the push");
+                self.abort();
+            }
+        }
+    }
+
+    fn abort(&mut self) {
+        self.abort_token.cancel();
+        self.sender = None;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn body(chunks: Vec<io::Result<Bytes>>) -> ByteStream {
+        futures::stream::iter(chunks).boxed()
+    }
+
+    fn chunk(size: usize) -> Bytes {
+        Bytes::from(vec![7; size])
+    }
+
+    #[tokio::test]
+    async fn every_sink_receives_every_byte() {
+        let (first_sink, first_receiver, _) = replica_sink(FileserverId(1));
+        let (second_sink, second_receiver, _) = replica_sink(FileserverId(2));
+        let sums =
+            async |stream: std::pin::Pin<Box<dyn Stream<Item = io::Result<Bytes>> + Send>>| {
+                stream.map(|piece| piece.unwrap().len()).collect::<Vec<_>>().await
+            };
+        let result = fan_out(
+            body(vec![Ok(chunk(200_000)), Ok(chunk(1))]),
+            vec![first_sink, second_sink],
+            Duration::from_secs(5),
+            0,
+        );
+        let (result, first, second) =
+            tokio::join!(result, sums(Box::pin(first_receiver)), sums(Box::pin(second_receiver)));
+        assert_eq!(result.unwrap(), 200_001);
+        assert_eq!((first.iter().sum::<usize>(), first.iter().max()), (200_001, Some(&CHUNK_SIZE)));
+        assert_eq!(first, second);
+    }
+
+    #[tokio::test]
+    async fn drops_stalled_sink_and_continues() {
+        let (stuck, _receiver, abort_token) = replica_sink(FileserverId(1));
+        let (healthy, healthy_receiver, _) = replica_sink(FileserverId(2));
+        let chunks = (0..BUFFERED_CHUNKS + 3).map(|_| Ok(chunk(10))).collect();
+        let all = healthy_receiver.map(|piece| piece.unwrap().len()).collect::<Vec<_>>();
+        let result = fan_out(body(chunks), vec![stuck, healthy], Duration::from_millis(50), 0);
+        let (result, all) = tokio::join!(result, all);
+        assert_eq!(result.unwrap(), 110);
+        assert_eq!(all.len(), BUFFERED_CHUNKS + 3);
+        assert!(abort_token.is_cancelled(), "the stalled replica's request must be cancelled");
+    }
+
+    #[tokio::test]
+    async fn failed_or_oversized_stream_aborts_sinks() {
+        for (chunks, max_bytes) in [
+            (vec![Ok(chunk(10)), Err(io::Error::other("gone"))], 0),
+            (vec![Ok(chunk(10)), Ok(chunk(10))], 15),
+        ] {
+            let (first, stream, _) = replica_sink(FileserverId(1));
+            let (result, received) = tokio::join!(
+                fan_out(body(chunks), vec![first], Duration::from_secs(5), max_bytes),
+                stream.collect::<Vec<_>>()
+            );
+            assert!(result.is_err());
+            assert!(received.last().unwrap().is_err(), "{received:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn fails_when_no_receiver_remains() {
+        let (first, stream, _) = replica_sink(FileserverId(1));
+        drop(stream);
+        let result =
+            fan_out(body(vec![Ok(chunk(1))]), vec![first], Duration::from_secs(5), 0).await;
+        assert!(matches!(result, Err(FanoutError::NoReceivers)));
+    }
+}

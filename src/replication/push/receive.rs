@@ -1,0 +1,624 @@
+//! Handles one push from its request to its status report.
+
+use super::commands::{self, CommandsError, ParsedRequest, ReceivePackRequest, RequestLimits};
+use super::commit::{CommitOutcome, PushTransaction};
+use super::fanout::{FanoutError, fan_out};
+use super::pktline::{PacketError, PktLineReader};
+use super::policy::pre_receive::HookResult;
+use super::report::{StatusReport, keepalive, side_band_message};
+use super::snapshot::PushSnapshot;
+use super::upload::{PackUpload, StagedReplicas, UploadError, discard_staged};
+use super::write_queue::{self, QueueOutcome};
+use super::{DATABASE_DOWN_MESSAGE, PushContext, PushCoordinator, PushError, PushResult, policy};
+use bytes::Bytes;
+use futures::StreamExt as _;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
+use trued_db::pushes;
+use trued_model::fleet::Repository;
+use trued_model::push::{RejectReason, quorum};
+use trued_model::wire::push::{RefCommand, RefName};
+use trued_runtime::body::{ByteStream, drain, drain_up_to};
+
+/// Metric outcome for a push that is invalid or not permitted.
+const OUTCOME_REJECTED: &str = "refused";
+/// Metric outcome for a push that failed temporarily through no fault of the client.
+const OUTCOME_UNAVAILABLE: &str = "unavailable";
+/// Rejection reason for a push whose client disconnected.
+const CLIENT_GONE_MESSAGE: &str = "the client disconnected";
+/// Size budget per command, enough for the packet header, two object IDs and a long name.
+const BYTES_PER_COMMAND: usize = 512;
+/// Extra lifetime of the hook's grant to read objects, to allow for clock skew.
+const CLOCK_SKEW_ALLOWANCE: Duration = Duration::from_secs(30);
+
+/// Serves `git-receive-pack`. Dropping the future before the body ends cancels the push.
+///
+/// # Errors
+/// Fails if the repository does not exist, or the request is invalid or interrupted.
+pub async fn receive_pack(
+    coordinator: &Arc<PushCoordinator>,
+    context: &PushContext,
+    body: ByteStream,
+) -> Result<PushResult, PushError> {
+    let span = tracing::info_span!("router.push", repository.id = %context.repository, pusher = context.pusher);
+    receive(coordinator, context, body).instrument(span).await
+}
+
+async fn receive(
+    coordinator: &Arc<PushCoordinator>,
+    context: &PushContext,
+    body: ByteStream,
+) -> Result<PushResult, PushError> {
+    let started = Instant::now();
+    let snapshot = match PushSnapshot::read(coordinator, context.repository).await {
+        Ok(Some(snapshot)) => snapshot,
+        Ok(None) => return Err(PushError::NotFound),
+        Err(error) => {
+            tracing::warn!(error = &error as &dyn std::error::Error, "cannot route push");
+            return reject_unavailable(coordinator, DATABASE_DOWN_MESSAGE, body).await;
+        }
+    };
+    let mut reader = PktLineReader::new(body);
+    let parsed = match commands::read(
+        &mut reader,
+        snapshot.repository.object_format,
+        request_limits(coordinator),
+    )
+    .await
+    {
+        Ok(parsed) => parsed,
+        Err(error) => return Err(reject_unparsable(coordinator, reader, &error).await),
+    };
+    match parsed {
+        ParsedRequest::Probe => Ok(PushResult::complete("0000")),
+        ParsedRequest::Rejected(request, reason) => Ok(drain_and_reject(
+            coordinator,
+            reader.rest(),
+            &request,
+            (OUTCOME_REJECTED, &reason),
+            started,
+        )
+        .await),
+        ParsedRequest::Push(request) => {
+            push(coordinator, &snapshot, request, reader.rest(), &context.pusher, started).await
+        }
+    }
+}
+
+/// Rejects a `git-receive-pack` request because pushes are unavailable. Uses a status report, since
+/// git does not show the text of a transport error.
+///
+/// # Errors
+/// Fails if the request is invalid or interrupted.
+pub async fn reject_unavailable(
+    coordinator: &PushCoordinator,
+    reason: &str,
+    body: ByteStream,
+) -> Result<PushResult, PushError> {
+    let started = Instant::now();
+    let mut reader = PktLineReader::new(body);
+    match commands::read_any_format(&mut reader, request_limits(coordinator)).await {
+        Ok(ParsedRequest::Probe) => Ok(PushResult::complete("0000")),
+        Ok(ParsedRequest::Push(request) | ParsedRequest::Rejected(request, _)) => {
+            Ok(drain_and_reject(
+                coordinator,
+                reader.rest(),
+                &request,
+                (OUTCOME_UNAVAILABLE, reason),
+                started,
+            )
+            .await)
+        }
+        Err(error) => Err(reject_unparsable(coordinator, reader, &error).await),
+    }
+}
+
+fn request_limits(coordinator: &PushCoordinator) -> RequestLimits {
+    let commands = coordinator.settings.max_ref_updates;
+    RequestLimits { commands, bytes: (commands * BYTES_PER_COMMAND).max(64 * BYTES_PER_COMMAND) }
+}
+
+/// Counts and converts a parse error. Drains the body first unless the connection broke.
+async fn reject_unparsable(
+    coordinator: &PushCoordinator,
+    reader: PktLineReader,
+    error: &CommandsError,
+) -> PushError {
+    coordinator.metrics.rejected_early(OUTCOME_REJECTED);
+    let push_error = match error {
+        CommandsError::TooLarge(_) => PushError::TooLarge(error.to_string()),
+        CommandsError::Malformed(_)
+        | CommandsError::Packets(PacketError::Malformed | PacketError::Truncated) => {
+            PushError::Malformed(error.to_string())
+        }
+        CommandsError::Packets(PacketError::Interrupted(_)) => return PushError::Interrupted,
+    };
+    drain(reader.rest()).await;
+    push_error
+}
+
+fn ref_names(request: &ReceivePackRequest) -> impl Iterator<Item = RefName> {
+    request.commands.iter().map(|command| command.name.clone())
+}
+
+/// Drains the pack and rejects every ref, with the given metric outcome and reason.
+async fn drain_and_reject(
+    coordinator: &PushCoordinator,
+    rest: ByteStream,
+    request: &ReceivePackRequest,
+    (outcome, reason): (&str, &str),
+    started: Instant,
+) -> PushResult {
+    drain_up_to(rest, coordinator.settings.max_pack_size).await;
+    tracing::info!(outcome, reason, "push rejected");
+    coordinator.metrics.completed(outcome, 0, started.elapsed());
+    PushResult::complete(
+        StatusReport::rejected(ref_names(request), reason).encode(request.capabilities),
+    )
+}
+
+/// Receives the pack, then continues in a separate task that reports to the client.
+async fn push(
+    coordinator: &Arc<PushCoordinator>,
+    snapshot: &PushSnapshot,
+    request: ReceivePackRequest,
+    rest: ByteStream,
+    pusher: &str,
+    started: Instant,
+) -> Result<PushResult, PushError> {
+    let mut rejected = policy::reject_protected(&request.commands, &coordinator.settings.protected);
+    rejected.extend(policy::reject_hidden(&request.commands, &coordinator.settings.hidden_refs));
+    if let Some(reason) = unavailable_reason(coordinator, snapshot).await {
+        return Ok(drain_and_reject(
+            coordinator,
+            rest,
+            &request,
+            (OUTCOME_UNAVAILABLE, &reason),
+            started,
+        )
+        .await);
+    }
+    let hook = coordinator.pre_receive_hook.as_ref();
+    if let Some(hook) = hook.filter(|hook| !hook.needs_objects) {
+        match hook.check(&snapshot.repository, pusher, &request, None).await {
+            HookResult::Accepted(hook_rejections) => rejected.extend(hook_rejections),
+            HookResult::Unavailable(reason) => {
+                return Ok(drain_and_reject(
+                    coordinator,
+                    rest,
+                    &request,
+                    (OUTCOME_UNAVAILABLE, &reason),
+                    started,
+                )
+                .await);
+            }
+            HookResult::Rejected(reason) => {
+                return Ok(drain_and_reject(
+                    coordinator,
+                    rest,
+                    &request,
+                    (OUTCOME_REJECTED, &reason),
+                    started,
+                )
+                .await);
+            }
+        }
+    }
+    let permitted: Vec<RefCommand> = request
+        .commands
+        .iter()
+        .filter(|command| !rejected.contains_key(&command.name))
+        .cloned()
+        .collect();
+    if permitted.is_empty() || (request.capabilities.atomic && !rejected.is_empty()) {
+        return Ok(reject_by_policy(coordinator, rest, &request, &rejected, started).await);
+    }
+    let (sinks, upload) = PackUpload::begin(coordinator, snapshot, &permitted, false).await;
+    if sinks.len() < quorum(snapshot.repository.voter_count) as usize {
+        upload.abort(coordinator);
+        let reason = format!(
+            "{} replicas can accept a push, too few for a write quorum: try again",
+            sinks.len()
+        );
+        return Ok(drain_and_reject(
+            coordinator,
+            rest,
+            &request,
+            (OUTCOME_UNAVAILABLE, &reason),
+            started,
+        )
+        .await);
+    }
+    let settings = &coordinator.settings;
+    let rest = if request.has_pack() { rest } else { futures::stream::empty().boxed() };
+    let bytes = match fan_out(rest, sinks, settings.stall_timeout, settings.max_pack_size).await {
+        // Git sends an empty pack rather than none, so zero bytes is an error.
+        Ok(0) if request.has_pack() => {
+            upload.abort(coordinator);
+            coordinator.metrics.completed(OUTCOME_REJECTED, 0, started.elapsed());
+            let report = StatusReport::unpack_failed(
+                ref_names(&request),
+                "eof before pack header was fully read",
+            );
+            return Ok(PushResult::complete(report.encode(request.capabilities)));
+        }
+        Ok(bytes) => bytes,
+        Err(FanoutError::Interrupted(_)) => {
+            upload.abort(coordinator);
+            coordinator.metrics.completed(OUTCOME_REJECTED, 0, started.elapsed());
+            return Err(PushError::Interrupted);
+        }
+        // The replicas' responses explain why. Invalid objects are rejected before the pack ends.
+        Err(FanoutError::NoReceivers) => 0,
+        Err(error @ FanoutError::TooLarge(_)) => {
+            upload.abort(coordinator);
+            coordinator.metrics.completed(OUTCOME_REJECTED, 0, started.elapsed());
+            let report = StatusReport::unpack_failed(ref_names(&request), &error.to_string());
+            return Ok(PushResult::complete(report.encode(request.capabilities)));
+        }
+    };
+    let hook_context = hook.map(|_| HookContext {
+        repository: snapshot.repository.clone(),
+        pusher: pusher.to_owned(),
+    });
+    let (coordinator, repository) = (Arc::clone(coordinator), snapshot.repository.clone());
+    let task = PushTask {
+        coordinator,
+        repository,
+        request,
+        rejected,
+        hook_context,
+        upload,
+        bytes,
+        started,
+    };
+    Ok(PushResult { report: task.start() })
+}
+
+/// Returns the reason why the repository cannot accept any push now.
+pub(super) async fn unavailable_reason(
+    coordinator: &PushCoordinator,
+    snapshot: &PushSnapshot,
+) -> Option<String> {
+    if let Some(reason) = coordinator.database_unavailable() {
+        return Some(reason.to_owned());
+    }
+    match pushes::blockers(&coordinator.database, snapshot.repository.id).await {
+        Ok(state) => {
+            let locked = state.lock.map(|lock| write_queue::write_lock_message(&lock));
+            locked.or_else(|| {
+                snapshot.quorum_error().inspect(|_| coordinator.metrics.quorum_missed())
+            })
+        }
+        Err(error) => {
+            tracing::warn!(error = &error as &dyn std::error::Error, "cannot route push");
+            Some(DATABASE_DOWN_MESSAGE.to_owned())
+        }
+    }
+}
+
+/// Drains the pack and reports the per-ref rejections. The other refs of an atomic push fail too.
+async fn reject_by_policy(
+    coordinator: &PushCoordinator,
+    rest: ByteStream,
+    request: &ReceivePackRequest,
+    rejected: &BTreeMap<RefName, String>,
+    started: Instant,
+) -> PushResult {
+    drain_up_to(rest, coordinator.settings.max_pack_size).await;
+    coordinator.metrics.completed(OUTCOME_REJECTED, 0, started.elapsed());
+    let reason =
+        |name| rejected.get(name).cloned().unwrap_or_else(|| RejectReason::Atomic.to_string());
+    let refs = request
+        .commands
+        .iter()
+        .map(|command| (command.name.clone(), Some(reason(&command.name))))
+        .collect();
+    PushResult::complete(StatusReport { unpack: None, refs }.encode(request.capabilities))
+}
+
+/// A push whose pack has been received.
+pub(super) struct PushTask {
+    pub(super) coordinator: Arc<PushCoordinator>,
+    pub(super) repository: Repository,
+    pub(super) request: ReceivePackRequest,
+    pub(super) rejected: BTreeMap<RefName, String>,
+    /// Context for the remaining hook runs: the whole push if the hook needs objects, and symbolic
+    /// ref targets.
+    pub(super) hook_context: Option<HookContext>,
+    pub(super) upload: PackUpload,
+    pub(super) bytes: u64,
+    pub(super) started: Instant,
+}
+
+/// The repository and user to pass to the pre-receive hook.
+pub(super) struct HookContext {
+    repository: Repository,
+    pusher: String,
+}
+
+impl HookContext {
+    /// Runs the hook. If it needs objects, it gets access to those staged on one replica.
+    pub(super) async fn run_hook(
+        &self,
+        coordinator: &PushCoordinator,
+        request: &ReceivePackRequest,
+        staged: &StagedReplicas,
+    ) -> HookResult {
+        let Some(hook) = &coordinator.pre_receive_hook else {
+            return HookResult::Accepted(BTreeMap::new());
+        };
+        let (id, grant_lifetime) = (self.repository.id, hook.timeout + CLOCK_SKEW_ALLOWANCE);
+        let participant = staged.ready.first().filter(|_| hook.needs_objects);
+        let objects = participant.map(|participant| {
+            coordinator.agents.pushed_objects(
+                &participant.replica.endpoint,
+                id,
+                &participant.ingest,
+                grant_lifetime,
+            )
+        });
+        hook.check(&self.repository, &self.pusher, request, objects.as_ref()).await
+    }
+}
+
+/// The result of a push, for the client and for metrics.
+pub(super) struct FinishedPush {
+    outcome: &'static str,
+    pub(super) report: StatusReport,
+    /// An additional message for the client.
+    pub(super) message: Option<String>,
+}
+
+impl PushTask {
+    /// Spawns the task and returns the response stream.
+    fn start(self) -> ByteStream {
+        let (sender, receiver) = mpsc::channel::<Bytes>(4);
+        let (coordinator, capabilities, keepalive_interval) = (
+            Arc::clone(&self.coordinator),
+            self.request.capabilities,
+            self.coordinator.settings.keepalive_interval,
+        );
+        let disconnected = CancellationToken::new();
+        let work = async move {
+            let result = {
+                let mut work = std::pin::pin!(self.run(disconnected.clone()));
+                loop {
+                    tokio::select! {
+                        biased;
+                        result = &mut work => break result,
+                        () = tokio::time::sleep(keepalive_interval) => {
+                            if let Some(packet) = keepalive(capabilities) {
+                                // If the channel is full, the client has keepalives pending or has
+                                // disconnected.
+                                let _ = sender.try_send(packet);
+                            }
+                            if sender.is_closed() {
+                                disconnected.cancel();
+                            }
+                        }
+                    }
+                }
+            };
+            let side_band_message =
+                result.message.as_deref().and_then(|text| side_band_message(text, capabilities));
+            for packet in side_band_message.into_iter().chain([result.report.encode(capabilities)])
+            {
+                if sender.send(packet).await.is_err() {
+                    tracing::info!(
+                        outcome = result.outcome,
+                        "client disconnected before receiving the push result"
+                    );
+                    break;
+                }
+            }
+        };
+        coordinator.tasks.spawn_once(work.in_current_span());
+        let body = futures::stream::unfold(receiver, |mut receiver| async move {
+            receiver.recv().await.map(|packet| (Ok(packet), receiver))
+        });
+        body.boxed()
+    }
+
+    /// Waits for a quorum to stage the pack, runs the hook if it needs objects, and commits the
+    /// push.
+    pub(super) async fn run(self, disconnected: CancellationToken) -> FinishedPush {
+        let Self {
+            coordinator,
+            repository,
+            request,
+            mut rejected,
+            hook_context,
+            upload,
+            bytes,
+            started,
+        } = self;
+        let result = match upload.await_staged(&coordinator, started, &disconnected).await {
+            Err(UploadError::Rejected(reason)) => pack_rejected(&request, reason),
+            Err(UploadError::NoQuorum(reason)) => {
+                coordinator.metrics.quorum_missed();
+                rejected_result(&request, OUTCOME_UNAVAILABLE, &reason)
+            }
+            Err(UploadError::ClientGone) => {
+                rejected_result(&request, OUTCOME_REJECTED, CLIENT_GONE_MESSAGE)
+            }
+            Ok(staged) => {
+                rejected.extend(staged.rejected_commands.clone());
+                let needs_objects =
+                    coordinator.pre_receive_hook.as_ref().is_some_and(|hook| hook.needs_objects);
+                let hook_result = match &hook_context {
+                    Some(hook_context) if needs_objects => {
+                        hook_context.run_hook(&coordinator, &request, &staged).await
+                    }
+                    _ => HookResult::Accepted(BTreeMap::new()),
+                };
+                match hook_result {
+                    HookResult::Accepted(hook_rejections) => {
+                        rejected.extend(hook_rejections);
+                        open_and_commit(
+                            &coordinator,
+                            &repository,
+                            &request,
+                            &rejected,
+                            hook_context.as_ref(),
+                            staged,
+                            &disconnected,
+                        )
+                        .await
+                    }
+                    HookResult::Unavailable(reason) => {
+                        discard_staged(&coordinator, repository.id, staged.ready);
+                        rejected_result(&request, OUTCOME_UNAVAILABLE, &reason)
+                    }
+                    HookResult::Rejected(reason) => {
+                        discard_staged(&coordinator, repository.id, staged.ready);
+                        rejected_result(&request, OUTCOME_REJECTED, &reason)
+                    }
+                }
+            }
+        };
+        tracing::info!(
+            outcome = result.outcome,
+            bytes,
+            duration_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX),
+            "push finished"
+        );
+        coordinator.metrics.completed(result.outcome, bytes, started.elapsed());
+        result
+    }
+}
+
+/// Reports a pack that the replicas rejected. `reason` is the error from `git index-pack`.
+fn pack_rejected(request: &ReceivePackRequest, reason: String) -> FinishedPush {
+    if request.shallow && reason.contains("did not receive expected object") {
+        let hint = "the server lacks history behind this shallow clone; run `git fetch --unshallow` and \
+             push again";
+        let message = Some(format!("{reason}\n{hint}"));
+        return FinishedPush {
+            message,
+            ..rejected_result(request, OUTCOME_REJECTED, "shallow update not allowed")
+        };
+    }
+    FinishedPush {
+        outcome: OUTCOME_REJECTED,
+        report: StatusReport::unpack_failed(ref_names(request), &reason),
+        message: Some(reason),
+    }
+}
+
+fn rejected_result(
+    request: &ReceivePackRequest,
+    outcome: &'static str,
+    reason: &str,
+) -> FinishedPush {
+    FinishedPush {
+        outcome,
+        report: StatusReport::rejected(ref_names(request), reason),
+        message: None,
+    }
+}
+
+/// Waits in the write queue, then runs the push to completion. Discards the staged objects if the
+/// push is never opened.
+async fn open_and_commit(
+    coordinator: &Arc<PushCoordinator>,
+    repository: &Repository,
+    request: &ReceivePackRequest,
+    rejected: &BTreeMap<RefName, String>,
+    hook_context: Option<&HookContext>,
+    mut staged: StagedReplicas,
+    disconnected: &CancellationToken,
+) -> FinishedPush {
+    let id = repository.id;
+    let queue_outcome = write_queue::open(
+        coordinator,
+        id,
+        request,
+        rejected,
+        hook_context,
+        &mut staged,
+        disconnected,
+    )
+    .await;
+    let result = match queue_outcome {
+        Ok(QueueOutcome::Open(open, validated)) => {
+            let (staged, commands) = (&staged, &validated.commands);
+            let transaction =
+                PushTransaction { coordinator, repository: id, open: &open, staged, commands };
+            return build_result(
+                coordinator,
+                &repository.name,
+                transaction.run().await,
+                validated.results,
+            );
+        }
+        Ok(QueueOutcome::NoChange(validated)) => {
+            let outcome = if validated.results.iter().any(|(_, reason)| reason.is_none()) {
+                "committed"
+            } else {
+                OUTCOME_REJECTED
+            };
+            FinishedPush {
+                outcome,
+                report: StatusReport { unpack: None, refs: validated.results },
+                message: None,
+            }
+        }
+        Ok(QueueOutcome::Rejected(reason)) => rejected_result(request, OUTCOME_REJECTED, &reason),
+        Ok(QueueOutcome::Unavailable(reason)) => {
+            rejected_result(request, OUTCOME_UNAVAILABLE, &reason)
+        }
+        Ok(QueueOutcome::ClientGone) => {
+            rejected_result(request, OUTCOME_REJECTED, CLIENT_GONE_MESSAGE)
+        }
+        Err(error) => {
+            tracing::warn!(error = &error as &dyn std::error::Error, "cannot open push");
+            rejected_result(request, OUTCOME_UNAVAILABLE, DATABASE_DOWN_MESSAGE)
+        }
+    };
+    discard_staged(coordinator, id, staged.ready);
+    result
+}
+
+/// Builds the result of a push that was opened.
+fn build_result(
+    coordinator: &PushCoordinator,
+    name: &str,
+    commit_outcome: CommitOutcome,
+    validated: Vec<(RefName, Option<String>)>,
+) -> FinishedPush {
+    let reject_all = |reason: &str| -> Vec<(RefName, Option<String>)> {
+        validated
+            .iter()
+            .map(|(name, rejection)| {
+                (name.clone(), rejection.clone().or_else(|| Some(reason.to_owned())))
+            })
+            .collect()
+    };
+    // Invalidate for unknown outcomes too, so that a client checking the result never reads a
+    // replica that lacks the push.
+    if let CommitOutcome::Committed { routes_stale: true, .. }
+    | CommitOutcome::Unknown { routes_stale: true, .. } = &commit_outcome
+        && let Some(route_cache) = coordinator.route_cache.get()
+    {
+        route_cache.invalidate(name);
+    }
+    let (outcome, refs, message) = match commit_outcome {
+        CommitOutcome::Committed { needs_resync, .. } => {
+            if needs_resync {
+                coordinator.reconcile_trigger.evaluate(Some("replicas-match"));
+            }
+            ("committed", validated, None)
+        }
+        CommitOutcome::Aborted(reason) => ("aborted", reject_all(&reason), None),
+        CommitOutcome::Unknown { reason, .. } => {
+            ("unknown", reject_all("push outcome unknown"), Some(reason))
+        }
+    };
+    FinishedPush { outcome, report: StatusReport { unpack: None, refs }, message }
+}

@@ -1,0 +1,266 @@
+//! Server-initiated updates of `HEAD` and refs, using the same path and vote as client pushes.
+//!
+//! Only populating a repository sends a pack; otherwise the target objects must already exist.
+//! Unlike clients, the server may change `HEAD`, symbolic refs and refs in `push.protected`.
+
+use super::PushCoordinator;
+use super::commands::{Capabilities, ReceivePackRequest};
+use super::fanout::{FanoutError, ReplicaSink, fan_out};
+use super::receive::{PushTask, unavailable_reason};
+use super::snapshot::PushSnapshot;
+use super::upload::PackUpload;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use trued_db::repositories;
+use trued_model::checksum::RefTarget;
+use trued_model::id::RepositoryId;
+use trued_model::push::{HEAD, INITIAL_HEAD, RefListing, RefUpdateError, RejectReason, quorum};
+use trued_model::wire::push::{RefCommand, RefName};
+use trued_runtime::body::{ByteStream, drain};
+
+/// Each ref in request order, with its rejection reason if any.
+pub type RefUpdateResults = Vec<(RefName, Option<String>)>;
+
+/// Maximum attempts when a concurrent push moves `HEAD`.
+const MAX_ATTEMPTS: usize = 3;
+
+/// Updates refs, checking each old value. With `atomic`, updates all or none. Continues if the
+/// caller is dropped.
+///
+/// # Errors
+/// Fails if the update could not be decided. Nothing is changed.
+pub async fn update_refs(
+    coordinator: &Arc<PushCoordinator>,
+    id: RepositoryId,
+    commands: Vec<RefCommand>,
+    atomic: bool,
+) -> Result<RefUpdateResults, RefUpdateError> {
+    let snapshot = read_snapshot(coordinator, id).await?;
+    push_commands(coordinator, &snapshot, commands, atomic, None).await
+}
+
+/// Returns whether a repository has no refs and so can be populated.
+///
+/// # Errors
+/// Fails if no replica can list the authoritative refs.
+pub async fn is_empty(
+    coordinator: &Arc<PushCoordinator>,
+    id: RepositoryId,
+) -> Result<bool, RefUpdateError> {
+    let snapshot = read_snapshot(coordinator, id).await?;
+    Ok(authoritative_listing(coordinator, &snapshot).await?.refs.is_empty())
+}
+
+/// Populates an empty repository atomically with all refs and `HEAD`, from a pack of their objects.
+///
+/// # Errors
+/// See [`RefUpdateError`]. Nothing is changed.
+pub async fn populate(
+    coordinator: &Arc<PushCoordinator>,
+    id: RepositoryId,
+    desired: RefListing,
+    pack: ByteStream,
+) -> Result<(), RefUpdateError> {
+    let (snapshot, current) = match require_empty(coordinator, id).await {
+        Ok(found) => found,
+        Err(reason) => return drain_and_reject(Some(pack), reason).await,
+    };
+    let create = |(name, new)| RefCommand { name, old: None, new: Some(new) };
+    let mut commands: Vec<RefCommand> = desired.refs.into_iter().map(create).collect();
+    if current.head != desired.head {
+        let name = RefName(HEAD.to_vec());
+        commands.push(RefCommand { name, old: Some(current.head), new: Some(desired.head) });
+    }
+    if commands.is_empty() {
+        return Ok(());
+    }
+    let results = push_commands(coordinator, &snapshot, commands, true, Some(pack)).await?;
+    // One rejection fails all commands. Report the one that caused it.
+    let failed = results.into_iter().filter_map(|(name, reason)| Some((name, reason?)));
+    match failed.min_by_key(|(_, reason)| reason == RejectReason::Atomic.message()) {
+        Some((name, reason)) => Err(RefUpdateError::Rejected(name, reason)),
+        None => Ok(()),
+    }
+}
+
+/// Returns the repository's snapshot and listing, or an error if it has refs.
+async fn require_empty(
+    coordinator: &Arc<PushCoordinator>,
+    id: RepositoryId,
+) -> Result<(PushSnapshot, RefListing), RefUpdateError> {
+    let snapshot = read_snapshot(coordinator, id).await?;
+    let current = authoritative_listing(coordinator, &snapshot).await?;
+    if current.refs.is_empty() { Ok((snapshot, current)) } else { Err(RefUpdateError::NotEmpty) }
+}
+
+/// Returns an error before any upload. Drains the pack first, or the sender might not receive the
+/// error.
+async fn drain_and_reject<T>(
+    pack: Option<ByteStream>,
+    reason: RefUpdateError,
+) -> Result<T, RefUpdateError> {
+    if let Some(pack) = pack {
+        drain(pack).await;
+    }
+    Err(reason)
+}
+
+/// Points `HEAD` at a branch, which need not exist yet.
+///
+/// # Errors
+/// See [`RefUpdateError`]. Nothing is changed.
+pub async fn set_head(
+    coordinator: &Arc<PushCoordinator>,
+    id: RepositoryId,
+    branch: &str,
+) -> Result<(), RefUpdateError> {
+    let new = RefTarget::Symbolic(branch.to_owned());
+    let mut reason = String::new();
+    for _ in 0..MAX_ATTEMPTS {
+        let snapshot = read_snapshot(coordinator, id).await?;
+        let current = authoritative_listing(coordinator, &snapshot).await?;
+        let name = RefName(HEAD.to_vec());
+        let command = RefCommand { name, old: Some(current.head), new: Some(new.clone()) };
+        match push_commands(coordinator, &snapshot, vec![command], true, None).await?.pop() {
+            Some((_, Some(rejection))) => reason = rejection,
+            Some((_, None)) | None => return Ok(()),
+        }
+    }
+    Err(RefUpdateError::Push(reason))
+}
+
+async fn read_snapshot(
+    coordinator: &PushCoordinator,
+    id: RepositoryId,
+) -> Result<PushSnapshot, RefUpdateError> {
+    match PushSnapshot::read(coordinator, id).await {
+        Ok(Some(snapshot)) => Ok(snapshot),
+        Ok(None) => Err(RefUpdateError::NotFound),
+        Err(error) => {
+            tracing::warn!(error = &error as &dyn std::error::Error, "cannot route ref update");
+            Err(RefUpdateError::DatabaseDown)
+        }
+    }
+}
+
+async fn authoritative_listing(
+    coordinator: &Arc<PushCoordinator>,
+    snapshot: &PushSnapshot,
+) -> Result<RefListing, RefUpdateError> {
+    match snapshot.authoritative_refs(coordinator).await {
+        Some(authoritative) => Ok(authoritative.listing),
+        None => Err(RefUpdateError::NoAuthoritativeReplica),
+    }
+}
+
+/// Runs the commands as a push by the server, which skips the policy and the pre-receive hook.
+async fn push_commands(
+    coordinator: &Arc<PushCoordinator>,
+    snapshot: &PushSnapshot,
+    commands: Vec<RefCommand>,
+    atomic: bool,
+    pack: Option<ByteStream>,
+) -> Result<RefUpdateResults, RefUpdateError> {
+    let started = Instant::now();
+    if let Some(reason) = unavailable_reason(coordinator, snapshot).await {
+        return drain_and_reject(pack, RefUpdateError::Push(reason)).await;
+    }
+    // Choosing the initial HEAD changes nothing on the replicas, so only SQL can record the choice.
+    let initial = Some(RefTarget::Symbolic(INITIAL_HEAD.to_owned()));
+    if commands.iter().any(|command| command.name.0 == HEAD && command.new == initial)
+        && let Err(error) =
+            repositories::pin_head(&coordinator.database, snapshot.repository.id).await
+    {
+        return drain_and_reject(pack, RefUpdateError::Push(error.to_string())).await;
+    }
+    let capabilities = Capabilities { atomic, ..Capabilities::default() };
+    let request = ReceivePackRequest {
+        commands,
+        capabilities,
+        by_server: true,
+        ..ReceivePackRequest::default()
+    };
+    let (sinks, upload) =
+        PackUpload::begin(coordinator, snapshot, &request.commands, pack.is_some()).await;
+    if sinks.len() < quorum(snapshot.repository.voter_count) as usize {
+        upload.abort(coordinator);
+        return drain_and_reject(pack, RefUpdateError::NoQuorum(sinks.len())).await;
+    }
+    let bytes = match send_pack(coordinator, sinks, pack).await {
+        Ok(bytes) => bytes,
+        Err(reason) => {
+            upload.abort(coordinator);
+            return Err(reason);
+        }
+    };
+    let task = PushTask {
+        coordinator: Arc::clone(coordinator),
+        repository: snapshot.repository.clone(),
+        request,
+        rejected: BTreeMap::new(),
+        hook_context: None,
+        upload,
+        bytes,
+        started,
+    };
+    let (result_tx, result) = oneshot::channel();
+    coordinator.tasks.spawn_once(async move {
+        let _ = result_tx.send(task.run(CancellationToken::new()).await);
+    });
+    let result = result.await.map_err(|_| RefUpdateError::ShuttingDown)?;
+    match result.message {
+        // The outcome is not yet known.
+        Some(message) => Err(RefUpdateError::Push(message)),
+        None => Ok(result.report.refs),
+    }
+}
+
+/// Sends the pack to all sinks, or just closes them if there is none. As with an import, the size
+/// is unlimited.
+async fn send_pack(
+    coordinator: &PushCoordinator,
+    sinks: Vec<ReplicaSink>,
+    pack: Option<ByteStream>,
+) -> Result<u64, RefUpdateError> {
+    let Some(pack) = pack else { return Ok(0) };
+    match fan_out(pack, sinks, coordinator.settings.stall_timeout, 0).await {
+        Ok(bytes) => Ok(bytes),
+        // The replicas' responses explain why they stopped.
+        Err(FanoutError::NoReceivers) => Ok(0),
+        Err(error) => Err(RefUpdateError::Push(error.to_string())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::push::testing::{ID, fleet, name, oid};
+    use trued_db::scratch::ScratchDatabase;
+
+    #[tokio::test]
+    async fn populate_reports_the_conflicting_ref() {
+        let fleet = fleet(ScratchDatabase::sqlite().await.unwrap(), 3).await;
+        let tip = || RefTarget::Object(oid('a'));
+        let delete = RefCommand { name: name("refs/heads/main"), old: Some(tip()), new: None };
+        let head = |to: &str| RefTarget::Symbolic(format!("refs/heads/{to}"));
+        let point =
+            RefCommand { name: name("HEAD"), old: Some(head("main")), new: Some(head("a")) };
+        for command in [point, delete] {
+            assert_eq!(
+                update_refs(&fleet.coordinator, ID, vec![command], true).await.unwrap()[0].1,
+                None
+            );
+        }
+        let refs =
+            ["a", "b", "b/c"].map(|branch| (name(&format!("refs/heads/{branch}")), tip())).into();
+        let pack = Box::pin(futures::stream::iter([Ok(bytes::Bytes::from_static(b"PACK"))]));
+        let reason = populate(&fleet.coordinator, ID, RefListing { head: head("a"), refs }, pack)
+            .await
+            .unwrap_err()
+            .to_string();
+        assert!(reason.starts_with("refs/heads/b"), "{reason}");
+    }
+}

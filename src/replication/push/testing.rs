@@ -1,0 +1,526 @@
+//! A test fleet for pushes and push recovery, with a real database, real RPCs and in-memory agents.
+//!
+//! The fake agents implement epochs, fences, votes and prepared transactions. They discard the
+//! objects that they receive.
+
+#![allow(
+    missing_docs,
+    clippy::must_use_candidate,
+    clippy::missing_panics_doc,
+    clippy::unwrap_used,
+    reason = "test support"
+)]
+
+use super::{PushCoordinator, PushSettings};
+use axum::Router;
+use axum::body::Body;
+use axum::extract::{Path, State};
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::{delete, get, post, put};
+use base64::Engine as _;
+use futures::StreamExt as _;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+use tokio::task::JoinSet;
+use trued_db::pushes::{self, OpenOutcome, OpenPush, OpenPushRequest};
+use trued_db::scratch::ScratchDatabase;
+use trued_db::{Database, fileservers, repositories};
+use trued_model::checksum::{Checksum, ChecksumKey, RefTarget};
+use trued_model::contents::EpochsResponse;
+use trued_model::fleet::{Health, ObjectFormat, Repository};
+use trued_model::grant::{Component, Credentials, GRANT_HEADER, Grant, Role};
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::push::{RefListing, checksum_after};
+use trued_model::rng::Rng;
+use trued_model::wire::push::{
+    FenceRequest, FenceResponse, FinishRequest, FinishResponse, IngestRequest, IngestResponse,
+    IngestResult, PrepareRequest, RefCommand, RefName, Vote,
+};
+use trued_model::wire::{RpcError, RpcErrorCode, StreamMessage};
+use trued_queue::ReconcileTrigger;
+use trued_rpc::AgentClient;
+use trued_runtime::shutdown::Shutdown;
+use trued_runtime::telemetry::PushMetrics;
+
+mod catch_up;
+pub mod client;
+
+/// Runs a test on SQLite, and on PostgreSQL if `TRUED_TEST_POSTGRES_URL` is set.
+#[macro_export]
+macro_rules! on_each_engine {
+    ($(async fn $name:ident($scratch:ident) $body:block)+) => { $(
+        mod $name {
+            use super::*;
+
+            async fn body($scratch: ScratchDatabase) $body
+
+            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            async fn on_sqlite() {
+                body(ScratchDatabase::sqlite().await.unwrap()).await;
+            }
+
+            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            async fn on_postgres() {
+                if let Ok(url) = std::env::var("TRUED_TEST_POSTGRES_URL") {
+                    body(ScratchDatabase::postgres(&url).await.unwrap()).await;
+                }
+            }
+        }
+    )+ };
+}
+
+const SECRET: [u8; 32] = [9; 32];
+
+pub fn checksum_key() -> ChecksumKey {
+    ChecksumKey { id: 1, secret: [7; 32] }
+}
+
+pub fn oid(digit: char) -> String {
+    std::iter::repeat_n(digit, 40).collect()
+}
+
+pub fn name(text: &str) -> RefName {
+    RefName(text.as_bytes().to_vec())
+}
+
+/// An in-memory replica.
+pub struct FakeReplica {
+    pub listing: RefListing,
+    pub journal: i64,
+    pub fence: i64,
+    prepared: Option<(String, i64, i64, Vec<RefCommand>)>,
+    pub ingests: BTreeSet<String>,
+}
+
+/// All replicas by fileserver, and injected faults such as `fs-1 prepare refused`. With `unheard`
+/// the agent performs the call but returns an error. `refused` rejects the call, `silent` never
+/// responds, and `bring stuck` sends progress lines without advancing.
+#[derive(Default)]
+pub struct FakeDisks {
+    pub replicas: BTreeMap<String, FakeReplica>,
+    pub faults: BTreeSet<String>,
+    pub bytes: BTreeMap<String, usize>,
+    next: u64,
+}
+
+type SharedDisks = Arc<Mutex<FakeDisks>>;
+
+impl FakeDisks {
+    /// Resets every replica to the authoritative refs, as a resync would, and clears all faults.
+    pub fn heal(&mut self, authoritative: Option<Checksum>) {
+        self.faults.clear();
+        let healthy = self
+            .replicas
+            .values()
+            .find(|replica| Some(checksum_of(&replica.listing)) == authoritative);
+        let healthy = healthy.unwrap().listing.clone();
+        for replica in self.replicas.values_mut() {
+            replica.listing = healthy.clone();
+            replica.prepared = None;
+        }
+    }
+}
+
+#[derive(Clone)]
+struct FakeAgent {
+    name: String,
+    disks: SharedDisks,
+}
+
+pub struct TestFleet {
+    pub scratch: ScratchDatabase,
+    pub repository: Repository,
+    pub disks: SharedDisks,
+    pub ids: Vec<FileserverId>,
+    pub coordinator: Arc<PushCoordinator>,
+    _running: JoinSet<()>,
+}
+
+/// Returns the initial refs of every replica.
+fn listing() -> RefListing {
+    let refs = BTreeMap::from([(name("refs/heads/main"), RefTarget::Object(oid('a')))]);
+    RefListing { head: RefTarget::Symbolic("refs/heads/main".to_owned()), refs }
+}
+
+/// Starts the given number of fileservers, each with one replica.
+pub async fn fleet(scratch: ScratchDatabase, count: u8) -> TestFleet {
+    let disks = SharedDisks::default();
+    let (mut running, mut ids) = (JoinSet::new(), Vec::new());
+    for number in 1..=count {
+        let agent = FakeAgent { name: format!("fs-{number}"), disks: Arc::clone(&disks) };
+        let replica = FakeReplica {
+            listing: listing(),
+            journal: 1,
+            fence: 0,
+            prepared: None,
+            ingests: BTreeSet::new(),
+        };
+        disks.lock().unwrap().replicas.insert(agent.name.clone(), replica);
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        ids.push(fileserver(scratch.database(), number, &url).await);
+        running.spawn(async move { axum::serve(listener, routes(agent)).await.unwrap() });
+    }
+    let db = scratch.database();
+    let import = repositories::plan_import(db, "a/b", ObjectFormat::Sha1, count.into(), 10, &ids)
+        .await
+        .unwrap();
+    let holders: Vec<_> = ids.iter().map(|id| (*id, 100)).collect();
+    let initial_checksum = listing().checksum(&checksum_key(), ObjectFormat::Sha1);
+    let repository =
+        repositories::finish_import(db, import.id, &initial_checksum, &holders).await.unwrap();
+    let coordinator = Arc::new(coordinator(db.clone()));
+    TestFleet { scratch, repository, disks, ids, coordinator, _running: running }
+}
+
+fn routes(agent: FakeAgent) -> Router {
+    Router::new()
+        .route("/v1/repositories/{id}/references", get(list_refs))
+        .route("/v1/repositories/{id}/pushes", post(ingest))
+        .route(
+            "/v1/repositories/{id}/pushes/{ingest}/pack",
+            put(pack).get(|| async { "PACK from a sibling" }),
+        )
+        .route("/v1/repositories/{id}/pushes/{ingest}/prepare", post(prepare))
+        .route("/v1/repositories/{id}/pushes/{ingest}/finish", post(finish))
+        .route("/v1/repositories/{id}/pushes/{ingest}", delete(drop_ingest))
+        .route("/v1/repositories/{id}/fence", post(fence))
+        .route("/v1/repositories/{id}/epochs", get(epochs))
+        .route("/v1/repositories/{id}/bring", post(catch_up::handle_catch_up))
+        .with_state(agent)
+}
+
+pub async fn fileserver(db: &Database, number: u8, url: &str) -> FileserverId {
+    let name = format!("fs-{number}");
+    let public_key = base64::engine::general_purpose::STANDARD.encode([number; 32]);
+    let component =
+        Component { id: name.clone(), name: name.clone(), role: Role::Agent, public_key };
+    let id = fileservers::add(db, &name, &format!("rack-{number}"), url, &component).await.unwrap();
+    let health = Health::Online;
+    let verdict = fileservers::HealthAssessment {
+        id,
+        health,
+        health_since: 1,
+        offline_ms: 0,
+        counts: true,
+        empty_since: None,
+    };
+    fileservers::record_assessments(db, &[verdict]).await.unwrap();
+    id
+}
+
+/// Returns an agent client with router credentials.
+pub fn agents() -> AgentClient {
+    let base64 = base64::engine::general_purpose::STANDARD;
+    let key = ed25519_dalek::SigningKey::from_bytes(&SECRET);
+    let public_key = base64.encode(key.verifying_key().to_bytes());
+    let component = Component { id: "r".into(), name: "r".into(), role: Role::Router, public_key };
+    let secret_key = base64.encode(SECRET);
+    let credentials = Credentials {
+        fleet: "fleet".into(),
+        component,
+        secret_key,
+        components: vec![],
+        checksum_key: None,
+    };
+    AgentClient::new(&credentials).unwrap()
+}
+
+pub fn coordinator(database: Database) -> PushCoordinator {
+    let settings = PushSettings {
+        max_ref_updates: 1_000,
+        max_pack_size: 1 << 20,
+        queue_timeout: Duration::from_secs(4),
+        stall_timeout: Duration::from_millis(300),
+        rpc_timeout: Duration::from_secs(2),
+        straggler_timeout: Duration::from_secs(1),
+        keepalive_interval: Duration::from_millis(50),
+        record_timeout: Duration::from_secs(10),
+        ..PushSettings::default()
+    };
+    PushCoordinator {
+        database,
+        agents: agents(),
+        checksum_key: checksum_key(),
+        router: "r".into(),
+        settings,
+        pre_receive_hook: None,
+        reconcile_trigger: ReconcileTrigger::new(),
+        route_cache: OnceLock::new(),
+        health_tracker: OnceLock::new(),
+        metrics: PushMetrics::default(),
+        rng: Arc::new(Rng::new(1)),
+        tasks: Shutdown::new(),
+    }
+}
+
+impl TestFleet {
+    pub fn db(&self) -> &Database {
+        self.scratch.database()
+    }
+
+    /// Recovers the open push if its router is gone, as a waiting push does.
+    pub async fn recover_pending_push(&self) {
+        super::write_queue::pending_push(&self.coordinator, self.repository.id).await.unwrap();
+    }
+
+    pub fn inject_fault(&self, call: &str) {
+        self.disks.lock().unwrap().faults.insert(call.to_owned());
+    }
+
+    /// Returns the first digit of a ref's value on each replica.
+    pub fn ref_on_replicas(&self, ref_name: &str) -> Vec<Option<char>> {
+        let disks = self.disks.lock().unwrap();
+        let first = |replica: &FakeReplica| match replica.listing.get(&name(ref_name)) {
+            Some(RefTarget::Object(oid)) => oid.chars().next(),
+            _ => None,
+        };
+        disks.replicas.values().map(first).collect()
+    }
+
+    pub async fn in_sync(&self) -> Vec<bool> {
+        let all = repositories::replicas_of(self.db(), &[self.repository.id]).await.unwrap();
+        all.into_iter().map(|replica| replica.in_sync).collect()
+    }
+
+    pub async fn current_repository(&self) -> Repository {
+        repositories::by_ids(self.db(), &[self.repository.id]).await.unwrap().pop().unwrap()
+    }
+
+    /// Opens a push and abandons it. With `dead`, its lease has already expired.
+    pub async fn abandon_push(&self, commands: &[RefCommand], dead: bool) -> OpenPush {
+        let base = self.current_repository().await;
+        let new = checksum_after(&checksum_key(), &base.checksum.unwrap(), commands).unwrap();
+        let request = OpenPushRequest {
+            repository: base.id,
+            router: "gone",
+            base_version: base.version,
+            commands,
+            new,
+            ready: &self.ids,
+            lease_ms: if dead { -1 } else { 60_000 },
+            min_epoch: 0,
+        };
+        match pushes::open(self.db(), &request).await.unwrap() {
+            OpenOutcome::Open(open) => open,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Applies commands to one replica as if it had committed them.
+    pub fn commit_on(&self, number: usize, commands: &[RefCommand]) {
+        let mut disks = self.disks.lock().unwrap();
+        let replica = disks.replicas.get_mut(&format!("fs-{number}")).unwrap();
+        replica.listing.apply(commands);
+        replica.journal += 1;
+    }
+}
+
+impl FakeAgent {
+    /// Returns the fault injected for a call, if any.
+    fn fault_for(&self, call: &str) -> Option<&'static str> {
+        let disks = self.disks.lock().unwrap();
+        let kinds = ["unheard", "refused", "silent", "stuck"];
+        kinds
+            .into_iter()
+            .find(|kind| disks.faults.contains(&format!("{} {call} {kind}", self.name)))
+    }
+
+    fn with_replica<T>(&self, change: impl FnOnce(&mut FakeReplica) -> T) -> T {
+        change(self.disks.lock().unwrap().replicas.get_mut(&self.name).unwrap())
+    }
+
+    /// Handles a call, applying any injected fault.
+    async fn handle(
+        &self,
+        call: &str,
+        work: impl FnOnce(&mut FakeReplica) -> Response,
+    ) -> Response {
+        match self.fault_for(call) {
+            None => self.with_replica(work),
+            Some("refused") => reject(RpcErrorCode::Rejected),
+            Some("silent") => std::future::pending().await,
+            Some(_) => {
+                self.with_replica(work);
+                reject(RpcErrorCode::Failed)
+            }
+        }
+    }
+}
+
+fn checksum_of(listing: &RefListing) -> Checksum {
+    listing.checksum(&checksum_key(), ObjectFormat::Sha1)
+}
+
+fn reject(code: RpcErrorCode) -> Response {
+    (StatusCode::CONFLICT, axum::Json(RpcError::new(code, format!("refused: {code}"))))
+        .into_response()
+}
+
+fn done_line<T: serde::Serialize + Clone>(done: &T) -> Response {
+    format!("{}\n", serde_json::to_string(&StreamMessage::Done(done.clone())).unwrap())
+        .into_response()
+}
+
+fn grant(headers: &HeaderMap) -> Grant {
+    let key = ed25519_dalek::SigningKey::from_bytes(&SECRET).verifying_key();
+    Grant::verify(headers[GRANT_HEADER].to_str().unwrap(), |_| Some(key)).unwrap()
+}
+
+fn format_target(target: &RefTarget) -> String {
+    match target {
+        RefTarget::Object(oid) => oid.clone(),
+        RefTarget::Symbolic(to) => format!("ref:{to}"),
+    }
+}
+
+async fn list_refs(State(agent): State<FakeAgent>) -> Response {
+    agent
+        .handle("references", |replica| {
+            let mut text = format!("HEAD {}\n", format_target(&replica.listing.head));
+            for (name, target) in &replica.listing.refs {
+                let _ = writeln!(text, "{} {name}", format_target(target));
+            }
+            text.into_response()
+        })
+        .await
+}
+
+async fn ingest(
+    State(agent): State<FakeAgent>,
+    axum::Json(request): axum::Json<IngestRequest>,
+) -> Response {
+    assert!(!request.commands.is_empty());
+    let number = {
+        let mut disks = agent.disks.lock().unwrap();
+        disks.next += 1;
+        disks.next
+    };
+    let ingest = format!("i{number}");
+    agent
+        .handle("ingest", |replica| {
+            replica.ingests.insert(ingest.clone());
+            axum::Json(IngestResponse { ingest, pushed: replica.fence }).into_response()
+        })
+        .await
+}
+
+async fn pack(
+    State(agent): State<FakeAgent>,
+    Path((_, ingest)): Path<(i64, String)>,
+    body: Body,
+) -> Response {
+    if agent.fault_for("pack") == Some("silent") {
+        return std::future::pending().await;
+    }
+    let (mut stream, mut bytes) = (body.into_data_stream(), 0);
+    while let Some(chunk) = stream.next().await {
+        let Ok(chunk) = chunk else { return reject(RpcErrorCode::Cancelled) };
+        bytes += chunk.len();
+    }
+    agent.disks.lock().unwrap().bytes.insert(agent.name.clone(), bytes);
+    let bytes = i64::try_from(bytes).unwrap();
+    agent
+        .handle("pack", |replica| {
+            if replica.ingests.contains(&ingest) {
+                done_line(&IngestResult { bytes, objects: 1, rejected: Vec::new() })
+            } else {
+                reject(RpcErrorCode::NotFound)
+            }
+        })
+        .await
+}
+
+async fn prepare(
+    State(agent): State<FakeAgent>,
+    Path((_, ingest)): Path<(i64, String)>,
+    headers: HeaderMap,
+    axum::Json(request): axum::Json<PrepareRequest>,
+) -> Response {
+    let epoch = grant(&headers).epoch.unwrap();
+    agent
+        .handle("prepare", |replica| {
+            if epoch <= replica.fence {
+                return reject(RpcErrorCode::StaleEpoch);
+            }
+            if !replica.ingests.contains(&ingest) || replica.prepared.is_some() {
+                return reject(RpcErrorCode::Busy);
+            }
+            let mut updated = replica.listing.clone();
+            updated.apply(&request.commands);
+            let vote = Vote {
+                before: checksum_of(&replica.listing),
+                after: checksum_of(&updated),
+                journal_version: replica.journal,
+            };
+            replica.prepared = Some((ingest, epoch, request.base_version, request.commands));
+            axum::Json(vote).into_response()
+        })
+        .await
+}
+
+async fn finish(
+    State(agent): State<FakeAgent>,
+    Path((_, ingest)): Path<(i64, String)>,
+    headers: HeaderMap,
+    axum::Json(request): axum::Json<FinishRequest>,
+) -> Response {
+    let epoch = grant(&headers).epoch.unwrap();
+    agent
+        .handle("finish", |replica| {
+            let prepared = replica
+                .prepared
+                .take_if(|(of, prepared_epoch, ..)| *of == ingest && *prepared_epoch == epoch);
+            let Some((_, _, base_version, commands)) = prepared else {
+                return reject(RpcErrorCode::NotFound);
+            };
+            replica.ingests.remove(&ingest);
+            if request.commit {
+                replica.listing.apply(&commands);
+                replica.journal = base_version + 1;
+            }
+            let checksum = checksum_of(&replica.listing);
+            axum::Json(FinishResponse { committed: request.commit, checksum, bytes: 70 })
+                .into_response()
+        })
+        .await
+}
+
+async fn drop_ingest(
+    State(agent): State<FakeAgent>,
+    Path((_, ingest)): Path<(i64, String)>,
+) -> StatusCode {
+    agent.with_replica(|replica| replica.ingests.remove(&ingest));
+    StatusCode::NO_CONTENT
+}
+
+async fn fence(
+    State(agent): State<FakeAgent>,
+    headers: HeaderMap,
+    axum::Json(request): axum::Json<FenceRequest>,
+) -> Response {
+    let epoch = grant(&headers).epoch.unwrap();
+    agent
+        .handle("fence", |replica| {
+            if epoch <= replica.fence {
+                return reject(RpcErrorCode::StaleEpoch);
+            }
+            replica.fence = replica.fence.max(request.epoch);
+            replica.prepared = None;
+            let checksum = checksum_of(&replica.listing);
+            axum::Json(FenceResponse { checksum, journal_version: replica.journal }).into_response()
+        })
+        .await
+}
+
+async fn epochs(State(agent): State<FakeAgent>) -> Response {
+    agent.with_replica(|replica| {
+        axum::Json(EpochsResponse { repair: 0, push: replica.fence }).into_response()
+    })
+}
+
+/// ID of the test repository.
+pub const ID: RepositoryId = RepositoryId(1);

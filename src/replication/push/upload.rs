@@ -1,0 +1,614 @@
+//! Uploads a push's objects to the replicas until a quorum has staged them.
+//!
+//! A replica that alone rejects the objects is left out. If a quorum rejects them, the push fails
+//! with git's message. If too few replicas remain because some lack objects that another has, those
+//! are flagged for verification.
+
+use super::PushCoordinator;
+use super::fanout::{ReplicaSink, replica_sink};
+use super::snapshot::PushSnapshot;
+use crate::health_tracker::RequestOutcome;
+use futures::StreamExt as _;
+use futures::future::join_all;
+use futures::stream::FuturesUnordered;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
+use trued_db::inventory;
+use trued_db::pushes::PushReplica;
+use trued_model::fleet::quorum;
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::wire::RpcErrorCode;
+use trued_model::wire::push::{IngestRequest, IngestResult, RefCommand, RefName};
+use trued_rpc::{CallControl, CallError};
+
+/// Extra time given to a replica marked offline after a quorum has responded. The mark may be out
+/// of date.
+const OFFLINE_STRAGGLER_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// A replica that takes part in a push.
+#[derive(Debug, Clone)]
+pub(super) struct PushParticipant {
+    /// The replica's location.
+    pub(super) replica: PushReplica,
+    /// The agent's ingest ID for the push's objects.
+    pub(super) ingest: String,
+    /// The highest push epoch that the agent has seen.
+    pub(super) highest_epoch: i64,
+}
+
+/// A fileserver and its agent's response to the pack.
+type UploadResult = (FileserverId, Result<IngestResult, CallError>);
+
+/// Pack uploads in progress. Dropping this aborts them.
+pub(super) struct PackUpload {
+    repository: RepositoryId,
+    participants: BTreeMap<FileserverId, PushParticipant>,
+    calls: JoinSet<UploadResult>,
+    needed: usize,
+    request: IngestRequest,
+    targets: Vec<FileserverId>,
+    readable_count: usize,
+}
+
+/// The result of a successful upload.
+pub(super) struct StagedReplicas {
+    /// Replicas that have staged the objects.
+    pub(super) ready: Vec<PushParticipant>,
+    /// Replicas that were offered the objects, whether or not they accepted them.
+    pub(super) targets: Vec<FileserverId>,
+    /// The request that the replicas received.
+    request: IngestRequest,
+    /// Number of replicas that have been serving reads, including unreachable ones.
+    pub(super) readable_count: usize,
+    /// Commands rejected by the replicas, with git's messages.
+    pub(super) rejected_commands: BTreeMap<RefName, String>,
+}
+
+/// Why an upload did not reach a quorum.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum UploadError {
+    /// The objects are invalid. Contains git's message.
+    Rejected(String),
+    /// Too few replicas staged the objects. Contains a message for the client.
+    NoQuorum(String),
+    /// The client disconnected.
+    ClientGone,
+}
+
+impl PackUpload {
+    /// Starts an upload to each replica and returns the sinks that feed them. An import has no size
+    /// limit or object checks.
+    pub(super) async fn begin(
+        coordinator: &Arc<PushCoordinator>,
+        snapshot: &PushSnapshot,
+        commands: &[RefCommand],
+        is_import: bool,
+    ) -> (Vec<ReplicaSink>, Self) {
+        let repository = snapshot.repository.id;
+        let max_bytes = if is_import {
+            0
+        } else {
+            i64::try_from(coordinator.settings.max_pack_size).unwrap_or(0)
+        };
+        let ingest_request =
+            IngestRequest { commands: commands.to_vec(), max_bytes, skip_fsck: is_import };
+        let needed = quorum(snapshot.repository.voter_count) as usize;
+        let requests = snapshot.writable.iter().map(|replica| {
+            let straggler_timeout = if coordinator.is_offline(replica) {
+                OFFLINE_STRAGGLER_TIMEOUT
+            } else {
+                coordinator.settings.straggler_timeout
+            };
+            (straggler_timeout, begin_ingest(coordinator, repository, replica, &ingest_request))
+        });
+        let (participants, timed_out) = await_quorum(requests.collect(), needed).await;
+        for replica in timed_out.into_iter().filter_map(|index| snapshot.writable.get(index)) {
+            coordinator.record_try(replica, "late", RequestOutcome::Failure);
+        }
+        if participants.len() < needed {
+            coordinator.metrics.quorum_missed();
+        }
+        let (mut sinks, mut calls) = (Vec::new(), JoinSet::new());
+        for participant in &participants {
+            let (sink, stream, abort_token) = replica_sink(participant.replica.id);
+            let control = upload_control(coordinator.settings.idle_timeout, abort_token);
+            let (coordinator, participant) = (Arc::clone(coordinator), participant.clone());
+            sinks.push(sink);
+            let sending = async move {
+                let (to, id) = (&participant.replica.endpoint, repository);
+                let sent = coordinator
+                    .agents
+                    .send_pack(to, id, &participant.ingest, stream, &control)
+                    .await;
+                match &sent {
+                    // Count success only now: an agent that responds but cannot run git has not
+                    // recovered.
+                    Ok(_) => coordinator.record_try(
+                        &participant.replica,
+                        "ready",
+                        RequestOutcome::Success,
+                    ),
+                    // A client disconnect is indistinguishable from a fileserver failure here.
+                    Err(error) => coordinator.record_try(
+                        &participant.replica,
+                        error.metric_label(),
+                        RequestOutcome::Inconclusive,
+                    ),
+                }
+                (participant.replica.id, sent)
+            };
+            calls.spawn(sending.in_current_span());
+        }
+        let participants = participants
+            .into_iter()
+            .map(|participant| (participant.replica.id, participant))
+            .collect();
+        let targets = snapshot.writable.iter().map(|replica| replica.id).collect();
+        (
+            sinks,
+            Self {
+                repository,
+                participants,
+                calls,
+                needed,
+                request: ingest_request,
+                targets,
+                readable_count: snapshot.readable_count,
+            },
+        )
+    }
+
+    /// Aborts the upload and tells each replica to discard its objects.
+    pub(super) fn abort(mut self, coordinator: &Arc<PushCoordinator>) {
+        self.calls.abort_all();
+        discard_staged(coordinator, self.repository, self.participants.into_values().collect());
+    }
+
+    /// Waits for all replicas or a client disconnect. After a quorum responds, the rest get the
+    /// time elapsed since `started` or the straggler timeout, whichever is longer.
+    pub(super) async fn await_staged(
+        mut self,
+        coordinator: &Arc<PushCoordinator>,
+        started: Instant,
+        disconnected: &CancellationToken,
+    ) -> Result<StagedReplicas, UploadError> {
+        let (mut results, mut failed) = (Vec::new(), Vec::new());
+        let mut until = None;
+        loop {
+            let next = async {
+                match until {
+                    Some(until) => {
+                        tokio::time::timeout_at(until, self.calls.join_next()).await.ok().flatten()
+                    }
+                    None => self.calls.join_next().await,
+                }
+            };
+            let next = tokio::select! {
+                biased;
+                next = next => next,
+                () = disconnected.cancelled() => {
+                    self.abort(coordinator);
+                    return Err(UploadError::ClientGone);
+                }
+            };
+            match next {
+                Some(Ok((id, Ok(ready)))) => results.push((id, ready)),
+                Some(Ok((id, Err(error)))) => failed.push((id, error)),
+                Some(Err(_)) => {}
+                None => break,
+            }
+            if until.is_none() && results.len() >= self.needed {
+                until = Some(
+                    Instant::now() + started.elapsed().max(coordinator.settings.straggler_timeout),
+                );
+            }
+        }
+        self.calls.abort_all();
+        let responded = |id| {
+            results.iter().any(|entry| entry.0 == id) || failed.iter().any(|entry| entry.0 == id)
+        };
+        for participant in
+            self.participants.values().filter(|participant| !responded(participant.replica.id))
+        {
+            // The replica did respond at first, and a slow disk is not an outage.
+            coordinator.record_try(&participant.replica, "late", RequestOutcome::Inconclusive);
+        }
+        for (id, error) in &failed {
+            let error = error as &dyn std::error::Error;
+            tracing::info!(error, fileserver.id = %id, "replica excluded from push");
+        }
+        let missing_objects = replicas_missing_objects(&results, &failed, self.needed);
+        results.retain(|(id, _)| !missing_objects.contains(id));
+        flag_for_verification(coordinator, self.repository, missing_objects);
+        let staged = find_quorum(&self.participants, results, &failed, self.needed).map(
+            |(ready, rejected_commands)| StagedReplicas {
+                ready,
+                targets: self.targets,
+                request: self.request,
+                readable_count: self.readable_count,
+                rejected_commands,
+            },
+        );
+        let used: Vec<FileserverId> = match &staged {
+            Ok(staged) => staged.ready.iter().map(|participant| participant.replica.id).collect(),
+            Err(_) => Vec::new(),
+        };
+        let unused = self
+            .participants
+            .into_values()
+            .filter(|participant| !used.contains(&participant.replica.id));
+        discard_staged(coordinator, self.repository, unused.collect());
+        staged
+    }
+}
+
+impl StagedReplicas {
+    /// Stages the objects on replicas that caught up after the upload began. Otherwise this push
+    /// would leave them behind again at once. Each replica gets one try of at most
+    /// `push.stall_timeout`. Returns whether there was any such replica.
+    pub(super) async fn include_new_replicas(
+        &mut self,
+        coordinator: &Arc<PushCoordinator>,
+        snapshot: &PushSnapshot,
+    ) -> bool {
+        let (id, before) = (snapshot.repository.id, self.targets.len());
+        for replica in &snapshot.writable {
+            if self.targets.contains(&replica.id) {
+                continue;
+            }
+            self.targets.push(replica.id);
+            self.readable_count = snapshot.readable_count.max(self.targets.len());
+            // A quorum has validated the pack already, and completing a thin pack has enlarged it.
+            let request = IngestRequest { max_bytes: 0, skip_fsck: true, ..self.request.clone() };
+            let Some(participant) = begin_ingest(coordinator, id, replica, &request).await else {
+                continue;
+            };
+            match tokio::time::timeout(
+                coordinator.settings.stall_timeout,
+                self.forward_pack(coordinator, id, &participant),
+            )
+            .await
+            {
+                Ok(Ok(ready))
+                    if ready
+                        .rejected
+                        .iter()
+                        .all(|entry| self.rejected_commands.contains_key(&entry.name)) =>
+                {
+                    self.ready.push(participant);
+                }
+                result => {
+                    tracing::info!(
+                        ?result,
+                        fileserver.name = replica.endpoint.name,
+                        "replica cannot join a push in progress"
+                    );
+                    discard_staged(coordinator, id, vec![participant]);
+                }
+            }
+        }
+        self.targets.len() > before
+    }
+
+    /// Streams the staged pack from a ready replica to `to`.
+    async fn forward_pack(
+        &self,
+        coordinator: &PushCoordinator,
+        id: RepositoryId,
+        to: &PushParticipant,
+    ) -> Result<IngestResult, CallError> {
+        let from = self.ready.first().ok_or(CallError::Cancelled)?;
+        let pack = coordinator
+            .agents
+            .staged_pack(&from.replica.endpoint, id, &from.ingest, coordinator.settings.rpc_timeout)
+            .await?;
+        let control = upload_control(coordinator.settings.idle_timeout, CancellationToken::new());
+        coordinator.agents.send_pack(&to.replica.endpoint, id, &to.ingest, pack, &control).await
+    }
+}
+
+/// Returns a control that ends an upload when `cancel` fires or the agent is idle for too long.
+fn upload_control(idle_timeout: Duration, cancel: CancellationToken) -> CallControl {
+    CallControl { cancel, idle_timeout, progress: watch::channel(None).0 }
+}
+
+/// Returns the successful results and the indexes of calls that did not finish. After a quorum
+/// succeeds, each remaining call has only its own timeout, so a hung replica cannot delay the push
+/// further.
+async fn await_quorum<T>(
+    requests: Vec<(Duration, impl Future<Output = Option<T>>)>,
+    needed: usize,
+) -> (Vec<T>, Vec<usize>) {
+    let (mut pending, mut calls) = (BTreeMap::new(), FuturesUnordered::new());
+    for (index, (straggler_timeout, call)) in requests.into_iter().enumerate() {
+        pending.insert(index, straggler_timeout);
+        calls.push(async move { (index, call.await) });
+    }
+    let (mut participants, mut quorum_at): (_, Option<Instant>) = (Vec::new(), None);
+    while let Some(straggler_timeout) = pending.values().max().copied() {
+        let response = match quorum_at {
+            Some(since) => tokio::time::timeout_at(since + straggler_timeout, calls.next())
+                .await
+                .unwrap_or(None),
+            None => calls.next().await,
+        };
+        let Some((index, response)) = response else { break };
+        pending.remove(&index);
+        participants.extend(response);
+        if participants.len() >= needed {
+            quorum_at.get_or_insert_with(Instant::now);
+        }
+    }
+    (participants, pending.into_keys().collect())
+}
+
+/// Opens an ingest on one replica. Records and logs a failure, and then returns `None`.
+async fn begin_ingest(
+    coordinator: &PushCoordinator,
+    id: RepositoryId,
+    replica: &PushReplica,
+    ingest_request: &IngestRequest,
+) -> Option<PushParticipant> {
+    let call = coordinator
+        .agents
+        .ingest(&replica.endpoint, id, ingest_request, coordinator.settings.rpc_timeout)
+        .await;
+    match call {
+        Ok(response) => Some(PushParticipant {
+            replica: replica.clone(),
+            ingest: response.ingest,
+            highest_epoch: response.pushed,
+        }),
+        Err(error) => {
+            let outcome = if error.is_fileserver_fault() {
+                RequestOutcome::Failure
+            } else {
+                RequestOutcome::Inconclusive
+            };
+            coordinator.record_try(replica, error.metric_label(), outcome);
+            let error = &error as &dyn std::error::Error;
+            tracing::info!(
+                error,
+                fileserver.name = replica.endpoint.name,
+                "replica did not accept push"
+            );
+            None
+        }
+    }
+}
+
+/// Tells agents in the background to discard their staged objects. An unreachable agent cleans up
+/// by itself.
+pub(super) fn discard_staged(
+    coordinator: &Arc<PushCoordinator>,
+    id: RepositoryId,
+    participants: Vec<PushParticipant>,
+) {
+    if participants.is_empty() {
+        return;
+    }
+    let shared = Arc::clone(coordinator);
+    coordinator.tasks.spawn_once(async move {
+        let drops = participants.iter().map(|participant| {
+            let coordinator = &shared;
+            async move {
+                let (to, timeout) =
+                    (&participant.replica.endpoint, coordinator.settings.rpc_timeout);
+                if let Err(error) =
+                    coordinator.agents.drop_ingest(to, id, &participant.ingest, timeout).await
+                {
+                    let error = &error as &dyn std::error::Error;
+                    tracing::debug!(error, "cannot discard staged objects");
+                }
+            }
+        });
+        join_all(drops).await;
+    });
+}
+
+/// If too few replicas have the needed objects, returns those that lack them. Objects that are
+/// connected on one replica are valid, so the others have lost base objects, for example in a
+/// snapshot restore. With a quorum this is unnecessary, because missing the push exposes them.
+fn replicas_missing_objects(
+    results: &[(FileserverId, IngestResult)],
+    failed: &[(FileserverId, CallError)],
+    needed: usize,
+) -> Vec<FileserverId> {
+    let fewest = results.iter().map(|(_, ready)| ready.rejected.len()).min();
+    let (best, rest): (Vec<_>, Vec<_>) =
+        results.iter().partition(|(_, ready)| Some(ready.rejected.len()) == fewest);
+    if best.is_empty() || best.len() >= needed {
+        return Vec::new();
+    }
+    let rejected =
+        failed.iter().filter(|(_, error)| rejection_message(error).is_some()).map(|(id, _)| *id);
+    rest.into_iter().map(|(id, _)| *id).chain(rejected).collect()
+}
+
+/// Flags replicas for verification in the background.
+fn flag_for_verification(
+    coordinator: &Arc<PushCoordinator>,
+    id: RepositoryId,
+    fileservers: Vec<FileserverId>,
+) {
+    if fileservers.is_empty() {
+        return;
+    }
+    let shared = Arc::clone(coordinator);
+    coordinator.tasks.spawn_once(async move {
+        for replica in fileservers {
+            if let Err(error) = inventory::request_verification(&shared.database, id, replica).await {
+                let error = &error as &dyn std::error::Error;
+                tracing::warn!(error, fileserver.id = %replica, "cannot flag a replica with missing objects for verification");
+            }
+        }
+        shared.reconcile_trigger.evaluate(Some("replicas-verified"));
+    });
+}
+
+/// Returns the largest group of replicas that agree on every command, if it is a quorum.
+fn find_quorum(
+    participants: &BTreeMap<FileserverId, PushParticipant>,
+    results: Vec<(FileserverId, IngestResult)>,
+    failed: &[(FileserverId, CallError)],
+    needed: usize,
+) -> Result<(Vec<PushParticipant>, BTreeMap<RefName, String>), UploadError> {
+    let received = results.len();
+    let mut groups: BTreeMap<Vec<RefName>, Vec<(FileserverId, IngestResult)>> = BTreeMap::new();
+    for (id, ready) in results {
+        let mut names: Vec<RefName> =
+            ready.rejected.iter().map(|command| command.name.clone()).collect();
+        names.sort();
+        groups.entry(names).or_default().push((id, ready));
+    }
+    let largest = groups.into_values().max_by_key(Vec::len).unwrap_or_default();
+    if largest.len() >= needed {
+        let ready = largest.iter().filter_map(|(id, _)| participants.get(id).cloned()).collect();
+        let rejected_commands =
+            largest.into_iter().next().map(|(_, ready)| ready.rejected).unwrap_or_default();
+        let rejected_commands =
+            rejected_commands.into_iter().map(|command| (command.name, command.reason)).collect();
+        return Ok((ready, rejected_commands));
+    }
+    let rejected =
+        failed.iter().filter_map(|(_, error)| rejection_message(error)).collect::<Vec<_>>();
+    match rejected.first() {
+        Some(message) if rejected.len() >= needed || received == 0 => {
+            Err(UploadError::Rejected((*message).to_owned()))
+        }
+        _ => Err(UploadError::NoQuorum(format!(
+            "{received} replicas received the objects, {needed} required: try again"
+        ))),
+    }
+}
+
+/// Returns the agent's message if it rejected the objects as invalid.
+fn rejection_message(error: &CallError) -> Option<&str> {
+    match error {
+        CallError::Rejected(rpc_error) if rpc_error.code == RpcErrorCode::Rejected => {
+            Some(&rpc_error.message)
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use trued_model::fleet::{Health, Intent, ReplicaState};
+    use trued_model::grant::Endpoint;
+    use trued_model::id::RackId;
+    use trued_model::wire::RpcError;
+    use trued_model::wire::push::RejectedCommand;
+
+    fn participants() -> BTreeMap<FileserverId, PushParticipant> {
+        let participant = |id: i64| {
+            let replica = PushReplica {
+                id: FileserverId(id),
+                endpoint: Endpoint { name: format!("fs-{id}"), url: String::new() },
+                rack: RackId(id),
+                state: ReplicaState::Live,
+                in_sync: true,
+                intent: Intent::Serve,
+                health: Health::Online,
+                counts: true,
+                root_replaced: false,
+            };
+            (replica.id, PushParticipant { replica, ingest: "i".to_owned(), highest_epoch: 0 })
+        };
+        (1..=3).map(participant).collect()
+    }
+
+    fn ready(id: i64, rejected_commands: &[&str]) -> (FileserverId, IngestResult) {
+        let rejected_commands = rejected_commands.iter().map(|name| RejectedCommand {
+            name: RefName(name.as_bytes().to_vec()),
+            reason: "missing necessary objects".to_owned(),
+        });
+        (
+            FileserverId(id),
+            IngestResult { bytes: 1, objects: 1, rejected: rejected_commands.collect() },
+        )
+    }
+
+    fn rejected(id: i64) -> (FileserverId, CallError) {
+        (FileserverId(id), RpcError::new(RpcErrorCode::Rejected, "index-pack abnormal exit").into())
+    }
+
+    #[tokio::test]
+    async fn stops_waiting_for_hung_replica_after_quorum() {
+        let straggler_timeout = Duration::from_millis(50);
+        let response = async |hangs: bool, value: Option<u64>| {
+            if hangs { std::future::pending().await } else { value }
+        };
+        let requests = [(false, Some(1)), (true, Some(2)), (false, Some(3))];
+        let ingest_request = |(hangs, value)| (straggler_timeout, response(hangs, value));
+        let (mut participants, late) =
+            await_quorum(Vec::from(requests.map(ingest_request)), 2).await;
+        participants.sort_unstable();
+        assert_eq!((participants, late), (vec![1, 3], vec![1]));
+        let few = [(false, Some(1)), (false, None)].map(ingest_request);
+        assert_eq!(await_quorum(Vec::from(few), 2).await, (vec![1], vec![]));
+    }
+
+    #[test]
+    fn excludes_replica_with_missing_objects() {
+        let results = vec![ready(1, &[]), ready(2, &["refs/heads/a"]), ready(3, &[])];
+        let (ready, rejected_commands) =
+            find_quorum(&participants(), results, &[], 2).ok().unwrap();
+        let ready: Vec<_> = ready.iter().map(|participant| participant.replica.id.0).collect();
+        assert_eq!((ready, rejected_commands.len()), (vec![1, 3], 0));
+    }
+
+    #[test]
+    fn flags_replicas_with_missing_objects_without_quorum() {
+        let lost = vec![ready(1, &["refs/heads/a"]), ready(2, &[])];
+        assert_eq!(
+            replicas_missing_objects(&lost, &[rejected(3)], 2),
+            [FileserverId(1), FileserverId(3)]
+        );
+        assert_eq!(
+            replicas_missing_objects(
+                &[ready(1, &["refs/heads/a"]), ready(2, &[]), ready(3, &[])],
+                &[],
+                2
+            ),
+            []
+        );
+        let all = [ready(1, &["refs/heads/a"]), ready(2, &["refs/heads/a"])];
+        assert_eq!(
+            replicas_missing_objects(&all, &[rejected(3)], 2),
+            [],
+            "the push itself is invalid"
+        );
+        assert_eq!(replicas_missing_objects(&[], &[rejected(1), rejected(2), rejected(3)], 2), []);
+    }
+
+    #[test]
+    fn unanimous_command_rejection_applies() {
+        let results = vec![
+            ready(1, &["refs/heads/a"]),
+            ready(2, &["refs/heads/a"]),
+            ready(3, &["refs/heads/a"]),
+        ];
+        let (ready, rejected_commands) =
+            find_quorum(&participants(), results, &[], 2).ok().unwrap();
+        assert_eq!((ready.len(), rejected_commands.len()), (3, 1));
+    }
+
+    #[test]
+    fn only_quorum_rejection_invalidates_objects() {
+        let entry =
+            find_quorum(&participants(), vec![ready(2, &[]), ready(3, &[])], &[rejected(1)], 2);
+        assert_eq!(entry.ok().unwrap().0.len(), 2);
+        let two = find_quorum(&participants(), vec![ready(3, &[])], &[rejected(1), rejected(2)], 2);
+        assert_eq!(two.err(), Some(UploadError::Rejected("index-pack abnormal exit".to_owned())));
+        let few = find_quorum(&participants(), vec![ready(3, &[])], &[rejected(1)], 2);
+        assert!(matches!(few.err(), Some(UploadError::NoQuorum(_))));
+    }
+}

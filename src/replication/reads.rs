@@ -1,0 +1,510 @@
+//! Routes a read: tries replicas in turn until one responds, then streams that response.
+//!
+//! A fileserver failure counts toward marking the fileserver offline, and the retry spends retry
+//! budget. A git failure does neither, because the request may have caused it; see
+//! [`super::diagnosis`]. No retry follows the first byte sent to the client.
+//!
+//! The start of each response is buffered, so that a read can still fail over to another replica.
+//!
+//! A short response is buffered completely, which hides a fileserver failure from the client. A
+//! long one starts streaming after 128 KiB or one second. This adds a little latency to the first
+//! byte in exchange for fewer client-visible errors.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt as _;
+use tokio::time::Instant;
+use trued_db::routing::{ReadReplica, Route};
+use trued_model::id::RepositoryId;
+use trued_model::rng::Rng;
+use trued_model::wire::RpcErrorCode;
+use trued_model::wire::read::{FailureKind, Frame, GitFailure};
+use trued_rpc::{AgentClient, CallError, ErrorClass, Frames, GitReadOptions};
+use trued_runtime::telemetry::metrics::router::RouterMetrics;
+
+use super::balancer::{self, ReadPreference};
+use super::diagnosis::{Failures, SuspectReplicas};
+use super::health_tracker::{HealthTracker, RequestGuard};
+use super::replay::ReplayableBody;
+use crate::health_tracker::RequestOutcome;
+
+/// Pause after the first round over all replicas. It doubles after each round.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
+/// Maximum number of tries for one request, over all replicas and rounds.
+pub const MAX_TRIES: u32 = 16;
+/// Maximum size in bytes of a request that fits in socket buffers. A larger request can stall or
+/// break the connection to a healthy agent, so its transport errors do not count against the
+/// fileserver.
+const SMALL_REQUEST_BYTES: usize = 64 * 1024;
+/// Maximum pause in an agent's response. Git sends a keepalive every five seconds while it prepares
+/// a pack.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// Read configuration.
+#[derive(Debug, Clone)]
+pub struct ReadSettings {
+    /// The rack whose replicas are preferred, or empty for none.
+    pub rack: String,
+    /// Maximum time to the first byte of a read.
+    pub deadline: Duration,
+    /// Timeout for one replica while others remain to be tried.
+    pub per_try_timeout: Duration,
+    /// Load average, in thousandths, at which a fileserver is tried last.
+    pub max_load_average: i64,
+}
+
+/// Routes reads to replicas.
+#[derive(Debug)]
+pub struct ReadRouter {
+    /// Read configuration.
+    pub settings: ReadSettings,
+    /// Agent client.
+    pub agents: AgentClient,
+    /// Tracks fileserver health.
+    pub health_tracker: Arc<HealthTracker>,
+    /// Replicas to try last.
+    pub suspects: Arc<SuspectReplicas>,
+    /// Router metrics.
+    pub metrics: Arc<RouterMetrics>,
+    /// Source of jitter and tie-breaking.
+    pub rng: Arc<Rng>,
+}
+
+/// Why a read could not start.
+#[derive(Debug, thiserror::Error)]
+pub enum ReadError {
+    /// The request is invalid on every replica.
+    #[error("{0}")]
+    InvalidRequest(String),
+    /// No replica is currently readable.
+    #[error("no replica of this repository is available")]
+    NoReplica,
+    /// The retry budget is exhausted.
+    #[error("too many reads are being retried")]
+    RetryBudgetExhausted,
+}
+
+/// A read whose response has started.
+#[derive(Debug)]
+pub struct StartedRead {
+    /// The buffered start of the response.
+    pub head: Vec<Bytes>,
+    /// The remainder of the response.
+    pub rest: Remainder,
+    /// Number of tries, over all replicas.
+    pub tries: u32,
+}
+
+/// The part of a response that follows its buffered start.
+#[derive(Debug)]
+pub enum Remainder {
+    /// Git succeeded, and all its output is buffered.
+    Complete,
+    /// Git failed on every replica tried. The buffered output contains git's reason.
+    Failed(FailureKind),
+    /// Git is still running.
+    Streaming(Box<ResponseStream>),
+}
+
+/// A response that is committed to one replica.
+pub struct ResponseStream {
+    frames: Frames,
+    request_guard: RequestGuard,
+    small_request: bool,
+    id: RepositoryId,
+    replica: ReadReplica,
+    /// Failures on the replicas tried earlier. They are diagnosed when git exits on this replica.
+    failures: Failures,
+    suspects: Arc<SuspectReplicas>,
+}
+
+impl std::fmt::Debug for ResponseStream {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ResponseStream")
+            .field("request_guard", &self.request_guard)
+            .finish_non_exhaustive()
+    }
+}
+
+impl ResponseStream {
+    /// Returns the next block, or `None` when git has exited successfully.
+    ///
+    /// # Errors
+    /// Fails if git fails, the connection to the agent breaks, or no data arrives for 90 seconds.
+    pub async fn next_block(&mut self) -> io::Result<Option<Bytes>> {
+        match tokio::time::timeout(IDLE_TIMEOUT, self.frames.next()).await {
+            Ok(Some(Ok(Frame::Data(block)))) => Ok(Some(block)),
+            Ok(Some(Ok(Frame::Exit(result)))) => {
+                if let Err(failure) = &result {
+                    self.failures.push(&self.replica, failure.clone());
+                }
+                self.suspects.diagnose(self.id, &self.failures, result.is_ok());
+                result.map(|()| None).map_err(|failure| io::Error::other(failure.reason))
+            }
+            Ok(Some(Err(error))) => {
+                if self.small_request {
+                    self.request_guard.record_stream_failure();
+                }
+                Err(io::Error::other(error))
+            }
+            Ok(None) | Err(_) => Err(io::Error::other(format!(
+                "{} stopped sending data",
+                self.replica.endpoint.name
+            ))),
+        }
+    }
+}
+
+/// The result of one try.
+enum TryOutcome {
+    Served(Vec<Bytes>),
+    Streaming(Vec<Bytes>, Box<ResponseStream>),
+    GitFailed(Vec<Bytes>, GitFailure),
+    /// A timeout or transport error that the request may have caused.
+    Inconclusive,
+    CallFailed(CallError),
+}
+
+/// The state of a request across rounds.
+struct PendingRead<'a> {
+    request: &'a GitReadOptions,
+    replay: Option<ReplayableBody>,
+    deadline: Instant,
+    tries: u32,
+}
+
+impl PendingRead<'_> {
+    fn may_try_at(&self, time: Instant) -> bool {
+        self.tries < MAX_TRIES && time < self.deadline
+    }
+}
+
+impl ReadRouter {
+    /// Starts a read. `replay` is the request body, or `None` for the advertisement.
+    /// `resolve_route` refreshes the route between rounds; if it fails, the previous route is used.
+    ///
+    /// # Errors
+    /// See [`ReadError`].
+    pub async fn begin<F, E>(
+        &self,
+        mut route: Arc<Route>,
+        resolve_route: impl Fn() -> F,
+        request: &GitReadOptions,
+        replay: Option<ReplayableBody>,
+    ) -> Result<StartedRead, ReadError>
+    where
+        F: Future<Output = Result<Option<Arc<Route>>, E>>,
+    {
+        self.agents.budget().deposit();
+        let mut read = PendingRead {
+            request,
+            replay,
+            deadline: Instant::now() + self.settings.deadline,
+            tries: 0,
+        };
+        let mut backoff = INITIAL_BACKOFF;
+        loop {
+            if let Some((head, rest)) = self.run_round(&route, &mut read).await? {
+                return Ok(StartedRead { head, rest, tries: read.tries });
+            }
+            let pause = self.rng.jitter(backoff);
+            if !read.may_try_at(Instant::now() + pause) {
+                return Err(no_replica_error(route.id, read.tries));
+            }
+            tokio::time::sleep(pause).await;
+            if read.tries > 0 {
+                backoff *= 2;
+            }
+            // Another replica may have caught up, or an address may have changed.
+            match resolve_route().await {
+                Ok(Some(found)) => route = found,
+                Ok(None) => return Err(ReadError::NoReplica),
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// Tries each replica at most once. Returns `None` if another round may succeed.
+    async fn run_round(
+        &self,
+        route: &Route,
+        read: &mut PendingRead<'_>,
+    ) -> Result<Option<(Vec<Bytes>, Remainder)>, ReadError> {
+        let replicas = self.order(route);
+        let (mut failures, mut rejection) = (Failures::default(), None);
+        let (mut retryable, mut is_retry) = (replicas.is_empty(), read.tries > 0);
+        for (index, replica) in replicas.iter().enumerate() {
+            let now = Instant::now();
+            // Two replicas can have the same corruption, so a third is tried too, unless it is
+            // offline.
+            if !read.may_try_at(now)
+                || (failures.are_shared()
+                    && !self.health_tracker.snapshot(replica.fileserver, now).may_try)
+            {
+                break;
+            }
+            let last = index + 1 == replicas.len()
+                || read.replay.as_ref().is_some_and(ReplayableBody::is_streamed);
+            let body = read.replay.as_mut().map(ReplayableBody::body);
+            if matches!(body, Some(None)) {
+                // The request was too large to buffer, and the previous try consumed it.
+                retryable = false;
+                break;
+            }
+            if std::mem::take(&mut is_retry)
+                && rejection.is_none()
+                && !self.agents.budget().try_withdraw()
+            {
+                return Err(ReadError::RetryBudgetExhausted);
+            }
+            read.tries += 1;
+            let until = self.try_deadline(read.deadline, last && !failures.are_shared());
+            match self.try_replica(route.id, replica, read.request, body.flatten(), until).await {
+                TryOutcome::Served(head) => {
+                    self.suspects.diagnose(route.id, &failures, true);
+                    return Ok(Some((head, Remainder::Complete)));
+                }
+                TryOutcome::Streaming(head, mut stream) => {
+                    stream.failures = failures;
+                    return Ok(Some((head, Remainder::Streaming(stream))));
+                }
+                TryOutcome::GitFailed(head, failure) => match failure.kind {
+                    FailureKind::BadBody => return Err(ReadError::InvalidRequest(failure.reason)),
+                    FailureKind::InvalidRequest => {
+                        return Ok(Some((head, Remainder::Failed(failure.kind))));
+                    }
+                    kind => {
+                        // An advertisement has no client input to reject.
+                        rejection =
+                            read.replay.is_some().then_some((head, Remainder::Failed(kind)));
+                        failures.push(replica, failure);
+                    }
+                },
+                TryOutcome::Inconclusive => {}
+                TryOutcome::CallFailed(error) if error.class() == ErrorClass::Fatal => {
+                    return Err(fatal_read_error(error));
+                }
+                TryOutcome::CallFailed(error) => {
+                    retryable |= error.class() == ErrorClass::Retry;
+                    is_retry = error.class() == ErrorClass::Retry || error.is_fileserver_fault();
+                }
+            }
+        }
+        self.suspects.diagnose(route.id, &failures, false);
+        if rejection.is_some() || retryable {
+            Ok(rejection)
+        } else {
+            Err(no_replica_error(route.id, read.tries))
+        }
+    }
+
+    /// Returns the replicas in the order to try them.
+    fn order(&self, route: &Route) -> Vec<ReadReplica> {
+        let now = Instant::now();
+        let preference = ReadPreference {
+            rack: &self.settings.rack,
+            max_load_average: self.settings.max_load_average,
+        };
+        let mut order = balancer::order(
+            &route.replicas,
+            |id| self.health_tracker.snapshot(id, now),
+            preference,
+            &self.rng,
+        );
+        order.preferred.sort_by_cached_key(|index| {
+            route
+                .replicas
+                .get(*index)
+                .is_some_and(|replica| self.suspects.contains(route.id, replica.fileserver, now))
+        });
+        order
+            .preferred
+            .iter()
+            .chain(&order.last_resort)
+            .filter_map(|index| route.replicas.get(*index).cloned())
+            .collect()
+    }
+
+    /// Returns the deadline of one try. The last replica gets all remaining time, and others get
+    /// the per-try timeout.
+    fn try_deadline(&self, deadline: Instant, last: bool) -> Instant {
+        if last { deadline } else { deadline.min(Instant::now() + self.settings.per_try_timeout) }
+    }
+
+    /// Sends the request to one replica, buffers the start of the response, and updates the health
+    /// tracker.
+    async fn try_replica(
+        &self,
+        id: RepositoryId,
+        replica: &ReadReplica,
+        request: &GitReadOptions,
+        body: Option<reqwest::Body>,
+        until: Instant,
+    ) -> TryOutcome {
+        let mut request_guard = self.health_tracker.begin(replica.fileserver, &replica.endpoint);
+        let small_request = body.as_ref().is_none_or(|body| {
+            body.as_bytes().is_some_and(|bytes| bytes.len() <= SMALL_REQUEST_BYTES)
+        });
+        let timeout = until.saturating_duration_since(Instant::now());
+        let buffered = async {
+            let frames =
+                self.agents.read_git(&replica.endpoint, id, request, body, timeout).await?;
+            buffer_response(frames, until).await
+        };
+        match buffered.await {
+            Ok(Buffered::Exited(head, Ok(()))) => {
+                self.metrics.count_read_attempt("started");
+                request_guard.end(RequestOutcome::Success);
+                TryOutcome::Served(head)
+            }
+            Ok(Buffered::Streaming(head, frames)) => {
+                self.metrics.count_read_attempt("started");
+                request_guard.end(RequestOutcome::Success);
+                let (replica, failures, suspects) =
+                    (replica.clone(), Failures::default(), Arc::clone(&self.suspects));
+                let stream = ResponseStream {
+                    frames,
+                    request_guard,
+                    small_request,
+                    id,
+                    replica,
+                    failures,
+                    suspects,
+                };
+                TryOutcome::Streaming(head, Box::new(stream))
+            }
+            Ok(Buffered::Exited(head, Err(failure))) => {
+                self.metrics.count_read_attempt("git-failed");
+                TryOutcome::GitFailed(head, failure)
+            }
+            Ok(Buffered::NoOutput) => {
+                self.metrics.count_read_attempt("git-timed-out");
+                TryOutcome::Inconclusive
+            }
+            Err(error) => {
+                self.metrics.count_read_attempt(error.metric_label());
+                tracing::debug!(repository.id = id.0, fileserver.name = replica.endpoint.name, %error, "read failed");
+                if error.is_fileserver_fault() {
+                    // Earlier tries of an expensive request may have left too little time for this
+                    // one.
+                    let timed_out_early = matches!(error, CallError::TimedOut { .. })
+                        && timeout < self.settings.per_try_timeout / 2;
+                    if timed_out_early || !small_request {
+                        return TryOutcome::Inconclusive;
+                    }
+                    request_guard.end(RequestOutcome::Failure);
+                }
+                if matches!(&error, CallError::Rejected(rpc_error) if rpc_error.code == RpcErrorCode::Busy)
+                {
+                    self.health_tracker.mark_busy(replica.fileserver, Instant::now());
+                }
+                TryOutcome::CallFailed(error)
+            }
+        }
+    }
+}
+
+fn no_replica_error(id: RepositoryId, tries: u32) -> ReadError {
+    tracing::warn!(repository.id = id.0, tries, "no replica could serve the read");
+    ReadError::NoReplica
+}
+
+/// Converts an RPC error that no retry or other replica can fix.
+fn fatal_read_error(error: CallError) -> ReadError {
+    match error {
+        CallError::Rejected(rpc_error) if rpc_error.code == RpcErrorCode::BadRequest => {
+            ReadError::InvalidRequest(rpc_error.message)
+        }
+        _ => ReadError::NoReplica,
+    }
+}
+
+/// Maximum number of bytes to buffer.
+pub(crate) const MAX_BUFFERED_BYTES: usize = 128 << 10;
+/// Maximum buffering time after the first data arrives.
+pub(crate) const MAX_BUFFER_TIME: Duration = Duration::from_secs(1);
+
+/// The state of a response when buffering ends.
+pub(crate) enum Buffered {
+    /// Git exited: its whole output and its result.
+    Exited(Vec<Bytes>, Result<(), GitFailure>),
+    /// Git is still running: its output so far and the remaining frames.
+    Streaming(Vec<Bytes>, Frames),
+    /// Git produced no output before the deadline.
+    NoOutput,
+}
+
+/// Buffers the start of a response. The first frame must arrive before `until`.
+///
+/// # Errors
+/// Fails if the connection to the agent breaks while buffering.
+pub(crate) async fn buffer_response(
+    mut frames: Frames,
+    mut until: Instant,
+) -> Result<Buffered, CallError> {
+    let (mut head, mut size) = (Vec::new(), 0);
+    while size < MAX_BUFFERED_BYTES {
+        let Ok(Some(frame)) = tokio::time::timeout_at(until, frames.next()).await else { break };
+        match frame? {
+            Frame::Exit(result) => return Ok(Buffered::Exited(head, result)),
+            Frame::Data(block) => {
+                if head.is_empty() {
+                    until = Instant::now() + MAX_BUFFER_TIME;
+                }
+                size += block.len();
+                head.push(block);
+            }
+        }
+    }
+    Ok(if head.is_empty() { Buffered::NoOutput } else { Buffered::Streaming(head, frames) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::stream;
+
+    /// Buffers blocks of the given sizes, followed by `last` and then by silence.
+    async fn buffer(
+        sizes: &[usize],
+        last: Option<Result<Frame, CallError>>,
+    ) -> Result<Buffered, CallError> {
+        let frames: Vec<_> =
+            sizes.iter().map(|size| Ok(Frame::Data(vec![1; *size].into()))).chain(last).collect();
+        buffer_response(
+            stream::iter(frames).chain(stream::pending()).boxed(),
+            Instant::now() + Duration::from_millis(50),
+        )
+        .await
+    }
+
+    fn reset() -> CallError {
+        CallError::Unreachable { fileserver: "fs".into(), reason: "reset".into() }
+    }
+
+    #[tokio::test]
+    async fn a_short_response_is_buffered_until_it_ends() {
+        assert!(buffer(&[8], Some(Err(reset()))).await.is_err());
+        for sizes in [&[8, 8][..], &[]] {
+            let buffered = buffer(sizes, Some(Ok(Frame::Exit(Ok(()))))).await;
+            assert!(
+                matches!(buffered, Ok(Buffered::Exited(head, Ok(()))) if head.len() == sizes.len())
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn a_long_response_streams_once_the_buffer_is_full() {
+        let buffered = buffer(&[MAX_BUFFERED_BYTES / 2; 3], Some(Err(reset()))).await;
+        assert!(matches!(buffered, Ok(Buffered::Streaming(head, _)) if head.len() == 2));
+    }
+
+    #[tokio::test]
+    async fn a_slow_response_streams_and_a_silent_one_times_out() {
+        assert!(matches!(buffer(&[1], None).await, Ok(Buffered::Streaming(..))));
+        assert!(matches!(buffer(&[], None).await, Ok(Buffered::NoOutput)));
+    }
+}

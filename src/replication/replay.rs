@@ -1,0 +1,240 @@
+//! Buffers a client's request so that it can be retried on another replica.
+//!
+//! Git sends a whole request before reading the response, and agents read all of it before
+//! responding, so small requests are buffered completely. A request that exceeds the buffer is
+//! streamed to a single replica.
+
+use bytes::Bytes;
+use futures::StreamExt as _;
+use std::sync::Arc;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use trued_runtime::body::{BodyDeadline, ByteStream};
+
+/// Maximum buffered size of one request, enough for about 150,000 wants and haves.
+pub const MAX_REPLAY_BYTES: usize = 8 << 20;
+/// Maximum buffered size of all requests, in KiB.
+const TOTAL_BUDGET_KIB: usize = 64 << 10;
+
+/// The memory budget shared by all buffered requests.
+#[derive(Debug, Clone)]
+pub struct ReplayBudget(Arc<Semaphore>);
+
+impl Default for ReplayBudget {
+    fn default() -> Self {
+        Self(Arc::new(Semaphore::new(TOTAL_BUDGET_KIB)))
+    }
+}
+
+/// Why a request body could not be read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum RequestBodyError {
+    /// The client sent data too slowly or not at all.
+    #[error("the request stalled")]
+    Stalled,
+    /// The client disconnected.
+    #[error("the request was interrupted")]
+    Interrupted,
+}
+
+/// A request body: the buffered part and any unread remainder.
+pub struct ReplayableBody {
+    buffered: Vec<Bytes>,
+    rest: Option<(ByteStream, BodyDeadline)>,
+    sent: bool,
+    _permits: Vec<OwnedSemaphorePermit>,
+}
+
+impl std::fmt::Debug for ReplayableBody {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ReplayableBody").field("sent", &self.sent).finish_non_exhaustive()
+    }
+}
+
+impl ReplayableBody {
+    /// Buffers a request body up to the limits.
+    ///
+    /// # Errors
+    /// Fails if the client stalls or disconnects.
+    pub async fn buffer(
+        mut blocks: ByteStream,
+        budget: &ReplayBudget,
+        max_bytes: usize,
+        mut deadline: BodyDeadline,
+    ) -> Result<Self, RequestBodyError> {
+        let (mut buffered, mut size, mut permits) = (Vec::new(), 0, Vec::new());
+        loop {
+            let Some(block) = next_block(&mut blocks, &mut deadline).await? else {
+                return Ok(Self { buffered, rest: None, sent: false, _permits: permits });
+            };
+            size += block.len();
+            let kib = u32::try_from(block.len().div_ceil(1024)).unwrap_or(u32::MAX);
+            let permit = Arc::clone(&budget.0).try_acquire_many_owned(kib);
+            let full = size > max_bytes || permit.is_err();
+            buffered.push(block);
+            permits.extend(permit);
+            if full {
+                return Ok(Self {
+                    buffered,
+                    rest: Some((blocks, deadline)),
+                    sent: false,
+                    _permits: permits,
+                });
+            }
+        }
+    }
+
+    /// Returns whether the body is a lone flush packet, with which git probes for access before a
+    /// large request.
+    #[must_use]
+    pub fn is_probe(&self) -> bool {
+        self.rest.is_none() && self.buffered.iter().flatten().take(5).eq(b"0000")
+    }
+
+    /// Returns whether the body can be sent only once.
+    #[must_use]
+    pub fn is_streamed(&self) -> bool {
+        self.rest.is_some()
+    }
+
+    /// Returns the body for one try, or `None` if it was streamed and is already consumed.
+    pub fn body(&mut self) -> Option<reqwest::Body> {
+        if let Some(rest) = self.rest.take() {
+            self.sent = true;
+            let buffered = futures::stream::iter(std::mem::take(&mut self.buffered)).map(Ok);
+            let rest = futures::stream::unfold(Some(rest), |rest| async move {
+                let (mut blocks, mut deadline) = rest?;
+                match next_block(&mut blocks, &mut deadline).await {
+                    Ok(None) => None,
+                    Ok(Some(block)) => Some((Ok(block), Some((blocks, deadline)))),
+                    Err(error) => Some((Err(error), None)),
+                }
+            });
+            return Some(reqwest::Body::wrap_stream(buffered.chain(rest)));
+        }
+        if self.sent {
+            return None;
+        }
+        if let [chunk] = self.buffered.as_slice() {
+            return Some(chunk.clone().into());
+        }
+        Some(self.buffered.concat().into())
+    }
+}
+
+async fn next_block(
+    blocks: &mut ByteStream,
+    deadline: &mut BodyDeadline,
+) -> Result<Option<Bytes>, RequestBodyError> {
+    match deadline.next(blocks).await {
+        Err(_) => Err(RequestBodyError::Stalled),
+        Ok(Some(Err(_))) => Err(RequestBodyError::Interrupted),
+        Ok(Some(Ok(block))) => Ok(Some(block)),
+        Ok(None) => Ok(None),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+
+    fn body(blocks: usize, size: usize) -> ByteStream {
+        let block = Bytes::from(vec![7; size]);
+        Box::pin(futures::stream::iter(
+            (0..blocks).map(move |_| Ok::<_, std::io::Error>(block.clone())),
+        ))
+    }
+
+    #[tokio::test]
+    async fn small_request_can_be_replayed() {
+        let budget = ReplayBudget::default();
+        let mut replay = ReplayableBody::buffer(
+            body(3, 1_000),
+            &budget,
+            MAX_REPLAY_BYTES,
+            BodyDeadline::default(),
+        )
+        .await
+        .unwrap();
+        for _ in 0..3 {
+            let sent = replay.body().unwrap();
+            assert_eq!(sent.as_bytes().map(<[u8]>::len), Some(3_000));
+        }
+        drop(replay);
+        assert_eq!(budget.0.available_permits(), TOTAL_BUDGET_KIB, "the budget is released");
+    }
+
+    #[tokio::test]
+    async fn large_request_is_streamed_once() {
+        let budget = ReplayBudget::default();
+        let mut replay =
+            ReplayableBody::buffer(body(10, 1_000), &budget, 4_000, BodyDeadline::default())
+                .await
+                .unwrap();
+        let sent = replay.body().unwrap();
+        assert!(sent.as_bytes().is_none(), "the body must be streamed");
+        assert!(replay.body().is_none());
+    }
+
+    #[tokio::test]
+    async fn only_lone_flush_is_a_probe() {
+        for (text, expected) in [("0000", true), ("", false), ("000", false), ("00000000", false)] {
+            let replay = ReplayableBody::buffer(
+                futures::stream::iter([Ok(Bytes::from(text))]).boxed(),
+                &ReplayBudget::default(),
+                MAX_REPLAY_BYTES,
+                BodyDeadline::default(),
+            )
+            .await
+            .unwrap();
+            assert_eq!(replay.is_probe(), expected, "{text}");
+        }
+    }
+
+    #[tokio::test]
+    async fn streams_when_budget_is_exhausted() {
+        let budget = ReplayBudget(Arc::new(Semaphore::new(1)));
+        let mut replay = ReplayableBody::buffer(
+            body(2, 1_000),
+            &budget,
+            MAX_REPLAY_BYTES,
+            BodyDeadline::default(),
+        )
+        .await
+        .unwrap();
+        assert!(replay.body().is_some() && replay.body().is_none());
+    }
+
+    #[tokio::test]
+    async fn client_disconnect_is_an_error() {
+        let broken = futures::stream::iter([
+            Ok(Bytes::from_static(b"0032want")),
+            Err(std::io::Error::other("gone")),
+        ]);
+        let result = ReplayableBody::buffer(
+            Box::pin(broken),
+            &ReplayBudget::default(),
+            MAX_REPLAY_BYTES,
+            BodyDeadline::default(),
+        )
+        .await;
+        assert_eq!(result.unwrap_err(), RequestBodyError::Interrupted);
+    }
+
+    #[tokio::test]
+    async fn trickling_client_times_out() {
+        let slow = futures::stream::unfold((), |()| async {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+            Some((Ok::<_, std::io::Error>(Bytes::from_static(b"0")), ()))
+        });
+        let deadline = BodyDeadline::new(Duration::from_millis(50));
+        let result = ReplayableBody::buffer(
+            Box::pin(slow),
+            &ReplayBudget::default(),
+            MAX_REPLAY_BYTES,
+            deadline,
+        )
+        .await;
+        assert_eq!(result.unwrap_err(), RequestBodyError::Stalled);
+    }
+}

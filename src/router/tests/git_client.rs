@@ -1,0 +1,150 @@
+//! Push tests that use the real git client and check its output and exit status.
+
+use crate::http::responses;
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::response::Response;
+use axum::routing::{get, post};
+use futures::StreamExt as _;
+use std::path::Path;
+use std::process::Output;
+use std::sync::Arc;
+use tokio::task::JoinSet;
+use trued_db::scratch::ScratchDatabase;
+use trued_replication::on_each_engine;
+use trued_replication::push::testing::{ID, TestFleet, fleet};
+use trued_replication::push::{PushContext, PushCoordinator, advertise, receive_pack};
+use trued_runtime::body::ByteStream;
+
+async fn info(State(coordinator): State<Arc<PushCoordinator>>) -> Response {
+    responses::push_advertisement(advertise(&coordinator, ID, 0).await)
+}
+
+async fn receive(State(coordinator): State<Arc<PushCoordinator>>, request: Request) -> Response {
+    let stream =
+        request.into_body().into_data_stream().map(|chunk| chunk.map_err(std::io::Error::other));
+    let stream: ByteStream = stream.boxed();
+    let context = PushContext { repository: ID, pusher: "p".to_owned() };
+    responses::push_result(receive_pack(&coordinator, &context, stream).await)
+}
+
+async fn serve(fleet: &TestFleet) -> (String, JoinSet<()>) {
+    let routes = Router::new()
+        .route("/a/b.git/info/refs", get(info))
+        .route("/a/b.git/git-receive-pack", post(receive))
+        .layer(axum::extract::DefaultBodyLimit::disable())
+        .with_state(Arc::clone(&fleet.coordinator));
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}/a/b.git", listener.local_addr().unwrap());
+    let mut running = JoinSet::new();
+    running.spawn(async move { axum::serve(listener, routes).await.unwrap() });
+    (url, running)
+}
+
+async fn git(work: &Path, arguments: &[&str]) -> Output {
+    let run = tokio::process::Command::new("git")
+        .current_dir(work)
+        .env("GIT_CONFIG_GLOBAL", "/dev/null")
+        .env("GIT_CONFIG_NOSYSTEM", "1")
+        .env("GIT_TERMINAL_PROMPT", "0")
+        .args([
+            "-c",
+            "user.name=n",
+            "-c",
+            "user.email=e@localhost",
+            "-c",
+            "init.defaultBranch=main",
+        ])
+        .args(arguments)
+        .kill_on_drop(true)
+        .output();
+    tokio::time::timeout(std::time::Duration::from_mins(1), run)
+        .await
+        .expect("git must exit")
+        .unwrap()
+}
+
+fn stderr(output: &Output) -> String {
+    String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
+on_each_engine! {
+    async fn git_creates_and_deletes_refs_and_shows_results(scratch) {
+        let fleet = fleet(scratch, 3).await;
+        let (url, _running) = serve(&fleet).await;
+        let work = tempfile::tempdir().unwrap();
+        let dir = work.path();
+        for arguments in [
+            &["init", "-q", "."][..],
+            &["commit", "-q", "--allow-empty", "-m", "first"],
+            &["tag", "v1"],
+        ] {
+            assert!(git(dir, arguments).await.status.success());
+        }
+        let pushed = git(dir, &["push", &url, "HEAD:refs/heads/x", "v1"]).await;
+        assert!(pushed.status.success(), "{}", stderr(&pushed));
+        assert!(fleet.ref_on_replicas("refs/heads/x").iter().all(Option::is_some));
+        assert!(
+            fleet.disks.lock().unwrap().bytes.values().all(|bytes| *bytes > 100),
+            "every replica received a pack"
+        );
+        assert!(
+            git(dir, &["commit", "-q", "--allow-empty", "-m", "second"]).await.status.success()
+        );
+        let stale = git(
+            dir,
+            &[
+                "push",
+                "--force-with-lease=refs/heads/x:0000000000000000000000000000000000000000",
+                &url,
+                "HEAD:refs/heads/x",
+            ],
+        )
+        .await;
+        assert!(!stale.status.success(), "{}", stderr(&stale));
+        let atomic =
+            git(dir, &["push", "--atomic", &url, "HEAD:refs/heads/y", ":refs/heads/main"]).await;
+        assert!(
+            !atomic.status.success()
+                && stderr(&atomic).contains("deletion of the current branch prohibited"),
+            "{}",
+            stderr(&atomic)
+        );
+        let deleted = git(dir, &["push", "-o", "ci.skip", &url, ":refs/heads/x"]).await;
+        assert!(deleted.status.success(), "{}", stderr(&deleted));
+        assert_eq!(
+            (fleet.ref_on_replicas("refs/heads/x"), fleet.ref_on_replicas("refs/heads/y")),
+            (vec![None; 3], vec![None; 3])
+        );
+        assert_eq!(fleet.current_repository().await.version, 3);
+    }
+
+    async fn git_shows_rejection_reason_without_hanging(scratch) {
+        let fleet = fleet(scratch, 3).await;
+        let (url, _running) = serve(&fleet).await;
+        let work = tempfile::tempdir().unwrap();
+        let dir = work.path();
+        for arguments in
+            [&["init", "-q", "."][..], &["commit", "-q", "--allow-empty", "-m", "first"]]
+        {
+            assert!(git(dir, arguments).await.status.success());
+        }
+        for (faults, message) in [
+            (
+                ["fs-1 prepare refused", "fs-2 prepare refused"],
+                "of 3 replicas agreed, 2 required: try again",
+            ),
+            (["fs-1 ingest refused", "fs-2 ingest refused"], "too few for a write quorum"),
+            (["fs-1 pack refused", "fs-2 pack refused"], "unpacker error"),
+        ] {
+            fleet.disks.lock().unwrap().faults = faults.map(str::to_owned).into();
+            let rejected = git(dir, &["push", &url, "HEAD:refs/heads/x"]).await;
+            assert!(
+                !rejected.status.success() && stderr(&rejected).contains(message),
+                "{}",
+                stderr(&rejected)
+            );
+        }
+        assert_eq!(fleet.current_repository().await.version, 1);
+    }
+}

@@ -1,0 +1,135 @@
+//! Opens the fleet's database and checks its schema version.
+
+use crate::credentials;
+use crate::error::{ErrorKind, ServerError, format_chain, kind_of};
+use anyhow::Context as _;
+use std::path::Path;
+use trued_config::Config;
+use trued_config::value::mask_url;
+use trued_db::goals_role::{self, RoleStatus};
+use trued_db::{Database, SchemaState, fleet};
+use trued_model::checksum::ChecksumKey;
+
+/// ID of a fleet's first checksum key.
+const FIRST_CHECKSUM_KEY_ID: i64 = 1;
+
+/// Hint that lists the database settings.
+const DATABASE_SETTINGS_HINT: &str = "the database is set by --database-url, TRUED_DATABASE__URL or database.url, and its password \
+     by database.password_file";
+
+/// Opens a database, creating a missing SQLite file.
+///
+/// # Errors
+/// Fails if the database cannot be opened.
+pub async fn open(url: &str) -> anyhow::Result<Database> {
+    let opened = Database::open(url)
+        .await
+        .with_context(|| format!("opening the database {}", mask_url(url)));
+    opened.map_err(|error| {
+        let kind = kind_of(&error);
+        if kind != ErrorKind::Unreachable && kind != ErrorKind::Invalid {
+            return error;
+        }
+        ServerError::new(kind, format_chain(&error)).hint(DATABASE_SETTINGS_HINT).into()
+    })
+}
+
+/// Opens an existing database. A missing SQLite file is treated as a mistyped path, not as an empty
+/// fleet.
+///
+/// # Errors
+/// Fails if the database does not exist or cannot be opened.
+pub async fn open_existing(url: &str) -> anyhow::Result<Database> {
+    if let Some(path) = url.strip_prefix("sqlite:") {
+        let path = Path::new(path.strip_prefix("//").unwrap_or(path));
+        if !path.exists() {
+            let message = format!("database file {} does not exist", path.display());
+            return Err(ServerError::invalid(message)
+                .hint(format!("{DATABASE_SETTINGS_HINT}; `trued migrate` creates a new database"))
+                .into());
+        }
+    }
+    open(url).await
+}
+
+/// Opens a migrated database and returns it with its fleet identity.
+///
+/// # Errors
+/// Fails if the database cannot be opened or its schema is incompatible.
+pub async fn open_current(url: &str) -> anyhow::Result<(Database, fleet::FleetIdentity)> {
+    let db = open_ready(url).await?;
+    let fleet = ensure_fleet(&db).await?;
+    Ok((db, fleet))
+}
+
+/// Opens a migrated database without writing to it.
+///
+/// # Errors
+/// Fails if the database cannot be opened or its schema is incompatible.
+pub async fn open_ready(url: &str) -> anyhow::Result<Database> {
+    let db = open_existing(url).await?;
+    match db.schema().await? {
+        SchemaState::Current => {}
+        SchemaState::Ahead { found, known } => {
+            tracing::warn!(found, known, "the schema is newer than this version but compatible");
+        }
+        SchemaState::Behind(count) => {
+            let migrations = if count == 1 { "migration is" } else { "migrations are" };
+            return Err(ServerError::invalid(format!(
+                "{count} {migrations} pending in {}",
+                mask_url(url)
+            ))
+            .hint("apply them with `trued migrate`")
+            .into());
+        }
+        SchemaState::Incompatible { found, known } => {
+            return Err(newer_schema_error(found, known).into());
+        }
+    }
+    Ok(db)
+}
+
+/// Returns the fleet's identity, creating it if necessary.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn ensure_fleet(db: &Database) -> anyhow::Result<fleet::FleetIdentity> {
+    let new = fleet::FleetIdentity {
+        fleet_id: credentials::random_id()?,
+        checksum_key: ChecksumKey {
+            id: FIRST_CHECKSUM_KEY_ID,
+            secret: credentials::random_secret()?,
+        },
+    };
+    Ok(fleet::ensure(db, &new).await?)
+}
+
+/// Creates or repairs the database role that runs goal queries.
+///
+/// # Errors
+/// Fails on database errors other than a denied permission.
+pub async fn ensure_goals_role(db: &Database, config: &Config) -> anyhow::Result<RoleStatus> {
+    let url = Some(config.goals_url.as_str()).filter(|url| !url.is_empty());
+    Ok(goals_role::ensure(db, &credentials::random_secret()?, url).await?)
+}
+
+/// Returns the error for a schema that a newer version created.
+#[must_use]
+pub fn newer_schema_error(found: i64, known: i64) -> ServerError {
+    ServerError::invalid(format!(
+        "schema version {found} was created by a newer trued; this one supports up to {known}"
+    ))
+}
+
+/// Returns `url` if it is not empty.
+///
+/// # Errors
+/// Fails if no database is configured.
+pub fn require_url(url: String) -> anyhow::Result<String> {
+    if url.is_empty() {
+        return Err(ServerError::invalid("no database is configured")
+            .hint("set --database-url, TRUED_DATABASE__URL, or database.url in the configuration")
+            .into());
+    }
+    Ok(url)
+}

@@ -1,0 +1,153 @@
+//! Errors that prevent a process from starting or stopping cleanly.
+
+use sqlx::error::DatabaseError as _;
+use sqlx::postgres::PgDatabaseError;
+use sqlx::sqlite::SqliteError;
+use trued_api::ListenError;
+use trued_config::ConfigError;
+use trued_db::{DatabaseError, error};
+
+/// The category of a [`ServerError`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ErrorKind {
+    /// A setting, an option or a file that they name is invalid.
+    Invalid,
+    /// The database is unreachable.
+    Unreachable,
+    /// Tasks were still running at the shutdown timeout.
+    TimedOut,
+    /// Any other failure.
+    Failed,
+}
+
+impl ErrorKind {
+    /// Classifies one error without its sources. Returns `None` if its type implies no category.
+    #[must_use]
+    pub fn of(cause: &(dyn std::error::Error + 'static)) -> Option<Self> {
+        if let Some(error) = cause.downcast_ref::<ServerError>() {
+            return Some(error.kind);
+        }
+        if cause.is::<ConfigError>() || cause.is::<ListenError>() {
+            return Some(Self::Invalid);
+        }
+        match cause.downcast_ref::<DatabaseError>()? {
+            DatabaseError::SchemaVersion(_) => Some(Self::Invalid),
+            error if error.is_connection_lost() => Some(Self::Unreachable),
+            DatabaseError::Sql { source, .. } if is_database_unreachable(source) => {
+                Some(Self::Unreachable)
+            }
+            DatabaseError::Sql { source, .. } if is_unusable_sqlite_file(source) => {
+                Some(Self::Invalid)
+            }
+            _ => None,
+        }
+    }
+}
+
+/// The reason that a process failed, with an optional hint.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct ServerError {
+    /// The category of the error.
+    pub kind: ErrorKind,
+    /// Error message.
+    pub message: String,
+    /// Suggested next step.
+    pub hint: Option<String>,
+}
+
+impl ServerError {
+    pub(crate) fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
+        Self { kind, message: message.into(), hint: None }
+    }
+
+    pub(crate) fn invalid(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::Invalid, message)
+    }
+
+    pub(crate) fn hint(mut self, hint: impl Into<String>) -> Self {
+        self.hint = Some(hint.into());
+        self
+    }
+}
+
+/// Flattens an error chain, keeping its first category and its first hint.
+impl From<anyhow::Error> for ServerError {
+    fn from(error: anyhow::Error) -> Self {
+        let hint = error.chain().find_map(|cause| cause.downcast_ref::<Self>()?.hint.clone());
+        Self { kind: kind_of(&error), message: format_chain(&error), hint }
+    }
+}
+
+impl From<DatabaseError> for ServerError {
+    fn from(error: DatabaseError) -> Self {
+        anyhow::Error::from(error).into()
+    }
+}
+
+impl From<ListenError> for ServerError {
+    fn from(error: ListenError) -> Self {
+        anyhow::Error::from(error).into()
+    }
+}
+
+impl From<std::io::Error> for ServerError {
+    fn from(error: std::io::Error) -> Self {
+        anyhow::Error::from(error).into()
+    }
+}
+
+/// Returns the category of the first error in the chain that has one.
+pub(crate) fn kind_of(error: &anyhow::Error) -> ErrorKind {
+    error.chain().find_map(ErrorKind::of).unwrap_or(ErrorKind::Failed)
+}
+
+/// Formats the error chain on one line.
+#[must_use]
+pub fn format_chain(error: &anyhow::Error) -> String {
+    error::format_chain(error.as_ref())
+}
+
+/// Whether the database server is unreachable or rejects connections.
+fn is_database_unreachable(error: &sqlx::Error) -> bool {
+    match error {
+        sqlx::Error::Io(_) | sqlx::Error::PoolTimedOut | sqlx::Error::Tls(_) => true,
+        sqlx::Error::Database(error) => error
+            .try_downcast_ref::<PgDatabaseError>()
+            .is_some_and(|error| is_connection_error_code(error.code())),
+        _ => false,
+    }
+}
+
+/// Matches the PostgreSQL error codes for connection failure, failed authentication, missing
+/// database, too many connections, and server startup or shutdown.
+fn is_connection_error_code(code: &str) -> bool {
+    code.starts_with("08")
+        || code.starts_with("28")
+        || code.starts_with("57P")
+        || matches!(code, "3D000" | "53300")
+}
+
+/// Whether the SQLite file cannot be opened, is read-only or is not a database.
+fn is_unusable_sqlite_file(error: &sqlx::Error) -> bool {
+    let sqlx::Error::Database(error) = error else { return false };
+    let Some(error) = error.try_downcast_ref::<SqliteError>() else { return false };
+    // The low byte is the primary result code; the higher bits extend it.
+    let code = error.code().and_then(|code| code.parse::<i32>().ok()).map(|code| code & 0xff);
+    matches!(code, Some(8 | 14 | 26))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn distinguishes_connection_errors_from_statement_errors() {
+        for code in ["08006", "28P01", "28000", "3D000", "53300", "57P03"] {
+            assert!(is_connection_error_code(code), "{code}");
+        }
+        for code in ["40001", "42P01", "57014", "53100"] {
+            assert!(!is_connection_error_code(code), "{code}");
+        }
+    }
+}

@@ -1,0 +1,299 @@
+//! Runs a whole fleet on one machine.
+//!
+//! The controller, worker and API run in this process. Each fileserver's agent is a separate
+//! process, so that users can kill it. Starting again resumes the existing fleet.
+
+mod child;
+mod directory;
+mod fleet;
+mod startup_progress;
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use tokio::net::TcpListener;
+use tokio::time::Instant;
+use trued_config::{Config, ConfigLayers};
+use trued_db::{Database, fileservers};
+use trued_goals::library::write_builtin;
+use trued_model::Timestamp;
+use trued_router::authorize::Access;
+use trued_runtime::shutdown::Shutdown;
+use trued_runtime::telemetry::EVENT;
+use trued_runtime::telemetry::metrics::Metrics;
+
+use crate::files::{self, DefinitionDirectories};
+use crate::process::{ApiListener, SHUTDOWN_TIMEOUT, handle_sighup, wait_for_signal};
+use crate::wiring::{ControllerInputs, ProcessContext};
+use crate::{ProcessConfig, ServerError, database, notify, route};
+use child::AgentSupervisor;
+use directory::DataDirectory;
+use fleet::LocalFleet;
+use startup_progress::{
+    POLL_INTERVAL, StartupProgress, describe_pending, offline_fileservers, probe_write, retry_for,
+};
+
+pub use directory::UpFile;
+
+/// How long startup waits for all agents to be online.
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Default shutdown grace period for attempts. Unfinished attempts resume at the next start.
+const DEFAULT_SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
+
+/// Options of a local fleet.
+#[derive(Debug)]
+pub struct LocalFleetOptions {
+    /// Data directory.
+    pub data: PathBuf,
+    /// Number of fileservers.
+    pub fileservers: u16,
+    /// Whether an agent that exits is restarted.
+    pub respawn: bool,
+}
+
+/// Addresses and locations of a running local fleet.
+#[derive(Debug)]
+pub struct LocalFleetSummary<'a> {
+    /// URL of the API.
+    pub url: &'a str,
+    /// Base URL of the router.
+    pub clone_url: &'a str,
+    /// Data directory.
+    pub data: &'a Path,
+    /// Goals directory.
+    pub goals: &'a Path,
+    /// One status line per agent.
+    pub agents: Vec<String>,
+    /// Whether all fileservers came online in time.
+    pub all_online: bool,
+}
+
+/// Runs the fleet until Ctrl-C or SIGTERM. Passes progress messages about startup and shutdown to
+/// `report`, and calls `on_ready` once the fleet serves.
+///
+/// # Errors
+/// Fails if the fleet cannot start.
+pub async fn run(
+    process: ProcessConfig,
+    options: LocalFleetOptions,
+    report: fn(&str),
+    on_ready: impl FnOnce(LocalFleetSummary<'_>),
+) -> Result<(), ServerError> {
+    let ProcessConfig { mut config, layers, file } = process;
+    if layers.is_default("worker.shutdown_grace") {
+        config.worker.shutdown_grace = DEFAULT_SHUTDOWN_GRACE;
+    }
+    let shutdown_timeout =
+        SHUTDOWN_TIMEOUT.max(config.worker.shutdown_grace + Duration::from_secs(4));
+    // Run the steps that can fail validation before those that change anything.
+    let api_listener = ApiListener::open(&layers, &config).await?;
+    let url = api_listener.url.clone();
+    let router_listener = RouterListener::bind_if_configured(&layers, &config).await?;
+    let mut progress = StartupProgress::begin(report);
+    let data = DataDirectory::acquire(&options.data)?;
+    let (db, identity) =
+        progress.during("the database to open", open_database(&config, &data)).await?;
+    let directories = prepare_directories(&layers, &config, &data)?;
+    let prepared =
+        fleet::prepare(&db, &identity, &data, options.fileservers, router_listener.port()?);
+    let members = progress.during("the database to register the components", prepared).await?;
+    let capacity = match config.agent.capacity {
+        Some(configured) => configured,
+        None => share_of_disk(data.path(), members.agents.len())?,
+    };
+    let router_listener = router_listener.open(members.router_port).await?;
+    let clone_url = config.router.base_url(router_listener.local_addr()?);
+    if config.router.url.is_empty() {
+        config.router.url.clone_from(&clone_url);
+    }
+    let anonymous = anonymous_access(&layers, &config, router_listener.local_addr()?);
+    let shutdown = Shutdown::new();
+    let goals = std::path::absolute(&directories.goals)?;
+    let runtime = ProcessContext::new(config, db.clone(), identity, directories);
+    let runtime = progress.during("goals to be validated on the database", runtime).await?;
+    let unknown_variables = layers.unknown_variables().map(|(name, _)| name.to_owned()).collect();
+    let children =
+        AgentSupervisor::new(members.agents.clone(), options.respawn, capacity, unknown_variables)?
+            .with_config(&layers);
+    handle_sighup(&shutdown, file, layers, "reloading goals, repairs, tokens and certificates");
+    let started_at = progress.during("the database to respond", db.now()).await?;
+    children.start(&shutdown)?;
+    let (metrics, router_metrics) = Metrics::with_router();
+    let control = runtime.start_controller(
+        &shutdown,
+        ControllerInputs { credentials: &members.controller, api_listener, metrics },
+    );
+    progress.during("the controller to load its goals", control).await?;
+    runtime.start_worker(&shutdown, &members.worker)?;
+    runtime.start_router(&shutdown, &members.router, router_listener, anonymous, router_metrics)?;
+    data.write_up_file(&UpFile { url: url.clone(), pid: std::process::id() })?;
+    let stop = shutdown.token();
+    tokio::select! {
+        ready = wait_until_online(&db, &members, started_at, &mut progress) => {
+            on_ready(LocalFleetSummary {
+                url: &url,
+                clone_url: &clone_url,
+                data: data.path(),
+                goals: &goals,
+                all_online: ready?,
+                agents: children.status_lines(),
+            });
+            notify::ready(&shutdown);
+            tokio::select! {
+                () = wait_for_signal() => {}
+                () = stop.cancelled() => {}
+            }
+        }
+        () = wait_for_signal() => {}
+        () = stop.cancelled() => {}
+    }
+    report("stopping");
+    let in_time = shutdown.finish(shutdown_timeout).await;
+    data.remove_up_file();
+    let _ = tokio::time::timeout(Duration::from_millis(500), db.close()).await;
+    if !in_time {
+        report("unfinished work will resume at the next start");
+    }
+    Ok(())
+}
+
+/// Resolves the goal and repair directories, which default to editable copies in the data
+/// directory. Each start restores missing built-in files and upgrades unedited ones, so a goal is
+/// disabled with `mode: observe` and not by deleting its file.
+fn prepare_directories(
+    layers: &ConfigLayers,
+    config: &Config,
+    data: &DataDirectory,
+) -> anyhow::Result<DefinitionDirectories> {
+    let mut found = files::locate(layers, config);
+    let mut modified = Vec::new();
+    if layers.is_default("goals.directory") {
+        found.goals = data.path().join("goals");
+        write_builtin(&found.goals)
+            .with_context(|| format!("writing goals to {}", found.goals.display()))?;
+        modified.extend(directory::upgrade(data.path(), directory::builtin_goal_files())?);
+    }
+    if layers.is_default("repairs.directory") {
+        let repairs = data.path().join("repairs");
+        trued_planner::library::write_shipped(&repairs)
+            .with_context(|| format!("writing repairs to {}", repairs.display()))?;
+        found.repairs = Some(repairs);
+        modified.extend(directory::upgrade(data.path(), directory::builtin_repair_files())?);
+    }
+    if !modified.is_empty() {
+        tracing::warn!(
+            target: EVENT,
+            "these files differ from the built-in versions and were not updated: {}; delete a \
+             file and restart to restore it",
+            modified.join(", ")
+        );
+    }
+    Ok(found)
+}
+
+/// Divides the disk's capacity between the agents. If each reported the whole disk, the fleet would
+/// overcount both capacity and usage.
+fn share_of_disk(data: &Path, agents: usize) -> anyhow::Result<i64> {
+    let stat = rustix::fs::statvfs(data)
+        .with_context(|| format!("reading file system statistics for {}", data.display()))?;
+    let total = stat.f_blocks.saturating_mul(stat.f_frsize);
+    Ok(i64::try_from(total / u64::try_from(agents.max(1))?).unwrap_or(i64::MAX))
+}
+
+/// Opens and migrates the database, and creates the fleet identity and goals role if missing.
+async fn open_database(
+    config: &Config,
+    data: &DataDirectory,
+) -> anyhow::Result<(Database, trued_db::fleet::FleetIdentity)> {
+    let url = match config.database_url.as_str() {
+        "" => format!("sqlite:{}", data.path().join("trued.db").display()),
+        url => url.to_owned(),
+    };
+    let db = database::open(&url).await?;
+    db.migrate().await?;
+    let identity = database::ensure_fleet(&db).await?;
+    // If permission is denied, `status` shows a note.
+    database::ensure_goals_role(&db, config).await?;
+    Ok((db, identity))
+}
+
+/// Waits until all agents are online, and returns `false` on timeout. Waits indefinitely while the
+/// database rejects writes, for example on a full disk.
+async fn wait_until_online(
+    db: &Database,
+    members: &LocalFleet,
+    started_at: Timestamp,
+    progress: &mut StartupProgress,
+) -> anyhow::Result<bool> {
+    let deadline = Instant::now() + READY_TIMEOUT;
+    loop {
+        // A transient error must not stop the components that are already running.
+        let read = retry_for(READY_TIMEOUT, || fileservers::all(db));
+        let all = progress.during("the database to respond", read).await?;
+        let offline = offline_fileservers(&all, &members.agents, started_at);
+        if offline.is_empty() {
+            return Ok(true);
+        }
+        let (late, due) = (Instant::now() > deadline, progress.is_due());
+        if late || due {
+            let write_error = probe_write(db, &members.controller.component.id).await;
+            if late && write_error.is_none() {
+                return Ok(false);
+            }
+            if due {
+                progress.report(&describe_pending(&offline, write_error.as_deref()));
+            }
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// The router's listener. An explicit address is bound immediately, so that errors surface early.
+/// Otherwise the fleet's saved port is bound once it is known.
+struct RouterListener {
+    bound: Option<TcpListener>,
+    listen_source: String,
+}
+
+impl RouterListener {
+    async fn bind_if_configured(layers: &ConfigLayers, config: &Config) -> anyhow::Result<Self> {
+        let listen_source = layers.describe_source("router.listen", Some("--router-listen"));
+        let bound = if layers.is_default("router.listen") {
+            None
+        } else {
+            Some(trued_api::bind_anywhere(config.router.listen, &listen_source).await?)
+        };
+        Ok(Self { bound, listen_source })
+    }
+
+    fn port(&self) -> std::io::Result<Option<u16>> {
+        Ok(self.bound.as_ref().map(TcpListener::local_addr).transpose()?.map(|at| at.port()))
+    }
+
+    async fn open(self, saved_port: u16) -> anyhow::Result<TcpListener> {
+        match self.bound {
+            Some(bound) => Ok(bound),
+            None => Ok(trued_api::bind_anywhere(
+                SocketAddr::from(([127, 0, 0, 1], saved_port)),
+                &self.listen_source,
+            )
+            .await?),
+        }
+    }
+}
+
+/// Returns the access for anonymous clients. A loopback router allows writes unless anonymous
+/// access is configured explicitly.
+fn anonymous_access(layers: &ConfigLayers, config: &Config, address: SocketAddr) -> Option<Access> {
+    let unset = |key: &str| layers.is_default(key);
+    if address.ip().is_loopback()
+        && unset("router.anonymous_reads")
+        && unset("router.anonymous_writes")
+    {
+        return Some(Access::Write);
+    }
+    route::anonymous_access(&config.router)
+}

@@ -1,0 +1,447 @@
+//! The data directory of `trued up`: format version, locking, layout and built-in files.
+//!
+//! ```text
+//! DIR/version            format version
+//! DIR/lock               held by the running `trued up`
+//! DIR/up.json            API URL, while running
+//! DIR/ports.json         port of each agent, reused across restarts
+//! DIR/shipped.json       digests of the last built-in goals and repairs
+//! DIR/trued.db           the database, unless another is configured
+//! DIR/keys/NAME.json     credentials of each component
+//! DIR/fileservers/NAME/  storage root of each agent
+//! ```
+//!
+//! The digest of each built-in file is recorded. A file that still matches is replaced with the
+//! current version, so that upgrades deliver fixes. An edited file is kept and reported once.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File, OpenOptions, Permissions};
+use std::io;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use serde::{Deserialize, Serialize};
+use trued_agent::lock_exclusive;
+use trued_goals::builtin::{FILES, FIXTURES};
+use trued_model::humanize::format_size;
+use trued_planner::library::SHIPPED;
+
+use crate::{ErrorKind, ServerError};
+
+/// Contents of `up.json`, which `trued up` writes to its data directory so that other commands can
+/// find the API.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UpFile {
+    /// API URL.
+    pub url: String,
+    /// Process ID of `trued up`.
+    pub pid: u32,
+}
+
+impl UpFile {
+    /// Returns the file's path in a data directory.
+    #[must_use]
+    pub fn path(data: &Path) -> PathBuf {
+        data.join("up.json")
+    }
+}
+
+/// Directory format version that this binary writes.
+const FORMAT_VERSION: u32 = 1;
+
+/// Free bytes required for a new fleet: the database, its log and the agents' reserve for locks and
+/// journals. With less, the fleet would never become ready.
+const MIN_FREE_BYTES: u64 = 16 * 1024 * 1024;
+
+/// Entries allowed in a directory without a version file: files from an interrupted start, files
+/// provided in advance (a restored database, mounted disks, goals, configuration) and file system
+/// entries.
+const ALLOWED_ENTRIES: [&str; 14] = [
+    "lock",
+    "version.next",
+    "keys",
+    "ports.json",
+    "shipped.json",
+    "up.json",
+    "trued.db",
+    "trued.db-shm",
+    "trued.db-wal",
+    "fileservers",
+    "goals",
+    "repairs",
+    "trued.toml",
+    "lost+found",
+];
+
+/// A data directory that stays locked while this value exists.
+#[derive(Debug)]
+pub struct DataDirectory {
+    path: PathBuf,
+    _lock: File,
+}
+
+impl DataDirectory {
+    /// Creates or opens a data directory and locks it.
+    ///
+    /// # Errors
+    /// Fails if it has a newer format, is locked by another `trued up` or is not writable.
+    pub fn acquire(path: &Path) -> anyhow::Result<Self> {
+        check_format(path)?;
+        check_free_space(path)?;
+        let original_path = path;
+        fs::create_dir_all(path).map_err(directory_error(original_path))?;
+        let path = fs::canonicalize(path).map_err(directory_error(original_path))?;
+        if !path.join("version").exists() {
+            check_empty(&path)?;
+        }
+        let lock_path = path.join("lock");
+        let lock = OpenOptions::new()
+            .create(true)
+            .truncate(false)
+            .write(true)
+            .open(&lock_path)
+            .map_err(directory_error(original_path))?;
+        if !lock_exclusive(&lock).with_context(|| format!("locking {}", lock_path.display()))? {
+            return Err(ServerError::invalid(format!(
+                "another `trued up` is running in {}",
+                path.display()
+            ))
+            .hint("stop it, or choose another directory with --data")
+            .into());
+        }
+        // Check again while holding the lock.
+        check_format(&path)?;
+        let version = path.join("version");
+        if !version.exists() {
+            write_atomically(&version, &format!("{FORMAT_VERSION}\n"))?;
+        }
+        let keys = path.join("keys");
+        fs::create_dir_all(&keys)
+            .and_then(|()| fs::set_permissions(&keys, Permissions::from_mode(0o700)))
+            .with_context(|| format!("creating {}", keys.display()))?;
+        let directory = Self { path, _lock: lock };
+        // Remove the URL left by a killed process, since this one is not listening yet.
+        directory.remove_up_file();
+        Ok(directory)
+    }
+
+    /// Absolute path of the directory.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Path of a component's credentials file.
+    #[must_use]
+    pub fn credentials_path(&self, name: &str) -> PathBuf {
+        self.path.join("keys").join(format!("{name}.json"))
+    }
+
+    /// Path of a fileserver's storage root.
+    #[must_use]
+    pub fn root(&self, name: &str) -> PathBuf {
+        self.path.join("fileservers").join(name)
+    }
+
+    /// Path of the file that records the agents' ports.
+    #[must_use]
+    pub fn ports_path(&self) -> PathBuf {
+        self.path.join("ports.json")
+    }
+
+    /// Writes `up.json`, so that commands can find the API.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be written.
+    pub fn write_up_file(&self, up: &UpFile) -> anyhow::Result<()> {
+        write_atomically(&UpFile::path(&self.path), &serde_json::to_string_pretty(up)?)
+    }
+
+    /// Removes `up.json`.
+    pub fn remove_up_file(&self) {
+        let _ = fs::remove_file(UpFile::path(&self.path));
+    }
+}
+
+/// Maps an I/O error on the data directory to a startup error. A full disk is not a usage error.
+fn directory_error(path: &Path) -> impl Fn(io::Error) -> ServerError {
+    move |error| {
+        let full =
+            matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
+        let reason = match error.kind() {
+            io::ErrorKind::AlreadyExists => "it is a file".to_owned(),
+            io::ErrorKind::NotADirectory => "its parent is a file".to_owned(),
+            _ => error.to_string(),
+        };
+        let kind = if full { ErrorKind::Failed } else { ErrorKind::Invalid };
+        ServerError::new(
+            kind,
+            format!("cannot use {} as the data directory: {reason}", path.display()),
+        )
+        .hint("pass --data a directory that can be created and written")
+    }
+}
+
+/// Rejects a directory with unrelated files, to catch mistakes such as `--data /home`.
+fn check_empty(path: &Path) -> anyhow::Result<()> {
+    for entry in fs::read_dir(path).map_err(directory_error(path))? {
+        let name = entry.map_err(directory_error(path))?.file_name();
+        if !ALLOWED_ENTRIES.iter().any(|allowed| name == *allowed) {
+            let name = name.to_string_lossy();
+            let message = format!(
+                "{} is not a data directory and contains other files, such as {name}",
+                path.display()
+            );
+            return Err(ServerError::invalid(message)
+                .hint("pass --data a new or empty directory")
+                .into());
+        }
+    }
+    Ok(())
+}
+
+/// Rejects a new fleet on a full disk before creating anything. An existing fleet still starts, so
+/// that an operator can inspect it and free space.
+fn check_free_space(path: &Path) -> anyhow::Result<()> {
+    if path.join("version").exists() {
+        return Ok(());
+    }
+    let absolute = std::path::absolute(path).map_err(directory_error(path))?;
+    let Some(existing) = absolute.ancestors().find(|ancestor| ancestor.exists()) else {
+        return Ok(());
+    };
+    let Ok(stat) = rustix::fs::statvfs(existing) else { return Ok(()) };
+    let free = stat.f_bavail.saturating_mul(stat.f_frsize);
+    // Skip file systems without blocks, such as /proc.
+    if free >= MIN_FREE_BYTES || stat.f_blocks == 0 {
+        return Ok(());
+    }
+    let [needed, free] =
+        [MIN_FREE_BYTES, free].map(|bytes| format_size(i64::try_from(bytes).unwrap_or(i64::MAX)));
+    let message = format!(
+        "cannot use {} as the data directory: its disk has {free} free, but a new fleet needs \
+         {needed}",
+        path.display()
+    );
+    Err(ServerError::new(ErrorKind::Failed, message)
+        .hint("free some space, or choose another directory with --data")
+        .into())
+}
+
+/// Rejects a directory whose version file is invalid or newer than [`FORMAT_VERSION`].
+fn check_format(path: &Path) -> anyhow::Result<()> {
+    let Ok(text) = fs::read_to_string(path.join("version")) else { return Ok(()) };
+    match text.trim().parse::<u32>() {
+        Ok(found) if found <= FORMAT_VERSION => Ok(()),
+        Ok(found) => Err(ServerError::invalid(format!(
+            "{} has format {found}, created by a newer trued; this one supports up to \
+             {FORMAT_VERSION}",
+            path.display()
+        ))
+        .into()),
+        Err(_) => Err(ServerError::invalid(format!(
+            "{}: {text:?} is not a valid version",
+            path.join("version").display()
+        ))
+        .into()),
+    }
+}
+
+/// Writes a file atomically.
+///
+/// # Errors
+/// Fails if the file cannot be written.
+pub fn write_atomically(path: &Path, text: &str) -> anyhow::Result<()> {
+    let temporary = path.with_extension("next");
+    fs::write(&temporary, text)
+        .and_then(|()| File::open(&temporary)?.sync_all())
+        .and_then(|()| fs::rename(&temporary, path))
+        .with_context(|| format!("writing {}", path.display()))
+}
+
+/// File that maps each built-in file's path to the digest of its last built-in version.
+const DIGESTS_FILE: &str = "shipped.json";
+
+/// A built-in file: its path in the data directory and its contents.
+type BuiltinFile = (String, &'static str);
+
+/// Returns the built-in goals and their fixtures.
+pub fn builtin_goal_files() -> impl Iterator<Item = BuiltinFile> {
+    let goals = FILES.iter().map(|(name, text)| (format!("goals/{name}"), *text));
+    goals.chain(FIXTURES.iter().map(|(name, text)| (format!("goals/tests/{name}"), *text)))
+}
+
+/// Returns the built-in repairs.
+pub fn builtin_repair_files() -> impl Iterator<Item = BuiltinFile> {
+    SHIPPED.iter().map(|(name, text)| (format!("repairs/{name}.toml"), *text))
+}
+
+/// Upgrades unedited files. Returns the files that were kept although their built-in version has
+/// changed or was never recorded.
+///
+/// # Errors
+/// Fails if a file cannot be written.
+pub fn upgrade(
+    data: &Path,
+    builtins: impl IntoIterator<Item = BuiltinFile>,
+) -> anyhow::Result<Vec<String>> {
+    let digests_path = data.join(DIGESTS_FILE);
+    let before: BTreeMap<String, String> = std::fs::read_to_string(&digests_path)
+        .ok()
+        .and_then(|text| serde_json::from_str(&text).ok())
+        .unwrap_or_default();
+    let (mut updated, mut skipped) = (before.clone(), Vec::new());
+    for (name, text) in builtins {
+        let path = data.join(&name);
+        let found = std::fs::read_to_string(&path).map(|found| digest(&found)).unwrap_or_default();
+        let (last, builtin_digest) = (before.get(&name), digest(text));
+        // Never overwrite a symlink, whose target is managed elsewhere.
+        if found != builtin_digest && last == Some(&found) && !path.is_symlink() {
+            write_atomically(&path, text)?;
+        } else if found != builtin_digest && last != Some(&builtin_digest) {
+            skipped.push(name.clone());
+        }
+        updated.insert(name, builtin_digest);
+    }
+    if updated != before {
+        let text = serde_json::to_string_pretty(&updated)
+            .context("recording the digests of built-in files")?;
+        write_atomically(&digests_path, &text)?;
+    }
+    Ok(skipped)
+}
+
+fn digest(text: &str) -> String {
+    blake3::hash(text.as_bytes()).to_hex().to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::error::kind_of;
+
+    #[test]
+    fn rejects_newer_format_without_changes() {
+        let directory = tempfile::tempdir().unwrap();
+        fs::write(directory.path().join("version"), "2\n").unwrap();
+        let error = DataDirectory::acquire(directory.path()).unwrap_err();
+        assert_eq!(kind_of(&error), ErrorKind::Invalid);
+        assert!(error.to_string().contains("created by a newer trued"), "{error}");
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn unusable_path_is_a_usage_error() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("file");
+        fs::write(&file, "mine").unwrap();
+        // Even root cannot create a directory in /proc.
+        for (path, reason) in [
+            (file.clone(), "it is a file"),
+            (file.join("data"), "its parent is a file"),
+            ("/proc/trued".into(), ""),
+        ] {
+            let error = DataDirectory::acquire(&path).unwrap_err();
+            assert_eq!(kind_of(&error), ErrorKind::Invalid, "{error}");
+            let message = format!("cannot use {} as the data directory: {reason}", path.display());
+            assert!(error.to_string().starts_with(&message), "{error}");
+        }
+        assert_eq!(fs::read_to_string(&file).unwrap(), "mine");
+        let full = directory_error(Path::new("/data"))(io::ErrorKind::StorageFull.into());
+        assert_eq!(full.kind, ErrorKind::Failed);
+    }
+
+    #[test]
+    fn lock_is_exclusive_until_dropped() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("new/data");
+        let first = DataDirectory::acquire(&path).unwrap();
+        let error = DataDirectory::acquire(&path).unwrap_err();
+        assert_eq!(kind_of(&error), ErrorKind::Invalid);
+        assert!(error.to_string().starts_with("another `trued up` is running in "), "{error}");
+        first.write_up_file(&UpFile { url: "http://127.0.0.1:1".to_owned(), pid: 1 }).unwrap();
+        drop(first);
+        let next = DataDirectory::acquire(&path).unwrap();
+        assert!(!UpFile::path(next.path()).exists(), "the stale URL must be removed");
+    }
+
+    #[test]
+    fn resumes_start_interrupted_before_version_file() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path();
+        drop(DataDirectory::acquire(path).unwrap());
+        // Simulate a crash or full disk between the write and the rename.
+        fs::rename(path.join("version"), path.join("version").with_extension("next")).unwrap();
+        DataDirectory::acquire(path).unwrap();
+        assert!(path.join("version").exists());
+    }
+
+    #[test]
+    fn rejects_directory_with_unrelated_files() {
+        let directory = tempfile::tempdir().unwrap();
+        fs::create_dir(directory.path().join("goals")).unwrap();
+        fs::create_dir(directory.path().join("fileservers")).unwrap();
+        fs::write(directory.path().join("thesis.tex"), "mine").unwrap();
+        let error = DataDirectory::acquire(directory.path()).unwrap_err();
+        assert_eq!(kind_of(&error), ErrorKind::Invalid);
+        assert!(error.to_string().ends_with("contains other files, such as thesis.tex"), "{error}");
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 3, "no files may be added");
+        fs::remove_file(directory.path().join("thesis.tex")).unwrap();
+        DataDirectory::acquire(directory.path()).unwrap();
+    }
+
+    fn version(texts: [&'static str; 3]) -> Vec<BuiltinFile> {
+        ["a.sql", "b.sql", "c.sql"].map(str::to_owned).into_iter().zip(texts).collect()
+    }
+
+    #[test]
+    fn upgrades_unedited_files_and_reports_edited_ones_once() {
+        let directory = tempfile::tempdir().unwrap();
+        let data = directory.path();
+        let write = |name: &str, text: &str| fs::write(data.join(name), text).unwrap();
+        let texts =
+            || ["a.sql", "b.sql", "c.sql"].map(|name| fs::read_to_string(data.join(name)).unwrap());
+        for (name, text) in version(["a1", "b1", "c1"]) {
+            write(&name, text);
+        }
+        assert!(upgrade(data, version(["a1", "b1", "c1"])).unwrap().is_empty());
+        write("b.sql", "mine");
+        assert!(
+            upgrade(data, version(["a1", "b1", "c1"])).unwrap().is_empty(),
+            "the built-in version is unchanged"
+        );
+        assert_eq!(upgrade(data, version(["a2", "b2", "c1"])).unwrap(), ["b.sql"]);
+        assert_eq!(texts(), ["a2", "mine", "c1"]);
+        assert!(upgrade(data, version(["a2", "b2", "c1"])).unwrap().is_empty());
+        assert!(
+            upgrade(data, version(["a1", "b2", "c3"])).unwrap().is_empty(),
+            "a downgrade also applies"
+        );
+        assert_eq!(texts(), ["a1", "mine", "c3"]);
+    }
+
+    #[test]
+    fn keeps_and_reports_files_without_recorded_digest() {
+        let directory = tempfile::tempdir().unwrap();
+        let data = directory.path();
+        for (name, text) in version(["a1", "b1", "c1"]) {
+            fs::write(data.join(name), text).unwrap();
+        }
+        assert_eq!(upgrade(data, version(["a2", "b1", "c1"])).unwrap(), ["a.sql"]);
+        assert_eq!(fs::read_to_string(data.join("a.sql")).unwrap(), "a1");
+    }
+
+    #[test]
+    fn tracked_files_match_files_written_at_startup() {
+        let directory = tempfile::tempdir().unwrap();
+        let data = directory.path();
+        trued_goals::builtin::write_builtin(&data.join("goals")).unwrap();
+        trued_planner::library::write_shipped(&data.join("repairs")).unwrap();
+        assert!(
+            upgrade(data, builtin_goal_files().chain(builtin_repair_files())).unwrap().is_empty()
+        );
+    }
+}

@@ -1,0 +1,226 @@
+//! Wires up a router: settings, authorization, and health and metrics endpoints.
+
+use crate::process::load_certificate;
+use crate::{ServerError, credentials, settings};
+use futures::future::join_all;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use tokio::net::TcpListener;
+use tokio::time::Instant;
+use trued_config::{Config, RouterConfig};
+use trued_db::fleet::FleetIdentity;
+use trued_db::{Database, fileservers};
+use trued_model::grant::{Credentials, Endpoint};
+use trued_model::rng::Rng;
+use trued_model::wire::RpcErrorCode;
+use trued_queue::{Outbox, ReconcileTrigger};
+use trued_replication::push;
+use trued_router::authorize::forge::ForgeAuthorizer;
+use trued_router::authorize::tokens::TokenFile;
+use trued_router::authorize::{Access, Authorizer};
+use trued_router::route_cache::RouteCache;
+use trued_router::{Router, RouterSettings};
+use trued_rpc::{AgentClient, CallError};
+use trued_runtime::clock::SyncedClock;
+use trued_runtime::shutdown::Shutdown;
+use trued_runtime::telemetry::metrics::Metrics;
+use trued_runtime::telemetry::metrics::router::RouterMetrics;
+
+/// Maximum wait for agents to trust a new router. A controller distributes keys at each
+/// `heartbeat.interval` (10 s).
+const TRUST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for idle clients, as is common in proxies.
+const CLIENT_IDLE_TIMEOUT: Duration = Duration::from_mins(1);
+/// Timeout for one agent's status request.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Inputs for starting a router.
+pub struct RouterInputs<'a> {
+    /// The process configuration.
+    pub config: &'a Config,
+    /// The fleet's database.
+    pub db: Database,
+    /// The fleet's identity.
+    pub fleet: &'a FleetIdentity,
+    /// The router's credentials.
+    pub credentials: &'a Credentials,
+    /// Triggers goal evaluation when a push leaves replicas out of sync.
+    pub trigger: ReconcileTrigger,
+    /// Outbox for triggers to other processes, if Redis is configured.
+    pub outbox: Option<Outbox>,
+    /// The router's metrics.
+    pub router_metrics: RouterMetrics,
+    /// The database's clock, used for grants sent to agents.
+    pub clock: &'a SyncedClock,
+}
+
+/// Returns the access granted to anonymous clients.
+#[must_use]
+pub const fn anonymous_access(config: &RouterConfig) -> Option<Access> {
+    match (config.anonymous_writes, config.anonymous_reads) {
+        (true, _) => Some(Access::Write),
+        (false, true) => Some(Access::Read),
+        (false, false) => None,
+    }
+}
+
+/// Waits until all reachable agents trust this router's key, which a controller distributes.
+/// Ignores unreachable agents and gives up after a timeout.
+pub async fn wait_until_trusted(db: &Database, agents: &AgentClient, shutdown: &Shutdown) {
+    let (deadline, stop) = (Instant::now() + TRUST_TIMEOUT, shutdown.token());
+    loop {
+        let all = fileservers::all(db).await.unwrap_or_default();
+        let probes = all.iter().map(async |fileserver| {
+            let endpoint = Endpoint { name: fileserver.name.clone(), url: fileserver.url.clone() };
+            let response = agents.status(&endpoint, STATUS_TIMEOUT).await;
+            matches!(response, Err(CallError::Rejected(rpc_error)) if rpc_error.code == RpcErrorCode::Forbidden)
+        });
+        let untrusting =
+            join_all(probes).await.into_iter().filter(|untrusting| *untrusting).count();
+        if untrusting == 0 || stop.is_cancelled() {
+            return;
+        }
+        if Instant::now() > deadline {
+            tracing::warn!(
+                agents = untrusting,
+                "some agents do not trust this router's key and reject its reads"
+            );
+            return;
+        }
+        tokio::time::sleep(STATUS_TIMEOUT / 2).await;
+    }
+}
+
+/// Builds the authorizer for reads and pushes.
+///
+/// # Errors
+/// Fails if the token file is unreadable or the authorizer URL is invalid.
+pub fn authorizer(config: &RouterConfig, anonymous: Option<Access>) -> anyhow::Result<Authorizer> {
+    let tokens = config.token_file.as_deref().map(TokenFile::open).transpose();
+    let tokens = tokens
+        .map_err(|error| ServerError::invalid(error.to_string()).hint("check router.token_file"))?;
+    let forge = match config.authorizer.as_str() {
+        "" => None,
+        url => Some(
+            ForgeAuthorizer::new(url, config.authorizer_cache)
+                .map_err(|error| ServerError::invalid(error.to_string()))?,
+        ),
+    };
+    let authorizer = Authorizer::new(anonymous, tokens, forge);
+    if authorizer.denies_all() {
+        tracing::warn!(
+            "this router rejects all reads and pushes: router.anonymous_reads, router.token_file \
+             and router.authorizer are all unset"
+        );
+    }
+    Ok(authorizer)
+}
+
+impl RouterInputs<'_> {
+    /// Starts the router.
+    ///
+    /// # Errors
+    /// Fails if the credentials contain an invalid key.
+    pub fn start(
+        self,
+        shutdown: &Shutdown,
+        listener: TcpListener,
+        metrics_endpoint: Option<(TcpListener, Metrics)>,
+        authorizer: Authorizer,
+    ) -> anyhow::Result<AgentClient> {
+        let Self { config, db, fleet, credentials, trigger, outbox, router_metrics, clock } = self;
+        let agents = AgentClient::new(credentials)?.with_clock(clock);
+        let rng = Arc::new(Rng::new(credentials::random_seed()?));
+        let coordinator = push::PushCoordinator {
+            database: db.clone(),
+            agents: agents.clone(),
+            checksum_key: fleet.checksum_key.clone(),
+            router: credentials.component.name.clone(),
+            settings: push::PushSettings {
+                hidden_refs: config.router.hidden_refs.clone(),
+                ..settings::push_settings(&config.push)
+            },
+            pre_receive_hook: pre_receive_hook(config, shutdown)?,
+            reconcile_trigger: trigger,
+            route_cache: OnceLock::new(),
+            health_tracker: OnceLock::new(),
+            metrics: router_metrics.pushes(),
+            rng: Arc::clone(&rng),
+            tasks: shutdown.clone(),
+        };
+        let files = (config.router.certificate.as_ref(), config.router.certificate_key.as_ref());
+        let router = Router {
+            settings: router_settings(
+                &config.router,
+                &credentials.component.name,
+                config.fleet.max_utilization,
+            ),
+            database: db.clone(),
+            agents: agents.clone(),
+            authorizer,
+            push_coordinator: Arc::new(coordinator),
+            metrics: Arc::new(router_metrics),
+            rng,
+            certificate: load_certificate("router", files)?,
+        };
+        let route_cache = router.start(shutdown, listener);
+        if let Some((listener, metrics)) = metrics_endpoint {
+            serve_metrics(shutdown, listener, (db, outbox), metrics, route_cache);
+        }
+        Ok(agents)
+    }
+}
+
+fn pre_receive_hook(
+    config: &Config,
+    shutdown: &Shutdown,
+) -> anyhow::Result<Option<push::PreReceiveHook>> {
+    push::PreReceiveHook::new(&settings::pre_receive_settings(&config.push), shutdown.tasks())
+        .map_err(|error| ServerError::invalid(error.to_string()).into())
+}
+
+fn router_settings(config: &RouterConfig, name: &str, max_utilization: i64) -> RouterSettings {
+    RouterSettings {
+        name: name.to_owned(),
+        rack: config.rack.clone(),
+        max_concurrent_requests: config.max_concurrent_requests,
+        deadline: config.deadline,
+        per_try_timeout: config.per_try_timeout.min(config.deadline),
+        max_load_average: i64::from(config.max_load_average) * 1_000,
+        upload_idle_timeout: CLIENT_IDLE_TIMEOUT,
+        route_cache_max_stale: config.route_cache_max_stale,
+        route_cache_capacity: config.route_cache_capacity,
+        hidden_refs: config.hidden_refs.clone(),
+        send_timeout: config.send_timeout,
+        filters: config.filters.clone(),
+        auto_create_replicas: config.auto_create_replicas,
+        max_utilization,
+    }
+}
+
+fn serve_metrics(
+    shutdown: &Shutdown,
+    listener: TcpListener,
+    (db, outbox): (Database, Option<Outbox>),
+    metrics: Metrics,
+    route_cache: Arc<RouteCache>,
+) {
+    let probe_state = trued_api::probes::ProbeState {
+        db,
+        outbox,
+        shutdown_requested: shutdown.draining(),
+        stopping: shutdown.token(),
+        metrics: Arc::new(metrics),
+        // The router keeps serving reads from its cache, which would not help if load balancers
+        // removed all routers at once.
+        degraded_check: Some(Arc::new(move || route_cache.unavailable_reason())),
+    };
+    shutdown.spawn_once(async move {
+        if let Err(error) = trued_api::probes::serve(listener, probe_state).await {
+            tracing::warn!(
+                error = &error as &dyn std::error::Error,
+                "health and metrics server failed"
+            );
+        }
+    });
+}
