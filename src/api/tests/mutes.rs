@@ -45,7 +45,7 @@ async fn muted_code_is_listed_and_expires() {
         let mute = &muted["muted"][0];
         assert_eq!((&mute["code"], &mute["by"]), (&json!("OVERRIDE_INVALID"), &json!("local")));
         assert_eq!(mute["reason"], "it comes back tomorrow");
-        assert!(mute["message"].as_str().unwrap().contains("mode is set"), "{mute}");
+        assert!(mute["message"].as_str().unwrap().contains("mode set for unknown goal"), "{mute}");
         let (_, text) = fixture.send("GET", "/metrics", None).await;
         assert!(
             text.as_str().unwrap().contains("trued_health_code{code=\"OVERRIDE_INVALID\"} 0"),

@@ -24,12 +24,12 @@ pub struct CounterMismatch {
 pub async fn find_mismatches(db: &Database) -> Result<Vec<CounterMismatch>> {
     // A fileserver that never had a replica needs no counter.
     let sql = "/* candidates::populations */ WITH held (name, value) AS MATERIALIZED ( \
-         SELECT 'replicas@' || CAST(f.id AS TEXT), (SELECT find_mismatches(*) FROM replicas r \
+         SELECT 'replicas@' || CAST(f.id AS TEXT), (SELECT count(*) FROM replicas r \
          WHERE r.fileserver_id = f.id) FROM fileservers f), counted (name, value) AS ( \
          SELECT name, value FROM held UNION ALL \
          SELECT 'replicas', CAST(COALESCE(sum(value), 0) AS BIGINT) FROM held UNION ALL \
-         SELECT 'fileservers', find_mismatches(*) FROM held UNION ALL \
-         SELECT 'repositories', find_mismatches(*) FROM repositories) \
+         SELECT 'fileservers', count(*) FROM held UNION ALL \
+         SELECT 'repositories', count(*) FROM repositories) \
          SELECT n.name, n.value - COALESCE(c.value, 0) AS difference, (SELECT value FROM counters \
          WHERE name = 'population_corrections') AS corrections FROM counted n LEFT \
          JOIN counters c ON c.name = n.name WHERE n.value <> COALESCE(c.value, 0)";
