@@ -35,9 +35,10 @@ fn backlog_goal(open: i64) -> String {
     )
 }
 
-/// Whether backlogs should have the full size of the incidents that the tests reproduce.
+/// Whether backlogs should have the full size of the incidents that the tests reproduce. That
+/// needs an idle machine and takes many minutes, so `script/test --full` does not enable it.
 fn is_full_size() -> bool {
-    std::env::var("TRUED_TEST_FULL").is_ok()
+    std::env::var("TRUED_TEST_INCIDENT_SIZE").is_ok()
 }
 
 /// Creates a backlog with replicas on the fake agents, and allows `running` concurrent repairs.
