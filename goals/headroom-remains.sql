@@ -3,34 +3,25 @@
 -- subject:    fileserver
 -- population: fileservers
 -- severity:   high
--- param:      fill = 90%
+-- health:     HEADROOM_LOW
+-- reason:     other racks have free space for {percent}% of the data in rack {rack}
+-- param:      max_utilization = 90%
 --
--- When a rack fails, its data is re-replicated to the other racks. If they are full, repositories
--- stay under-replicated until disks are added, so the shortage must be reported in advance.
---
--- Every rack is checked, because losing a nearly empty rack also removes its free space. The goal
--- returns all fileservers of each rack whose data would not fit elsewhere. Move data off those
--- fileservers, or add disks to any other rack.
---
--- Free space is calculated as in placement, on serving, reachable, countable fileservers up to
--- :fill of each disk. Keep :fill equal to `fleet.max_utilization`. Fileservers that are evacuating
--- or past the grace period are already being re-replicated, so they neither need nor provide space.
--- A fleet with a single rack always meets this goal.
-SELECT f.id AS fileserver_id,
-       'other racks have free space for ' || CAST(CAST(100 * (a.room - m.room) / m.held AS BIGINT) AS TEXT)
-         || '% of the data in rack ' || k.name AS reason,
-       CAST(m.held AS BIGINT) AS rack_bytes, CAST(a.room - m.room AS BIGINT) AS free_elsewhere, f.disk_used
-  FROM fileservers f
-  JOIN racks k ON k.id = f.rack_id
-  JOIN (SELECT rack_id, sum(disk_used) AS held,
-               sum(CASE WHEN intent <> 'serve' OR health = 'offline' OR weight = 0 OR disk_used >= capacity * :fill THEN 0
-                        WHEN disk_free < capacity * :fill - disk_used THEN disk_free
-                        ELSE CAST(capacity * :fill AS BIGINT) - disk_used END) AS room
-          FROM fileservers WHERE counts_for_replication GROUP BY rack_id) m ON m.rack_id = f.rack_id
- CROSS JOIN
-       (SELECT count(DISTINCT rack_id) AS racks,
-               sum(CASE WHEN intent <> 'serve' OR health = 'offline' OR weight = 0 OR disk_used >= capacity * :fill THEN 0
-                        WHEN disk_free < capacity * :fill - disk_used THEN disk_free
-                        ELSE CAST(capacity * :fill AS BIGINT) - disk_used END) AS room
-          FROM fileservers WHERE counts_for_replication) a
- WHERE f.counts_for_replication AND a.racks > 1 AND m.held > a.room - m.room;
+-- Returns all fileservers of each rack whose data would not fit elsewhere. Move data off those
+-- fileservers, or add disks to any other rack. Keep :max_utilization equal to
+-- `fleet.max_utilization`.
+WITH rack_space AS (
+  SELECT rack_id, sum(disk_used) AS rack_bytes,
+         sum(CASE WHEN intent <> 'serve' OR health = 'offline' OR weight = 0 THEN 0
+                  WHEN disk_used >= capacity * :max_utilization THEN 0
+                  WHEN disk_used + disk_free < capacity * :max_utilization THEN disk_free
+                  ELSE CAST(capacity * :max_utilization AS BIGINT) - disk_used END) AS free
+    FROM fileservers WHERE counts_for_replication GROUP BY rack_id
+), headroom AS (
+  SELECT a.rack_id, a.rack_bytes, sum(b.free) AS free_elsewhere
+    FROM rack_space a JOIN rack_space b ON b.rack_id <> a.rack_id GROUP BY a.rack_id, a.rack_bytes
+)
+SELECT f.id AS fileserver_id, k.name AS rack, rack_bytes, free_elsewhere, f.disk_used,
+       CAST(100 * free_elsewhere / rack_bytes AS BIGINT) AS percent
+  FROM fileservers f JOIN racks k ON k.id = f.rack_id JOIN headroom h ON h.rack_id = f.rack_id
+ WHERE f.counts_for_replication AND rack_bytes > free_elsewhere;

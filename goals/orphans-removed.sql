@@ -2,27 +2,24 @@
 -- summary:    Unneeded orphaned replicas are deleted after :age.
 -- subject:    replica
 -- repair:     purge
--- timeout:    30s
 -- population: replicas
 -- breaker:    100
 -- param:      age = 7d
 --
--- An untracked replica may be the only remaining one, for example after a database rollback or when
--- a disk comes from another machine. It is returned only if its repository has a tombstone or is
--- fully replicated without it. Untracked replicas never count towards the replication factor. All
--- others raise UNKNOWN_REPOSITORY for an operator to review. The repair skips a replica whose
--- recorded name differs, because a rolled-back database may have reused the repository ID.
-SELECT i.repository_id, i.fileserver_id, 10 AS priority,
+-- An untracked replica may be the only remaining one, for example after a database rollback. It is
+-- returned only if its repository has a tombstone or is fully replicated without it. All others
+-- raise UNKNOWN_REPOSITORY for an operator to review.
+SELECT i.repository_id, i.fileserver_id, 10 AS priority, i.since,
        CASE WHEN p.id IS NULL THEN 'orphaned replica of deleted repository ' || t.name
-            ELSE 'untracked replica of ' || p.name END AS reason,
-       i.since
+            ELSE 'untracked replica of ' || p.name END AS reason
   FROM inventory_drift i
   JOIN fileservers f ON f.id = i.fileserver_id
   LEFT JOIN repositories p ON p.id = i.repository_id
   LEFT JOIN tombstones t ON t.repository_id = i.repository_id
  WHERE i.found = 'untracked' AND i.since < :now - :age AND f.health = 'online'
    AND ((p.id IS NULL AND t.repository_id IS NOT NULL)
-        OR (p.removed_at IS NULL
-            AND (SELECT count(*) FROM replicas o JOIN fileservers g ON g.id = o.fileserver_id
-                  WHERE o.repository_id = p.id AND o.state = 'live' AND o.in_sync AND o.verified_at IS NOT NULL
-                    AND g.counts_for_replication AND g.health = 'online') >= p.replication_factor));
+        OR (p.removed_at IS NULL AND p.replication_factor <= (
+              SELECT count(*) FROM replicas o JOIN fileservers g ON g.id = o.fileserver_id
+               WHERE o.repository_id = p.id AND o.state = 'live' AND o.in_sync
+                 AND o.verified_at IS NOT NULL
+                 AND g.counts_for_replication AND g.health = 'online')));

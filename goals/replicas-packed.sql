@@ -1,48 +1,28 @@
 -- goal:       replicas-packed
--- summary:    Every replica has few packs and loose objects, and large replicas have a bitmap and a commit-graph.
+-- summary:    Replicas have few packs and loose objects, and large replicas are indexed.
 -- subject:    replica
 -- repair:     repack
--- timeout:    30s
+-- triggers:   push-burst, repair-finished
 -- population: replicas
 -- breaker:    none
+-- batch:      20000 order by repository_id, fileserver_id
 -- param:      packs = 20
 -- param:      loose = 2000
 -- param:      size = 64MiB
--- param:      rest = 10m
+-- param:      interval = 10m
 -- param:      max_packs = 100
--- param:      min_rest = 30s
--- param:      most = 20000
--- recheck:    SELECT 1 FROM replicas r JOIN fileservers f ON f.id = r.fileserver_id WHERE r.repository_id = :repository_id AND r.fileserver_id = :fileserver_id AND r.in_sync AND r.state = 'live' AND f.health = 'online' AND (r.loose > :loose OR (r.bytes > :size AND NOT r.indexed) OR (r.packs > :packs AND (SELECT h.id FROM attempt_history h WHERE h.repository_id = r.repository_id AND h.finished_at > :now - :rest AND h.destination_id = r.fileserver_id AND h.step = 'repack' AND h.outcome = 'succeeded' AND (r.packs <= :max_packs OR h.finished_at + 4 * COALESCE(h.finished_at - h.started_at, 0) > :now - :min_rest) LIMIT 1) IS NULL))
+-- param:      min_interval = 30s
 --
--- Cloning a repository that has many packs, or a large one without a bitmap, can take a minute of
--- CPU time instead of seconds.
---
--- The first condition matches a partial index exactly, so well-packed replicas cost nothing to
--- check. The parameters can only raise the thresholds. Replicas below 20 packs, 2,000 loose objects
--- and 64 MiB are not in the index and are never returned.
---
--- A busy repository exceeds :packs again before the next evaluation. Without the :rest interval it
--- would be repacked continuously and every repack would appear ineffective. Above :max_packs the
--- interval shrinks to :min_rest plus four times the duration of the last repack, which bounds both
--- the pack count and the share of time spent repacking.
---
--- Fileserver health is checked with NOT IN. With a join, PostgreSQL expected few replicas and
--- scanned all fileservers for each one.
-SELECT r.repository_id, r.fileserver_id, 30 AS priority,
-       CASE WHEN r.packs > :packs THEN 'in ' || CAST(r.packs AS TEXT) || ' packs'
-            WHEN r.loose > :loose THEN 'with ' || CAST(r.loose AS TEXT) || ' loose objects'
-            ELSE 'without a bitmap or a commit-graph' END AS reason,
-       r.bytes, r.packs, r.loose
-  FROM replicas r
- WHERE (r.packs > 20 OR r.loose > 2000 OR (r.bytes > 67108864 AND NOT r.indexed))
-   AND (r.loose > :loose OR (r.bytes > :size AND NOT r.indexed)
-        OR (r.packs > :packs
-            AND (SELECT h.id FROM attempt_history h
-                  WHERE h.repository_id = r.repository_id AND h.finished_at > :now - :rest
-                    AND h.destination_id = r.fileserver_id AND h.step = 'repack' AND h.outcome = 'succeeded'
-                    AND (r.packs <= :max_packs OR h.finished_at + 4 * COALESCE(h.finished_at - h.started_at, 0) > :now - :min_rest)
-                  LIMIT 1) IS NULL))
-   AND r.in_sync AND r.state = 'live'
-   AND r.fileserver_id NOT IN (SELECT id FROM fileservers WHERE health <> 'online')
- ORDER BY r.repository_id, r.fileserver_id
- LIMIT :most;
+-- A busy repository exceeds :packs again within minutes, so it is repacked at most once per
+-- :interval. Above :max_packs, it waits only :min_interval plus four times the last repack's
+-- duration. Values of :packs, :loose and :size below the defaults make the query scan all replicas.
+SELECT repository_id, fileserver_id, 30 AS priority, bytes, packs, loose,
+       CASE WHEN packs > :packs THEN 'in ' || packs || ' packs'
+            WHEN loose > :loose THEN 'with ' || loose || ' loose objects'
+            ELSE 'without a bitmap or a commit-graph' END AS reason
+  FROM replica_details
+ WHERE (packs > :packs OR loose > :loose OR (bytes > :size AND NOT indexed))
+   AND in_sync AND state = 'live' AND online
+   AND (loose > :loose OR (bytes > :size AND NOT indexed)
+        OR COALESCE(repacked_at, 0) <= :now - :interval
+        OR (packs > :max_packs AND repacked_at + 4 * repack_duration <= :now - :min_interval));

@@ -53,7 +53,7 @@ async fn evaluate(scratch: &ScratchDatabase, source: &GoalEvaluator, goal: &Goal
         max_findings: i64::try_from(goal.max_rows).unwrap(),
         required_evaluations: 1,
         breaker: None,
-        removes_replicas: false,
+        step: None,
     };
     let (sender, mut batches) = mpsc::channel::<Vec<Violation>>(4);
     let collect = async {

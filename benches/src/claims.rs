@@ -130,6 +130,7 @@ fn with_plan(finding: Finding) -> (Finding, Plan) {
         bytes_per_second: 0,
         write_lock: false,
         path: None,
+        factor_change: None,
     };
     (finding, plan)
 }

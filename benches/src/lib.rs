@@ -61,8 +61,7 @@ async fn controller(
     trigger: &ReconcileTrigger,
 ) -> anyhow::Result<Controller> {
     let source = GoalEvaluator::new(db.url())?;
-    let subjects =
-        repairs.by_name.iter().map(|(name, repair)| (name.clone(), repair.subject)).collect();
+    let subjects = repairs.subjects();
     Ok(Controller {
         name: "bench".into(),
         settings,

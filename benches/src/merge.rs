@@ -111,7 +111,7 @@ fn merge_target(started_at: trued_model::Timestamp) -> MergeParams {
         max_findings: 500_000,
         required_evaluations: 1,
         breaker: None,
-        removes_replicas: false,
+        step: None,
     }
 }
 

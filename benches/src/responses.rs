@@ -283,6 +283,7 @@ fn api_state(db: &Database) -> anyhow::Result<ApiState> {
             config_overrides: Arc::default(),
             hooks: AdminHooks {
                 sign_import: Arc::new(|_, _, _| String::new()),
+                raise: Arc::new(|_| {}),
                 evaluate: Arc::new(|_: &[String]| {}),
                 replica_path: Arc::new(|_, id| format!("{id}.git")),
                 update_refs: Arc::new(|_, _, _| Box::pin(async { Ok(Vec::new()) })),

@@ -5,6 +5,7 @@ use trued_db::scratch::ScratchDatabase;
 use trued_db::testing::postgres;
 
 mod fairness;
+mod goal_kinds;
 mod packed;
 mod plans;
 mod quarantine_retention;

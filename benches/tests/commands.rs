@@ -83,7 +83,7 @@ fn every_benchmark_reports_results() {
         Some(300),
         "the kept fleet should be reused"
     );
-    let own = bench(&kept, "goals --rounds 1 goals/writes-settle.sql");
+    let own = bench(&kept, "goals --rounds 1 goals/pushes-finish.sql");
     assert_eq!(own["goals"].as_array().map(Vec::len), Some(1));
     let merges = bench(&database, "merge --rows 200");
     let written = [0, 1, 3].map(|row| integer(&merges, &format!("/merges/{row}/written")));

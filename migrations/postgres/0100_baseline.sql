@@ -17,6 +17,14 @@ CREATE TABLE fleet (
     created_at      BIGINT NOT NULL                   -- creation time
 );
 
+-- Fleet-wide settings that operators change at run time (one row).
+CREATE TABLE fleet_settings (
+    id                         BIGINT PRIMARY KEY CHECK (id = 1),  -- always 1
+    default_replication_factor BIGINT NOT NULL                   -- for new repositories
+        CHECK (default_replication_factor BETWEEN 1 AND 64)
+);
+INSERT INTO fleet_settings (id, default_replication_factor) VALUES (1, 3);
+
 -- Named integers:
 --   repository_id                        highest repository ID allocated
 --   repositories, replicas, fileservers  row counts, maintained by triggers
@@ -82,7 +90,29 @@ CREATE TABLE fileservers (
     drain_moved_at         BIGINT,                           -- when drain_left last changed, to detect a stall
     -- when an operator declared the fileserver permanently lost
     lost_at                BIGINT,
-    locks_removed          BIGINT NOT NULL DEFAULT 0         -- stale git lock files removed by the agent
+    locks_removed          BIGINT NOT NULL DEFAULT 0,        -- stale git lock files removed by the agent
+    -- whether placement may choose this fileserver, ignoring free space
+    accepts_replicas       BOOLEAN GENERATED ALWAYS AS (
+        intent = 'serve' AND health = 'online' AND counts_for_replication AND empty_since IS NULL
+        AND weight > 0 AND capacity > 0) STORED,
+    -- agent_version as major * 10^12 + minor * 10^6 + patch
+    agent_version_number   BIGINT GENERATED ALWAYS AS (CASE WHEN agent_version IS NOT NULL THEN
+        COALESCE(CAST(substring(agent_version FROM '^(\d{1,6})') AS BIGINT), 0) * 1000000000000
+        + COALESCE(CAST(substring(agent_version FROM '^\d+\.(\d{1,6})') AS BIGINT), 0) * 1000000
+        + COALESCE(CAST(substring(agent_version FROM '^\d+\.\d+\.(\d{1,6})') AS BIGINT), 0) END) STORED,
+    -- git_version in the same form
+    git_version_number     BIGINT GENERATED ALWAYS AS (CASE WHEN git_version IS NOT NULL THEN
+        COALESCE(CAST(substring(git_version FROM '^(\d{1,6})') AS BIGINT), 0) * 1000000000000
+        + COALESCE(CAST(substring(git_version FROM '^\d+\.(\d{1,6})') AS BIGINT), 0) * 1000000
+        + COALESCE(CAST(substring(git_version FROM '^\d+\.\d+\.(\d{1,6})') AS BIGINT), 0) END) STORED
+);
+
+-- Labels that operators attach to fileservers, for goals to select on.
+CREATE TABLE fileserver_labels (
+    fileserver_id BIGINT NOT NULL REFERENCES fileservers (id) ON DELETE CASCADE,  -- fileserver
+    key           TEXT NOT NULL,  -- label key
+    value         TEXT NOT NULL,  -- label value, possibly empty
+    PRIMARY KEY (fileserver_id, key)
 );
 
 -- Each router's view of fileserver reachability.
@@ -213,6 +243,15 @@ CREATE INDEX repositories_by_name ON repositories (name COLLATE "C") WHERE remov
 CREATE INDEX repositories_custom_factor ON repositories (id, replication_factor)
     WHERE replication_factor <> 3;
 
+-- Labels that operators attach to repositories, for goals to select on. Kept until the purge.
+CREATE TABLE repository_labels (
+    repository_id BIGINT NOT NULL REFERENCES repositories (id) ON DELETE CASCADE,  -- repository
+    key           TEXT NOT NULL,  -- label key
+    value         TEXT NOT NULL,  -- label value, possibly empty
+    PRIMARY KEY (repository_id, key)
+);
+CREATE INDEX repository_labels_by_label ON repository_labels (key, value, repository_id);
+
 -- Previous repository names. They serve redirects, and distinguish a replica that missed a rename
 -- from a different repository with the same ID after a database rollback.
 CREATE TABLE former_names (
@@ -285,7 +324,7 @@ CREATE INDEX replicas_by_fileserver ON replicas (fileserver_id, repository_id);
 CREATE INDEX replicas_not_in_sync ON replicas (repository_id, fileserver_id) WHERE NOT in_sync;
 CREATE INDEX replicas_not_live ON replicas (repository_id, fileserver_id) WHERE state <> 'live';
 CREATE INDEX replicas_leaving ON replicas (fileserver_id, bytes) WHERE state IN ('leaving', 'removing');
--- Repack candidates. A goal that uses this index may raise these thresholds but not lower them.
+-- Repack candidates. A goal with lower thresholds scans the table instead.
 CREATE INDEX replicas_unpacked ON replicas (repository_id, fileserver_id)
     WHERE packs > 20 OR loose > 2000 OR (bytes > 67108864 AND NOT indexed);
 -- Verification and scrub order per fileserver. Unverified replicas sort first. An unscrubbed replica
@@ -458,6 +497,7 @@ CREATE TABLE evaluations (
 );
 CREATE INDEX evaluations_by_goal ON evaluations (goal, id);
 CREATE INDEX evaluations_by_start ON evaluations (started_at);
+CREATE INDEX evaluations_unmet ON evaluations (goal, started_at) WHERE findings > 0;
 
 -- Open findings. A finding is waiting (backing off, awaiting an evaluation, or report-only), ready,
 -- running, held (by a circuit breaker or pause) or stuck (needs an operator).
@@ -645,11 +685,12 @@ CREATE TABLE circuit_breakers (
 
 -- == Views for goals ==
 
--- Replicas that count towards the replication factor.
-CREATE VIEW countable_replicas AS
-  SELECT r.repository_id, r.fileserver_id, f.rack_id, r.in_sync, r.out_of_sync_since
-    FROM replicas r JOIN fileservers f ON f.id = r.fileserver_id
-   WHERE f.counts_for_replication AND r.state = 'live';
+-- docs/reference/goal-views.md documents these views. They also contain the query planner tuning,
+-- so that goals need none:
+--   * Derived columns are correlated subqueries, which run only if a goal uses the column.
+--   * NOT IN (SELECT id FROM fileservers ...) is computed once per query, unlike a join.
+--   * CROSS JOIN fixes the join order on SQLite.
+--   * + 0 and || '' rule out an index that only appears to be selective.
 
 -- A superset of the repositories that violate a placement goal, computed from indexes alone.
 --
@@ -689,7 +730,8 @@ CREATE VIEW live_candidates AS
 -- Bytes in transit per fileserver, which disk_used does not reflect yet:
 --   arriving  transfers that are queued or running
 --   landed    transfers that finished since the last heartbeat
---   leaving   replicas being moved or removed, plus quarantine if whole_disk is set
+--   leaving   replicas being moved or removed, plus quarantine if whole_disk is set, or else
+--             replicas quarantined since the last heartbeat
 -- Correlated subqueries force index lookups regardless of planner estimates.
 CREATE VIEW fileserver_flows AS
   SELECT f.id AS fileserver_id, CAST(COALESCE(sum(m.arriving), 0) AS BIGINT) AS arriving,
@@ -711,8 +753,188 @@ CREATE VIEW fileserver_flows AS
                UNION ALL
                SELECT q.fileserver_id, 0, 0, sum(q.bytes)
                  FROM fileservers g JOIN quarantine q ON q.fileserver_id = g.id WHERE g.whole_disk GROUP BY q.fileserver_id
+               UNION ALL
+               SELECT q.fileserver_id, 0, 0, q.bytes FROM quarantine q
+                WHERE q.since > (SELECT now FROM clock) - 120000
+                  AND q.since > (SELECT g.seen_at FROM fileservers g
+                                  WHERE g.id = q.fileserver_id AND NOT g.whole_disk)
               ) m ON m.fileserver_id = f.id
    GROUP BY f.id;
+
+-- Disk usage once the transfers and removals in progress have finished. Without that correction,
+-- every evaluation would move the same bytes again.
+CREATE VIEW fileserver_usage AS
+  SELECT f.id AS fileserver_id, f.name AS fileserver, f.rack_id, k.name AS rack,
+         f.accepts_replicas, f.capacity,
+         CAST(f.disk_used + w.arriving + w.landed - w.leaving AS DOUBLE PRECISION)
+           / NULLIF(f.capacity, 0) AS utilization
+    FROM fileservers f
+    JOIN racks k ON k.id = f.rack_id
+    JOIN fileserver_flows w ON w.fileserver_id = f.id;
+
+-- Replicas that count towards the replication factor.
+CREATE VIEW countable_replicas AS
+  SELECT r.repository_id, r.fileserver_id,
+         (SELECT f.rack_id FROM fileservers f WHERE f.id = r.fileserver_id) AS rack_id,
+         r.in_sync, r.out_of_sync_since
+    FROM replicas r
+   WHERE r.state = 'live'
+     AND r.fileserver_id NOT IN (SELECT id FROM fileservers WHERE NOT counts_for_replication);
+
+-- Replicas that can serve the authoritative refs. A suspect fileserver has missed only one
+-- heartbeat, so its replicas are included.
+CREATE VIEW healthy_replicas AS
+  SELECT r.repository_id, r.fileserver_id
+    FROM replicas r
+   WHERE r.in_sync AND r.state IN ('live', 'leaving')
+     AND r.fileserver_id NOT IN (SELECT id FROM fileservers
+                                  WHERE health = 'offline' OR empty_since IS NOT NULL);
+
+-- Replicas with derived columns. last_verified and last_scrubbed match the indexes
+-- replicas_verify_order and replicas_scrub_order.
+CREATE VIEW replica_details AS
+  SELECT r.repository_id, r.fileserver_id, p.name AS repository, r.state, r.in_sync,
+         r.bytes, r.packs, r.loose, r.indexed, r.verified_at, r.scrubbed_at,
+         r.fileserver_id NOT IN (SELECT id FROM fileservers WHERE health <> 'online') AS online,
+         COALESCE(r.verified_at, r.repository_id) AS last_verified,
+         COALESCE(r.scrubbed_at, r.state_since + r.repository_id % 3600000) AS last_scrubbed,
+         (SELECT i.found FROM inventory_drift i
+           WHERE i.repository_id = r.repository_id AND i.fileserver_id = r.fileserver_id
+             AND i.found <> 'untracked') AS drift,
+         (SELECT h.finished_at FROM attempt_history h
+           WHERE h.repository_id = r.repository_id AND h.destination_id = r.fileserver_id
+             AND h.step = 'repack' AND h.outcome = 'succeeded'
+           ORDER BY h.finished_at + 0 DESC LIMIT 1) AS repacked_at,
+         (SELECT COALESCE(h.finished_at - h.started_at, 0) FROM attempt_history h
+           WHERE h.repository_id = r.repository_id AND h.destination_id = r.fileserver_id
+             AND h.step = 'repack' AND h.outcome = 'succeeded'
+           ORDER BY h.finished_at + 0 DESC LIMIT 1) AS repack_duration
+    FROM replicas r
+    LEFT JOIN repositories p ON p.id = r.repository_id AND p.removed_at IS NULL;
+
+-- Replica counts of each repository.
+--
+-- stale_since is the time since which the repository has depended on an out-of-sync replica. A
+-- replica is ignored once enough better ones exist to meet the replication factor.
+CREATE VIEW repository_redundancy AS
+  SELECT p.id AS repository_id, p.name AS repository, p.bytes, p.created_at,
+         p.checksum IS NOT NULL AS initialized, p.replication_factor,
+         (SELECT count(*) FROM replicas r
+           WHERE r.repository_id = p.id AND r.state IN ('live', 'leaving')) AS complete_count,
+         (SELECT count(*) FROM replicas r
+           WHERE r.repository_id = p.id AND r.state IN ('live', 'leaving') AND r.in_sync
+             AND r.fileserver_id NOT IN (SELECT id FROM fileservers
+                                          WHERE empty_since IS NOT NULL)) AS intact_count,
+         (SELECT count(*) FROM healthy_replicas r WHERE r.repository_id = p.id) AS healthy_count,
+         (SELECT count(*) FROM countable_replicas r
+           WHERE r.repository_id = p.id) AS countable_count,
+         (SELECT count(*) FROM countable_replicas r
+           WHERE r.repository_id = p.id AND r.in_sync) AS in_sync_count,
+         (SELECT count(DISTINCT r.rack_id) FROM countable_replicas r
+           WHERE r.repository_id = p.id) AS countable_racks,
+         (SELECT min(r.out_of_sync_since) FROM countable_replicas r
+           WHERE r.repository_id = p.id AND NOT r.in_sync
+             AND (SELECT count(*) FROM countable_replicas o
+                   WHERE o.repository_id = p.id
+                     AND (o.in_sync OR o.out_of_sync_since IS NULL
+                          OR o.out_of_sync_since > r.out_of_sync_since))
+                 < p.replication_factor) AS stale_since
+    FROM repositories p
+   WHERE p.removed_at IS NULL;
+
+-- repository_redundancy restricted to candidates. Goals with `scope: candidates` are evaluated
+-- against this view, so both must return the same values.
+--
+-- The second branch covers single-fault candidates, of which a failed fileserver produces hundreds
+-- of thousands. It derives their counts from the candidate row, without reading their replicas.
+CREATE VIEW candidate_redundancy AS
+  SELECT p.* FROM candidates s CROSS JOIN repository_redundancy p
+   WHERE p.repository_id = s.repository_id AND NOT s.single_fault
+  UNION ALL
+  SELECT s.repository_id,
+         (SELECT p.name FROM repositories p WHERE p.id = s.repository_id),
+         (SELECT p.bytes FROM repositories p WHERE p.id = s.repository_id),
+         (SELECT p.created_at FROM repositories p WHERE p.id = s.repository_id),
+         TRUE, CAST(s.replication_factor AS BIGINT), CAST(s.replica_count AS BIGINT),
+         s.replica_count - CAST(CASE WHEN f.empty_since IS NOT NULL THEN 1
+                                     WHEN NOT f.counts_for_replication OR f.health <> 'online' THEN 0
+                                     ELSE 1 END AS BIGINT),
+         s.replica_count - CAST(CASE WHEN f.empty_since IS NOT NULL OR f.health = 'offline' THEN 1
+                                     WHEN NOT f.counts_for_replication OR f.health <> 'online' THEN 0
+                                     ELSE 1 END AS BIGINT),
+         s.replica_count - CAST(CASE WHEN f.counts_for_replication THEN 0 ELSE 1 END AS BIGINT),
+         s.replica_count - CAST(CASE WHEN f.counts_for_replication AND f.health <> 'online' THEN 0
+                                     ELSE 1 END AS BIGINT),
+         s.replica_count - CAST(CASE WHEN f.counts_for_replication THEN 0 ELSE 1 END AS BIGINT),
+         CASE WHEN f.counts_for_replication AND f.health = 'online'
+              THEN (SELECT r.out_of_sync_since FROM replicas r
+                     WHERE r.repository_id = s.repository_id AND r.fileserver_id = f.id
+                       AND NOT r.in_sync) END
+    FROM candidates s JOIN fileservers f ON f.id = s.faulty_fileserver_id;
+
+-- Replicas on online fileservers that their repository does not need, because enough others are
+-- countable, in sync and online. Also includes replicas whose removal has begun. Single-fault
+-- candidates have neither.
+--
+-- stable_since is the latest change to any of the repository's replicas or their fileservers. It is
+-- NULL unless all are countable, in sync and online.
+CREATE VIEW surplus_replicas AS
+  SELECT r.repository_id, r.fileserver_id, r.state, r.bytes, f.intent,
+         p.replication_factor, p.replica_count,
+         CASE WHEN f.capacity > 0 THEN 100 * f.disk_used / f.capacity ELSE 0 END AS percent_used,
+         (SELECT count(*) FROM countable_replicas o
+           WHERE o.repository_id = p.id AND o.rack_id = f.rack_id) > 1 AS shares_rack,
+         (SELECT max(CASE WHEN o.state_since > g.health_since THEN o.state_since
+                          ELSE g.health_since END)
+            FROM replicas o JOIN fileservers g ON g.id = o.fileserver_id
+           WHERE o.repository_id = p.id AND o.state = 'live' AND o.in_sync
+             AND g.counts_for_replication AND g.health = 'online'
+          HAVING count(*) = p.replica_count) AS stable_since
+    FROM candidates s CROSS JOIN repositories p CROSS JOIN replicas r CROSS JOIN fileservers f
+   WHERE NOT s.single_fault AND p.id = s.repository_id AND r.repository_id = p.id
+     AND f.id = r.fileserver_id AND p.removed_at IS NULL AND f.health = 'online'
+     AND p.miscounted AND p.replica_count > p.replication_factor AND r.state IN ('live', 'leaving')
+     AND (SELECT count(*) FROM countable_replicas o
+           WHERE o.repository_id = p.id AND o.fileserver_id <> r.fileserver_id AND o.in_sync
+             AND o.fileserver_id NOT IN (SELECT id FROM fileservers WHERE health <> 'online'))
+         >= p.replication_factor
+  UNION ALL
+  SELECT r.repository_id, r.fileserver_id, r.state, r.bytes, f.intent,
+         p.replication_factor, p.replica_count,
+         CASE WHEN f.capacity > 0 THEN 100 * f.disk_used / f.capacity ELSE 0 END, FALSE, NULL
+    FROM replicas r CROSS JOIN repositories p CROSS JOIN fileservers f
+   WHERE r.state <> 'live' AND r.state = 'removing' AND p.id = r.repository_id
+     AND f.id = r.fileserver_id AND p.removed_at IS NULL AND f.health = 'online';
+
+-- The location of each countable replica, for placement rules. Other replicas are being replaced
+-- anyway, and moving them as well would create a surplus.
+CREATE VIEW placements AS
+  SELECT p.id AS repository_id, p.name AS repository, p.bytes, p.replication_factor,
+         f.id AS fileserver_id, f.name AS fileserver, k.name AS rack
+    FROM repositories p
+    JOIN replicas r ON r.repository_id = p.id
+    JOIN fileservers f ON f.id = r.fileserver_id
+    JOIN racks k ON k.id = f.rack_id
+   WHERE p.removed_at IS NULL AND r.state = 'live' AND f.counts_for_replication;
+
+-- Every combination of repository and fileserver. The planner evaluates placement rules against
+-- this view, for a few repositories at a time, to find the destinations that they forbid.
+CREATE VIEW possible_placements AS
+  SELECT p.id AS repository_id, p.name AS repository, p.bytes, p.replication_factor,
+         f.id AS fileserver_id, f.name AS fileserver, k.name AS rack
+    FROM repositories p CROSS JOIN fileservers f
+    JOIN racks k ON k.id = f.rack_id
+   WHERE p.removed_at IS NULL;
+
+-- Goals that have findings, with their repair. ready_since reads all of a goal's findings.
+CREATE VIEW goal_backlogs AS
+  SELECT s.goal, s.findings,
+         (SELECT n.repair FROM findings n
+           WHERE n.goal = s.goal ORDER BY n.goal, n.subject LIMIT 1) AS repair,
+         (SELECT min(n.next_at + 0) FROM findings n
+           WHERE n.goal = s.goal AND n.state || '' = 'ready') AS ready_since
+    FROM goal_states s
+   WHERE s.findings > 0;
 
 -- == Views for dashboards ==
 

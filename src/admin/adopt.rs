@@ -8,6 +8,7 @@ use super::state::Admin;
 use trued_api_types::{AdoptReplicaRequest, ChangeResponse};
 use trued_db::{fileservers, pushes, repositories};
 use trued_model::fleet::ReplicaState;
+use trued_model::goal::GoalEvent;
 use trued_model::operator::Operator;
 
 /// Makes one replica authoritative.
@@ -55,7 +56,7 @@ pub async fn adopt(
     let db =
         with_audit(admin, &operator, "repo.adopt", &repository.name, Some(&request.reason), detail);
     pushes::request_adoption(&db, repository.id, from.id).await?;
-    (admin.hooks.evaluate)(&["writes-settle".to_owned()]);
+    (admin.hooks.raise)(GoalEvent::AdoptionRequested);
     let message = format!(
         "{}'s replica of {} will become authoritative after a worker fences all replicas; `trued \
          why {}` shows the result",

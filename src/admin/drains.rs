@@ -14,6 +14,7 @@ use trued_db::{Database, fileservers, flows};
 use trued_model::finding::Deferral;
 use trued_model::fleet::{Fileserver, Health, Intent};
 use trued_model::forecast::{BacklogSample, Forecast, forecast};
+use trued_model::goal::GoalEvent;
 use trued_model::humanize::{format_count, format_size, truncate};
 use trued_model::id::FileserverId;
 use trued_model::operator::Operator;
@@ -99,7 +100,7 @@ pub async fn evacuate(
         }
         return Ok(ChangeResponse { message, changed: false });
     }
-    (admin.hooks.evaluate)(&["replicas-suffice".to_owned()]);
+    (admin.hooks.raise)(GoalEvent::FileserverChanged);
     Ok(ChangeResponse { message: format!("{names} is being evacuated: {totals}"), changed: true })
 }
 
@@ -246,7 +247,11 @@ async fn repair_blockers(
     admin: &Admin,
     id: FileserverId,
 ) -> Result<(Vec<DrainBlocker>, Option<String>), AdminError> {
-    let found = admin.sampler.blocking(&admin.db, id, MAX_FINDINGS_SCANNED).await?;
+    // A drain needs new replicas, not better placed ones.
+    let repairs = admin.limits.repairs.snapshot();
+    let relocations = repairs.by_name.values().filter(|repair| repair.is_relocation());
+    let ignored: Vec<&str> = relocations.map(|repair| repair.name.as_str()).collect();
+    let found = admin.sampler.blocking(&admin.db, id, &ignored, MAX_FINDINGS_SCANNED).await?;
     let bottleneck =
         forecasts::bottleneck_limit(found.iter().filter_map(|finding| finding.deferral.as_ref()));
     Ok((found.into_iter().filter_map(finding_blocker).take(MAX_BLOCKERS).collect(), bottleneck))
@@ -262,10 +267,7 @@ async fn retention_blocker(
     let replicas = drains::count_removed(&admin.db, id).await?;
     let cause = || {
         let replicas = format_count(replicas, "replica");
-        format!(
-            "{replicas} of removed repositories, kept until the removals-finish retention period \
-             ends"
-        )
+        format!("{replicas} of removed repositories, kept until their retention period ends")
     };
     Ok((replicas > 0).then(|| DrainBlocker { subject: name.to_owned(), reason: cause() }))
 }
@@ -337,7 +339,7 @@ pub async fn lost(
     let done: Result<(), InfeasibleEvacuation> =
         drains::evacuate(&db, &[fileserver.id], true, true, |_, _| Ok(())).await?;
     done.map_err(|cause| AdminError::failed(cause.to_string()))?;
-    (admin.hooks.evaluate)(&["replicas-suffice".to_owned()]);
+    (admin.hooks.raise)(GoalEvent::FileserverChanged);
     let message = format!(
         "fileserver {} marked lost: its replicas will be forgotten once re-replicated",
         fileserver.name
@@ -385,7 +387,7 @@ pub async fn accept_empty(
     )
     .await?;
     let marked = drains::accept_empty(&admin.db, fileserver.id).await?;
-    (admin.hooks.evaluate)(&["replicas-match".to_owned()]);
+    (admin.hooks.raise)(GoalEvent::ReplicaStale);
     let message = format!(
         "fileserver {}: new storage root accepted, rebuilding {marked} replicas",
         fileserver.name

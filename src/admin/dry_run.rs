@@ -3,7 +3,7 @@
 
 use super::error::AdminError;
 use super::goals::{
-    checked_goal, entry, goal_not_found, other_version_of, running, running_version,
+    checked_goal, entry, evaluator, goal_not_found, other_version_of, running, running_version,
 };
 use super::history::{HistoryQuery, truncate_page};
 use super::names;
@@ -42,7 +42,7 @@ pub async fn diff(admin: &Admin, request: DiffGoalRequest) -> Result<GoalDiff, A
         Err(problem) => {
             let name =
                 trued_goals::file::stem(path).map_or_else(String::new, |(name, _)| name.to_owned());
-            return Ok(empty_diff(name, check_response(admin.source.engine(), Err(problem))));
+            return Ok(empty_diff(name, check_response(&admin.source, Err(problem))));
         }
     };
     let overrides = overrides::load_overrides(&admin.db, &admin.config_overrides).await?;
@@ -50,12 +50,13 @@ pub async fn diff(admin: &Admin, request: DiffGoalRequest) -> Result<GoalDiff, A
     let running = running_version(admin, &edited.name).await?;
     let same_text = running.as_ref().is_some_and(|running| running.digest == edited.digest);
     let limit = request.limit.unwrap_or(DEFAULT_ROW_LIMIT).min(MAX_ROW_LIMIT);
-    let difference = dry_run::compare(&admin.source, running.as_deref(), &edited, limit).await;
+    let evaluator = evaluator(admin).await?;
+    let difference = dry_run::compare(&evaluator, running.as_deref(), &edited, limit).await;
     let difference = difference.map_err(|problem| AdminError::failed(problem.message))?;
     if let Some(subject) = &difference.duplicate {
         return Err(duplicate_subject_error(admin, &edited, subject).await?);
     }
-    let checked = check_response(admin.source.engine(), Ok(checked));
+    let checked = check_response(&admin.source, Ok(checked));
     let names = names::resolve(admin, difference.rows.iter().map(|row| &row.subject)).await?;
     let response = build_diff(admin, &edited, difference, checked).await?;
     Ok(GoalDiff { same_text, names, ..response })
@@ -185,8 +186,12 @@ async fn tripped_breakers(
     if edited.last_replicas {
         return Ok(Vec::new()); // exempt from circuit breakers
     }
+    let repairs = admin.limits.repairs.snapshot();
+    let step = edited.repair.as_ref().and_then(|name| repairs.get(name)).map(|repair| repair.step);
+    let findings = i64::try_from(difference.after).unwrap_or(i64::MAX);
+    // Each entry has a breaker's name, the findings that it counts, its limit and its exceptions.
     let mut thresholds = Vec::new();
-    if let Some(threshold) = edited.circuit_breaker.limit() {
+    if let Some(threshold) = edited.circuit_breaker.limit_for(step) {
         let population =
             match (difference.population, circuit_breaker::population_counter(edited.subject)) {
                 (Some(population), _) => population,
@@ -198,20 +203,29 @@ async fn tripped_breakers(
         let explanation = "a lost or evacuating fileserver";
         thresholds.push((
             circuit_breaker::name_for_goal(&edited.name),
+            findings,
             threshold.max_findings(population),
-            explanation,
+            Some(explanation),
         ));
     }
-    let repairs = admin.limits.repairs.snapshot();
-    let repair = edited.repair.as_ref().and_then(|name| repairs.get(name));
-    if repair.is_some_and(|repair| repair.step == Step::Remove) {
+    if step == Some(Step::Remove) {
         let max_findings = circuit_breaker::max_removals(
             circuit_breakers::counter_value(&admin.db, "replicas").await?,
         );
         thresholds.push((
             circuit_breaker::name_for_removals(&edited.name),
+            findings,
             max_findings,
-            "an evacuation or a removed repository",
+            Some("an evacuation or a removed repository"),
+        ));
+    }
+    if step == Some(Step::SetReplication) {
+        let total = circuit_breakers::counter_value(&admin.db, "repositories").await?;
+        thresholds.push((
+            circuit_breaker::name_for_removals(&edited.name),
+            count_lowered(admin, &difference.desired_replicas).await?,
+            circuit_breaker::max_lowered(total),
+            None,
         ));
     }
     let known = circuit_breakers::all(&admin.db).await?;
@@ -222,25 +236,42 @@ async fn tripped_breakers(
         .find(|item| item.goal == edited.name)
         .and_then(|item| item.completed_digest.as_ref());
     let is_edit = evaluated_digest.is_some_and(|digest| *digest != edited.digest);
-    let findings = i64::try_from(difference.after).unwrap_or(i64::MAX);
-    let messages = thresholds.into_iter().filter_map(|(name, max_findings, explanation)| {
-        let before = known.iter().find(|item| item.name == name);
-        let until = if findings > max_findings {
-            let is_approved = !is_edit && before.is_some_and(|item| item.approved_at.is_some());
-            let until = format!(
-                "until an operator approves, unless {explanation} explains all but {max_findings}"
-            );
-            Some(until).filter(|_| !is_approved)
-        } else {
-            let until = format!(
-                "until {} consecutive evaluations are below its threshold",
-                circuit_breaker::RESET_AFTER_EVALUATIONS
-            );
-            Some(until).filter(|_| before.is_some_and(|item| item.tripped))
-        };
-        until.map(|until| format!("held by circuit breaker {name}, {until}"))
-    });
+    let messages =
+        thresholds.into_iter().filter_map(|(name, findings, max_findings, explanation)| {
+            let before = known.iter().find(|item| item.name == name);
+            let until = if findings > max_findings {
+                let is_approved = !is_edit && before.is_some_and(|item| item.approved_at.is_some());
+                let detail = explanation.map_or_else(
+                    || format!("because it lowers more than {max_findings} replication factors"),
+                    |explanation| format!("unless {explanation} explains all but {max_findings}"),
+                );
+                let until = format!("until an operator approves, {detail}");
+                Some(until).filter(|_| !is_approved)
+            } else {
+                let until = format!(
+                    "until {} consecutive evaluations are below its threshold",
+                    circuit_breaker::RESET_AFTER_EVALUATIONS
+                );
+                Some(until).filter(|_| before.is_some_and(|item| item.tripped))
+            };
+            until.map(|until| format!("held by circuit breaker {name}, {until}"))
+        });
     Ok(messages.collect())
+}
+
+/// Counts the repositories whose replication factor is above the desired one.
+async fn count_lowered(
+    admin: &Admin,
+    desired: &BTreeMap<RepositoryId, u32>,
+) -> Result<i64, AdminError> {
+    let mut lowered = 0;
+    for ids in desired.keys().copied().collect::<Vec<_>>().chunks(LOOKUP_BATCH_SIZE) {
+        for row in repositories::by_ids(&admin.db, ids).await? {
+            lowered +=
+                i64::from(desired.get(&row.id).is_some_and(|to| *to < row.replication_factor));
+        }
+    }
+    Ok(lowered)
 }
 
 /// Returns the plan of a goal's query.
@@ -253,10 +284,9 @@ pub async fn explain(admin: &Admin, name: String) -> Result<GoalPlan, AdminError
     let plan =
         admin.source.plan(goal).await.map_err(|problem| AdminError::failed(problem.message))?;
     // Report exactly the warnings that checking the file would.
-    let engine = admin.source.engine();
-    let (warnings, ignored) = lint::lint_plan(goal, engine, &plan);
+    let (warnings, ignored) = lint::lint_plan(goal, admin.source.engine_of(&goal.text), &plan);
     let (engine, other_version) =
-        (engine.as_str().to_owned(), other_version_of(admin, &entry).await?);
+        (admin.source.engine().as_str().to_owned(), other_version_of(admin, &entry).await?);
     Ok(GoalPlan { goal: name, engine, plan, warnings, ignored, other_version })
 }
 

@@ -1,5 +1,5 @@
-//! Operations that list, show and add fileservers and set their intent or URL. Also contains the
-//! audit log helpers.
+//! Operations that list, show and add fileservers and set their intent, URL or weight. Also
+//! contains the audit log helpers.
 
 use super::error::{AdminError, MAX_REASON_BYTES, did_you_mean};
 use super::state::Admin;
@@ -7,11 +7,13 @@ use super::{components, drains, status};
 use std::collections::BTreeMap;
 use trued_api_types::{
     AddFileserverRequest, ChangeResponse, EvacuateRequest, FileserverDetails, FileserverList,
-    FileserverSummary, FleetMembership, SetIntentRequest, SetUrlRequest,
+    FileserverSummary, FleetMembership, MAX_WEIGHT, SetIntentRequest, SetUrlRequest,
+    SetWeightRequest,
 };
 use trued_db::audit::{self, AuditEvent};
 use trued_db::{Database, fileservers, report};
 use trued_model::fleet::{Fileserver, Intent};
+use trued_model::goal::GoalEvent;
 use trued_model::grant::{Component, Role};
 use trued_model::humanize::truncate;
 use trued_model::id::FileserverId;
@@ -98,9 +100,13 @@ fn build_details(
 /// # Errors
 /// Fails if there is no match (suggesting a similar name), or on a database error.
 pub async fn find(admin: &Admin, name: &str) -> Result<Fileserver, AdminError> {
-    let all = fileservers::all(&admin.db).await?;
-    if let Some(fileserver) = match_name_or_id(&all, name) {
-        return Ok(fileserver.clone());
+    find_in(&fileservers::all(&admin.db).await?, name).cloned()
+}
+
+/// Like [`find`], among fileservers that were already read.
+pub(super) fn find_in<'a>(all: &'a [Fileserver], name: &str) -> Result<&'a Fileserver, AdminError> {
+    if let Some(fileserver) = match_name_or_id(all, name) {
+        return Ok(fileserver);
     }
     let problem = AdminError::not_found(format!("fileserver {name:?} not found"));
     Err(match did_you_mean(name, all.iter().map(|fileserver| fileserver.name.as_str())) {
@@ -199,6 +205,40 @@ pub async fn set_url(
         with_audit(admin, &operator, "fileserver.set", &name, request.reason.as_deref(), detail);
     fileservers::set_url(&db, fileserver.id, new_value).await?;
     let message = format!("the agent URL of {name} is now {new_value} instead of {old_value}");
+    Ok(ChangeResponse { message, changed: true })
+}
+
+/// Sets a fileserver's placement weight. Existing replicas stay.
+///
+/// # Errors
+/// Fails if the fileserver does not exist, if the weight is out of range, or on a database error.
+pub async fn set_weight(
+    admin: &Admin,
+    operator: Operator,
+    name: String,
+    request: SetWeightRequest,
+) -> Result<ChangeResponse, AdminError> {
+    let new_value = request.weight;
+    if new_value > MAX_WEIGHT {
+        return Err(AdminError::bad_request(format!(
+            "the weight must be 0 to {MAX_WEIGHT} percent, not {new_value}"
+        )));
+    }
+    let Fileserver { id, name, weight: old_value, .. } = find(admin, &name).await?;
+    if old_value == i64::from(new_value) {
+        let message = format!("the weight of {name} is {new_value} already");
+        return Ok(ChangeResponse { message, changed: false });
+    }
+    if request.dry_run {
+        let message = format!("the weight of {name} would be {new_value} instead of {old_value}");
+        return Ok(ChangeResponse { message, changed: false });
+    }
+    let detail = serde_json::json!({ "was": old_value, "is": new_value });
+    let db =
+        with_audit(admin, &operator, "fileserver.weight", &name, request.reason.as_deref(), detail);
+    fileservers::set_weight(&db, id, new_value).await?;
+    (admin.hooks.raise)(GoalEvent::FileserverChanged);
+    let message = format!("the weight of {name} is now {new_value} instead of {old_value}");
     Ok(ChangeResponse { message, changed: true })
 }
 

@@ -120,6 +120,8 @@ mod tests {
             reason: None,
             wait_reason: None,
             occupied_fileservers: None,
+            countable: None,
+            replication_factor: None,
             opened_at: 0,
             tries: 0,
             ineffective,

@@ -15,8 +15,9 @@ use trued_api_types::{
 };
 use trued_db::goals;
 use trued_db::pauses::{self, Pause};
-use trued_goals::dry_run::{self, check_response};
-use trued_goals::library::GoalEntry;
+use trued_goals::dry_run::check_response;
+use trued_goals::library::{self, CheckedGoal, GoalEntry};
+use trued_goals::session::GoalEvaluator;
 use trued_goals::{Goal, header, lint};
 use trued_model::finding::Violation;
 use trued_model::goal::GoalStatus;
@@ -251,7 +252,7 @@ pub async fn check(
     request: CheckGoalRequest,
 ) -> Result<CheckGoalResponse, AdminError> {
     let path = Path::new(&request.path);
-    Ok(check_response(admin.source.engine(), checked_goal(admin, path, &request.text).await?))
+    Ok(check_response(&admin.source, checked_goal(admin, path, &request.text).await?))
 }
 
 /// Checks a goal file. The inner result is the checked goal or the error in the file.
@@ -262,9 +263,9 @@ pub async fn checked_goal(
     admin: &Admin,
     path: &Path,
     text: &str,
-) -> Result<Result<dry_run::CheckedGoal, String>, AdminError> {
+) -> Result<Result<CheckedGoal, String>, AdminError> {
     let repairs = admin.limits.repairs.snapshot().subjects();
-    match dry_run::check(path, text, &admin.source, &repairs).await {
+    match library::check(path, text, &admin.source, &repairs).await {
         Ok(checked_goal) => Ok(Ok(checked_goal)),
         Err(problem) if problem.is_definition_error => Ok(Err(problem.message)),
         Err(problem) => Err(AdminError::failed(problem.message)),
@@ -333,16 +334,24 @@ pub async fn run(admin: &Admin, name: String, query: GoalRunQuery) -> Result<Goa
     let goal = running(&entry)?;
     let limit = query.limit.unwrap_or(DEFAULT_ROW_LIMIT).min(MAX_ROW_LIMIT);
     let (sender, receiver) = mpsc::channel(4);
+    let evaluator = evaluator(admin).await?;
     let (evaluated, rows) =
-        tokio::join!(admin.source.evaluate(goal, sender), collect_first(receiver, limit));
+        tokio::join!(evaluator.evaluate(goal, sender), collect_first(receiver, limit));
     let evaluated = evaluated.map_err(|problem| AdminError::failed(problem.message))?;
     let names = names::resolve(admin, rows.iter().map(|row| &row.subject)).await?;
     let (total, more) = (evaluated.rows, evaluated.truncated);
     let other_version = other_version_of(admin, &entry).await?;
-    let warnings = lint::correctness_warnings(goal, admin.source.engine());
+    let warnings = lint::correctness_warnings(goal, admin.source.engine_of(&goal.text));
     let settings = overrides::override_details(admin, Some(goal), &name).await?;
     let now = evaluated.now;
     Ok(GoalRun { goal: name, now, rows, names, total, more, warnings, settings, other_version })
+}
+
+/// Returns an evaluator that, like a controller's, proposes no move that a placement rule forbids.
+pub(super) async fn evaluator(admin: &Admin) -> Result<GoalEvaluator, AdminError> {
+    let goals = entries(admin).await?.into_iter().filter_map(|entry| entry.running);
+    let rules = goals.filter(|goal| goal.is_enforced_placement_rule()).collect();
+    Ok(admin.source.clone().with_placement_rules(rules))
 }
 
 /// Returns all goals from their current files with overrides applied. For an invalid file, returns

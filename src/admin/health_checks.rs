@@ -4,6 +4,8 @@
 //! `status`, `/healthz` and the metrics share these checks, so they always agree. Codes are stable,
 //! and each has a page in `docs/runbook/`.
 
+use std::collections::BTreeMap;
+
 use chrono::DateTime;
 use trued_api_types::{HealthCode, HealthReport, MutedCode};
 use trued_db::drains::Drain;
@@ -14,7 +16,7 @@ use trued_db::{Database, Result};
 use trued_model::circuit_breaker::{CircuitBreaker, PARTITIONED, START};
 use trued_model::finding::FindingState;
 use trued_model::fleet::{Fileserver, Health, Intent};
-use trued_model::goal::{GoalState, GoalStatus, NO_DATA_CODE};
+use trued_model::goal::{GoalHealthCode, GoalState, GoalStatus, NO_DATA_CODE};
 use trued_model::humanize::{format_count, format_list, format_list_with};
 use trued_model::{DurationMs, Timestamp};
 
@@ -69,6 +71,8 @@ pub const ALL: &[&str] = &[
 pub struct HealthInputs<'a> {
     /// Status of each goal.
     pub goals: &'a [GoalStatus],
+    /// Health code of each goal that declares one; see [`goal_codes`].
+    pub goal_codes: &'a BTreeMap<String, GoalHealthCode>,
     /// Backlog counts.
     pub backlog: &'a BacklogCounts,
     /// All fileservers.
@@ -167,10 +171,10 @@ pub fn report(inputs: &HealthInputs<'_>) -> HealthReport {
             None => details.extend(result),
         }
     }
-    muted.extend(muted::muted_goal_warnings(inputs.goals, inputs.pauses));
+    muted.extend(muted::muted_goal_warnings(inputs));
     let warns = |item: &GoalStatus| match item.state {
         GoalState::Met => false,
-        GoalState::Unmet => !muted::is_goal_muted(&item.goal, inputs.pauses),
+        GoalState::Unmet => !muted::is_goal_muted(&item.goal, inputs.pauses, inputs.goal_codes),
         GoalState::Unknown => true,
     };
     let unmet = inputs.goals.iter().any(warns);
@@ -516,44 +520,51 @@ fn invalid_overrides(inputs: &HealthInputs<'_>) -> CheckResult {
     (!first.is_empty()).then(|| (first, hint.to_owned()))
 }
 
+/// Returns the `health` header of each running goal that has one, by goal name.
+#[must_use]
+pub fn goal_codes(admin: &Admin) -> BTreeMap<String, GoalHealthCode> {
+    let entries = (admin.hooks.goals)().into_iter();
+    entries.filter_map(|entry| Some((entry.name, entry.running?.health?))).collect()
+}
+
+/// Returns the goal with the most findings among those that raise `code`. An unknown goal's last
+/// count is assumed to still apply.
+fn goal_raising<'a>(inputs: &HealthInputs<'a>, code: GoalHealthCode) -> Option<&'a GoalStatus> {
+    let raises = |status: &&GoalStatus| {
+        status.findings > 0 && inputs.goal_codes.get(&status.goal) == Some(&code)
+    };
+    inputs.goals.iter().filter(raises).max_by_key(|status| status.findings)
+}
+
 fn no_replica(inputs: &HealthInputs<'_>) -> CheckResult {
-    let message = repositories_having(
-        inputs,
-        "copies-exist",
-        "no healthy replica; no replica will be deleted",
-    )?;
+    let status = goal_raising(inputs, GoalHealthCode::NoReplica)?;
+    let message = repositories_having(status, "no healthy replica; no replica will be deleted");
     // The backlog lists only findings that have a repair.
-    Some((message, "run trued goal run copies-exist, then see the runbook".to_owned()))
+    Some((message, format!("run trued goal run {}, then see the runbook", status.goal)))
 }
 
 fn last_replica(inputs: &HealthInputs<'_>) -> CheckResult {
-    let message = repositories_having(inputs, "last-copies-safe", "only one healthy replica left")?;
-    Some((message, "trued backlog --goal last-copies-safe".to_owned()))
+    let status = goal_raising(inputs, GoalHealthCode::LastReplica)?;
+    let message = repositories_having(status, "only one healthy replica left");
+    Some((message, format!("trued backlog --goal {}", status.goal)))
 }
 
 /// Reports racks whose failure the fleet lacks the capacity to absorb.
 ///
 /// No repair can add capacity and new disks take weeks, so warn early.
 fn headroom_low(inputs: &HealthInputs<'_>) -> CheckResult {
-    let status = inputs
-        .goals
-        .iter()
-        .find(|status| status.goal == "headroom-remains" && status.findings > 0)?;
+    let status = goal_raising(inputs, GoalHealthCode::HeadroomLow)?;
     let fileservers = format_count(status.findings, "fileserver");
-    let message =
-        format!("not enough spare capacity to survive a rack failure (affects {fileservers})");
     Some((
-        message,
-        "trued goal run headroom-remains shows the racks and the missing capacity".to_owned(),
+        format!("not enough spare capacity to survive a rack failure (affects {fileservers})"),
+        format!("trued goal run {} shows the racks and the missing capacity", status.goal),
     ))
 }
 
-/// Formats "N repositories have ..." from a goal's finding count. An unknown goal's last count is
-/// assumed to still apply.
-fn repositories_having(inputs: &HealthInputs<'_>, goal: &str, condition: &str) -> Option<String> {
-    let status = inputs.goals.iter().find(|status| status.goal == goal && status.findings > 0)?;
+/// Formats "N repositories have ..." from a goal's finding count.
+fn repositories_having(status: &GoalStatus, condition: &str) -> String {
     let have = if status.findings == 1 { "has" } else { "have" };
-    Some(format!("{} {have} {condition}", format_count(status.findings, "repository")))
+    format!("{} {have} {condition}", format_count(status.findings, "repository"))
 }
 
 #[cfg(test)]

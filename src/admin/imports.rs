@@ -12,7 +12,7 @@ use trued_api_types::{
     ChangeResponse, FinishImportRequest, ImportPlan, ImportTarget, PlanImportRequest,
     RepositoryDetails,
 };
-use trued_db::{Database, components, fileservers, repositories};
+use trued_db::{Database, components, fileservers, fleet_settings, repositories};
 use trued_model::DurationMs;
 use trued_model::checksum::Checksum;
 use trued_model::fleet::{
@@ -31,6 +31,14 @@ const BASE_GRANT_TTL: DurationMs = 24 * 3_600_000;
 /// lifetime by size.
 const MIN_BYTES_PER_MS: i64 = 250;
 
+/// The parts of a [`PlanImportRequest`] that determine placement, with defaults resolved.
+struct ImportSpec {
+    name: String,
+    replication_factor: u32,
+    bytes: i64,
+    full: Vec<String>,
+}
+
 /// Selects fileservers and signs a grant for each. For an import in progress, returns the existing
 /// plan with unavailable or full fileservers replaced.
 ///
@@ -43,32 +51,39 @@ pub async fn plan(
     request: PlanImportRequest,
 ) -> Result<ImportPlan, AdminError> {
     check_repository_name(&request.name)?;
-    check_replication_factor(request.replication_factor)?;
+    let PlanImportRequest { name, object_format, replication_factor, bytes, full, dry_run } =
+        request;
+    let replication_factor = match replication_factor {
+        Some(requested) => requested,
+        None => fleet_settings::default_replication_factor(&admin.db).await?,
+    };
+    check_replication_factor(replication_factor)?;
+    let request = ImportSpec { name, replication_factor, bytes, full };
     if repositories::by_name(&admin.db, &request.name).await?.is_some() {
         return Err(AdminError::refused(format!("repository {:?} already exists", request.name)));
     }
     let all = fileservers::all(&admin.db).await?;
     let chosen = choose_fileservers(admin, &all, &request, Vec::new())?;
-    if request.dry_run {
+    if dry_run {
         return Ok(build_plan(admin, RepositoryId(0), &request, &all, &chosen));
     }
     let db = audited_db(admin, &operator, &request, &all, &chosen);
     let import = repositories::plan_import(
         &db,
         &request.name,
-        request.object_format,
+        object_format,
         request.replication_factor,
         request.bytes,
         &chosen,
     )
     .await?;
-    if import.object_format != request.object_format {
+    if import.object_format != object_format {
         return Err(AdminError::refused(format!(
             "an import of {:?} with object format {} is in progress",
             request.name, import.object_format
         )));
     }
-    let request = PlanImportRequest { replication_factor: import.replication_factor, ..request };
+    let request = ImportSpec { replication_factor: import.replication_factor, ..request };
     let planned = import.fileservers.len();
     let mut placements = import.fileservers;
     placements.retain(|id| is_usable(&all, &request.full, *id));
@@ -86,7 +101,7 @@ pub async fn plan(
 fn choose_fileservers(
     admin: &Admin,
     all: &[Fileserver],
-    request: &PlanImportRequest,
+    request: &ImportSpec,
     retained: Vec<FileserverId>,
 ) -> Result<Vec<FileserverId>, AdminError> {
     let candidates = all.iter().filter(|fileserver| !request.full.contains(&fileserver.name));
@@ -128,7 +143,7 @@ fn choose_fileservers(
 fn audited_db(
     admin: &Admin,
     operator: &Operator,
-    request: &PlanImportRequest,
+    request: &ImportSpec,
     all: &[Fileserver],
     placements: &[FileserverId],
 ) -> Database {
@@ -152,7 +167,7 @@ fn is_usable(all: &[Fileserver], full: &[String], placement_id: FileserverId) ->
 fn build_plan(
     admin: &Admin,
     id: RepositoryId,
-    request: &PlanImportRequest,
+    request: &ImportSpec,
     all: &[Fileserver],
     placements: &[FileserverId],
 ) -> ImportPlan {

@@ -23,6 +23,7 @@ pub mod health_checks;
 pub mod history;
 pub mod imports;
 pub mod inventory;
+pub mod labels;
 pub mod limits;
 pub mod maintenance_leases;
 pub mod mutes;

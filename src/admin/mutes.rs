@@ -3,7 +3,7 @@
 
 use super::error::{AdminError, did_you_mean, reason};
 use super::fileservers::with_audit;
-use super::health_checks::{ALL, muted};
+use super::health_checks::{ALL, goal_codes, muted};
 use super::overrides::{self, format_timestamp, resolve_expiry};
 use super::state::Admin;
 use trued_api_types::{ChangeRequest, ChangeResponse, MuteRequest};
@@ -24,7 +24,7 @@ pub async fn mute(
 ) -> Result<ChangeResponse, AdminError> {
     let code = resolve_code(admin, &name, mute_command).await?;
     let reason = reason(&request.reason)?;
-    if let Some(page) = muted::unmutable_code(&code) {
+    if let Some(page) = unmutable_code(admin, &code) {
         return Err(AdminError::unsafe_now(format!(
             "{code} cannot be muted: it needs immediate attention"
         ))
@@ -48,6 +48,14 @@ pub async fn mute(
     );
     pauses::put(&db, &pauses::health_code_key(&code), &operator.name, reason, Some(until)).await?;
     Ok(ChangeResponse { message: format!("{code} is muted until {end}"), changed: true })
+}
+
+/// If a code or goal warning cannot be muted, returns the code whose runbook page explains why.
+fn unmutable_code(admin: &Admin, name: &str) -> Option<&'static str> {
+    match muted::goal(name) {
+        Some(goal) => muted::unmutable_code(goal_codes(admin).remove(goal)),
+        None => muted::UNMUTABLE_CODES.iter().copied().find(|code| *code == name),
+    }
 }
 
 /// Ends a mute.
@@ -103,7 +111,7 @@ async fn resolve_code(
     let states = goals::states(&admin.db).await?;
     let names = || states.iter().map(|item| item.goal.as_str());
     let exact = names().find(|item| *item == goal);
-    // Some goal names resemble a code, such as `headroom-remains`.
+    // An exact goal name takes precedence over a code that it resembles.
     if exact.is_none()
         && goal == name
         && let Some(suggestion) = did_you_mean(&name.to_uppercase(), ALL.iter().copied())

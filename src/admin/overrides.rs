@@ -71,7 +71,7 @@ fn no_repair_note(goal: Option<&Goal>) -> String {
     let Some(goal) = goal.filter(|goal| goal.repair.is_none()) else { return String::new() };
     let note =
         "; it has no repair, so the pause has no effect and it still raises a warning while unmet";
-    if muted::unmutable_code(&muted::goal_mute_name(&goal.name)).is_some() {
+    if muted::unmutable_code(goal.health).is_some() {
         return note.to_owned();
     }
     format!("{note}; mute it with {}", mutes::mute_command(&goal.name))

@@ -2,19 +2,22 @@
 
 use super::error::{AdminError, did_you_mean};
 use super::fileservers::with_audit;
-use super::overrides;
 use super::removals::{quarantined, removed_by_id};
 use super::state::Admin;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use trued_api_types::{
-    ChangeResponse, ExclusionReason, MAX_REPLICATION_FACTOR, ReplicaDetails, RepositoryDetails,
-    RepositoryList, RepositorySummary, ScrubRequest, SetReplicationFactorRequest,
+    ChangeResponse, DefaultReplicationFactor, ExclusionReason, MAX_REPLICATION_FACTOR,
+    ReplicaDetails, RepositoryDetails, RepositoryList, RepositorySummary, ScrubRequest,
+    SetReplicationFactorRequest,
 };
+use trued_db::labels::{self, LabelOwner};
 use trued_db::pushes::{self, PushBlockers};
-use trued_db::{fileservers, repositories, scrubs};
-use trued_model::fleet::{Fileserver, Health, Replica, ReplicaState, Repository, quorum};
+use trued_db::{fileservers, fleet_settings, repositories, scrubs};
+use trued_model::attempt::Step;
+use trued_model::fleet::{Fileserver, Health, Intent, Replica, ReplicaState, Repository, quorum};
+use trued_model::goal::GoalEvent;
 use trued_model::humanize::format_count;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::operator::Operator;
@@ -156,9 +159,11 @@ pub async fn details(
         })
         .collect();
     replicas.sort_by(|a, b| a.fileserver.cmp(&b.fileserver));
+    let mut labels = labels::of(&admin.db, LabelOwner::Repository, vec![repository.id.0]).await?;
     Ok(RepositoryDetails {
         id: repository.id,
         clone_url: clone_url(&admin.clone_base, &repository),
+        labels: labels.remove(&repository.id.0).unwrap_or_default(),
         name: repository.name,
         replication_factor: repository.replication_factor,
         voter_count: repository.voter_count,
@@ -258,11 +263,75 @@ pub async fn set_replication_factor(
     Ok(ChangeResponse { message, changed: true })
 }
 
+/// Returns the replication factor of new repositories that do not request one.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn default_replication_factor(
+    admin: &Admin,
+) -> Result<DefaultReplicationFactor, AdminError> {
+    let replication_factor = fleet_settings::default_replication_factor(&admin.db).await?;
+    Ok(DefaultReplicationFactor { replication_factor })
+}
+
+/// Sets the default replication factor. A value that the fleet cannot satisfy yet is accepted with
+/// a warning, because fileservers may be added later.
+///
+/// # Errors
+/// Fails if the replication factor is out of range, or on a database error.
+pub async fn set_default_replication_factor(
+    admin: &Admin,
+    operator: Operator,
+    request: SetReplicationFactorRequest,
+) -> Result<ChangeResponse, AdminError> {
+    let new_value = request.replication_factor;
+    check_replication_factor(new_value)?;
+    let old_value = fleet_settings::default_replication_factor(&admin.db).await?;
+    let warning = shortfall_warning(&fileservers::all(&admin.db).await?, new_value);
+    let respond = |state: String, changed| {
+        let message = format!("the default replication factor {state}{warning}");
+        Ok(ChangeResponse { message, changed })
+    };
+    if old_value == new_value {
+        return respond(format!("is {new_value} already"), false);
+    }
+    if request.dry_run {
+        return respond(format!("would be {new_value} instead of {old_value}"), false);
+    }
+    let detail = serde_json::json!({ "was": old_value, "is": new_value });
+    let reason = request.reason.as_deref();
+    let db = with_audit(admin, &operator, "repo.default-replicas", "fleet", reason, detail);
+    fleet_settings::set_default_replication_factor(&db, new_value).await?;
+    respond(
+        format!("is now {new_value} instead of {old_value}; existing repositories keep theirs"),
+        true,
+    )
+}
+
+/// Returns a warning to append to a message, or an empty string if there are enough fileservers.
+/// Ignores health and free space, which are temporary.
+fn shortfall_warning(fleet: &[Fileserver], replication_factor: u32) -> String {
+    let eligible =
+        fleet.iter().filter(|server| server.intent == Intent::Serve && server.weight > 0);
+    let eligible = u32::try_from(eligible.count()).unwrap_or(u32::MAX);
+    let consequence = if eligible < quorum(replication_factor) {
+        "creating a repository will fail"
+    } else if eligible < replication_factor {
+        "new repositories will be under-replicated"
+    } else {
+        return String::new();
+    };
+    format!(
+        "; warning: {} can take new replicas, so {consequence}",
+        format_count(eligible, "fileserver")
+    )
+}
+
 /// Schedules a scrub of every replica and returns without waiting.
 ///
 /// # Errors
-/// Fails if the repository does not exist or was removed, if the scrub goal is not installed, or on
-/// a database error.
+/// Fails if the repository does not exist or was removed, if no goal runs scrubs, or on a
+/// database error.
 pub async fn scrub(
     admin: &Admin,
     operator: Operator,
@@ -273,7 +342,11 @@ pub async fn scrub(
     if removed_at.is_some() {
         return Err(AdminError::refused(format!("cannot scrub repository {id}: it was removed")));
     }
-    overrides::find_goal_status(admin, scrubs::GOAL).await?;
+    let goals = scrub_goals(admin);
+    if goals.is_empty() {
+        return Err(AdminError::refused(format!("cannot scrub {name}: no goal runs scrubs"))
+            .hint("install a goal whose repair has the step `scrub`"));
+    }
     if request.dry_run {
         let message = format!("all replicas of {name} would be scrubbed");
         return Ok(ChangeResponse { message, changed: false });
@@ -286,11 +359,22 @@ pub async fn scrub(
         request.reason.as_deref(),
         serde_json::json!({ "id": id }),
     );
-    let replicas = format_count(scrubs::request(&db, id).await?, "replica");
-    (admin.hooks.evaluate)(&[scrubs::GOAL.to_owned()]);
+    let replicas = format_count(scrubs::request(&db, id, &goals).await?, "replica");
+    (admin.hooks.raise)(GoalEvent::ScrubRequested);
     let message =
         format!("scrub requested for {replicas} of {name}; `trued why {name}` shows the results");
     Ok(ChangeResponse { message, changed: true })
+}
+
+/// Returns the names of the running goals whose repair is a scrub.
+fn scrub_goals(admin: &Admin) -> Vec<String> {
+    let repairs = admin.limits.repairs.snapshot();
+    let is_scrub = |name: &str| repairs.get(name).is_some_and(|repair| repair.step == Step::Scrub);
+    let running = (admin.hooks.goals)().into_iter().filter_map(|entry| entry.running);
+    running
+        .filter(|goal| goal.repair.as_deref().is_some_and(is_scrub))
+        .map(|goal| goal.name.clone())
+        .collect()
 }
 
 fn format_replica_count(count: u32) -> String {

@@ -233,6 +233,7 @@ impl MetricsSampler {
         &self,
         db: &Database,
         id: FileserverId,
+        ignored_repairs: &[&str],
         limit: i64,
     ) -> Result<Vec<DrainBlocker>> {
         let started = Instant::now();
@@ -242,7 +243,7 @@ impl MetricsSampler {
         {
             return Ok(found);
         }
-        let found = drains::blockers(db, id, limit).await?;
+        let found = drains::blockers(db, id, ignored_repairs, limit).await?;
         self.blocker_cache
             .lock()
             .insert(id, (Instant::now() + blocker_cache_ttl(started.elapsed()), found.clone()));
@@ -273,10 +274,11 @@ impl MetricsSampler {
             paused_goals,
         );
         self.export_goals(&states, sample_state);
+        let goal_codes = &health_checks::goal_codes(admin);
         for goal in &states {
             self.metrics.set_goal_muted(
                 &goal.goal,
-                health_checks::muted::is_goal_muted(&goal.goal, &pauses),
+                health_checks::muted::is_goal_muted(&goal.goal, &pauses, goal_codes),
             );
         }
         super::goals::export_severities(&self.metrics, &(admin.hooks.goals)(), &states);
@@ -320,6 +322,7 @@ impl MetricsSampler {
             (admin.limits.repairs.load_error(), health_checks::missing_repair_files(admin));
         let inputs = HealthInputs {
             goals,
+            goal_codes,
             backlog,
             fileservers,
             drains: &drains,

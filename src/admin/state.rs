@@ -14,6 +14,7 @@ use trued_goals::session::GoalEvaluator;
 use trued_model::Timestamp;
 use trued_model::checksum::ChecksumKey;
 use trued_model::fleet::Fileserver;
+use trued_model::goal::GoalEvent;
 use trued_model::id::RepositoryId;
 use trued_model::push::{RefListing, RefUpdateError};
 use trued_model::wire::push::{RefCommand, RefName};
@@ -65,8 +66,11 @@ pub type PopulateHook = dyn Fn(
 pub struct AdminHooks {
     /// Signs a grant to import a repository on a fileserver, valid until the given time.
     pub sign_import: Arc<SignImportHook>,
-    /// Triggers an immediate evaluation of the named goals, or of all goals if none is named.
+    /// Triggers an immediate evaluation of the named goals.
     pub evaluate: Arc<EvaluateHook>,
+    /// Reports an event after its change is committed. Controllers also derive most events from
+    /// the audit log, about a second later.
+    pub raise: Arc<dyn Fn(GoalEvent) + Send + Sync>,
     /// Returns a repository's path on a fileserver. The path is relative until the agent has
     /// reported its storage root.
     pub replica_path: Arc<ReplicaPathHook>,

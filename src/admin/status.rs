@@ -16,6 +16,7 @@ use trued_api_types::{
 };
 use trued_db::components::{self, ComponentHeartbeat};
 use trued_db::drains::{self, Drain};
+use trued_db::labels::{self, LabelOwner};
 use trued_db::pauses::{self, Pause};
 use trued_db::report::BacklogCounts;
 use trued_db::{circuit_breakers, fileservers, goals, inventory, pushes};
@@ -24,6 +25,7 @@ use trued_model::circuit_breaker::CircuitBreaker;
 use trued_model::finding::FindingState;
 use trued_model::fleet::Fileserver;
 use trued_model::goal::GoalStatus;
+use trued_model::labels::Labels;
 use trued_model::{DurationMs, Timestamp};
 
 /// Timeout for reading the status.
@@ -88,6 +90,7 @@ fn status_without_database(admin: &Admin, db_error: &str) -> FleetStatus {
     let missing_files = health_checks::missing_repair_files(admin);
     let inputs = HealthInputs {
         goals: &[],
+        goal_codes: &BTreeMap::new(),
         backlog: &BacklogCounts::default(),
         fileservers: &[],
         drains: &[],
@@ -144,6 +147,7 @@ async fn read_all(admin: &Admin, db_error: Option<&str>) -> Result<FleetStatus, 
     let pauses = pauses::all(&admin.db).await?;
     let inputs = HealthInputs {
         goals: &states,
+        goal_codes: &health_checks::goal_codes(admin),
         backlog: &counts,
         fileservers: &all,
         drains: &drains,
@@ -250,22 +254,26 @@ fn breaker_status(breaker: CircuitBreaker, held: &BTreeMap<String, i64>) -> Circ
     }
 }
 
-/// Returns fileserver summaries with replica counts.
+/// Returns fileserver summaries with replica counts and labels.
 ///
 /// # Errors
 /// Fails on a database error.
 pub async fn rows(admin: &Admin, all: &[Fileserver]) -> Result<Vec<FileserverSummary>, AdminError> {
     let counts: BTreeMap<_, _> =
         fileservers::replica_counts(&admin.db).await?.into_iter().collect();
+    let ids = all.iter().map(|fileserver| fileserver.id.0).collect();
+    let mut labels = labels::of(&admin.db, LabelOwner::Fileserver, ids).await?;
     Ok(all
         .iter()
         .map(|fileserver| {
-            fileserver_summary(fileserver, counts.get(&fileserver.id).copied().unwrap_or(0))
+            let replicas = counts.get(&fileserver.id).copied().unwrap_or(0);
+            let labels = labels.remove(&fileserver.id.0).unwrap_or_default();
+            fileserver_summary(fileserver, replicas, labels)
         })
         .collect())
 }
 
-fn fileserver_summary(fileserver: &Fileserver, replicas: i64) -> FileserverSummary {
+fn fileserver_summary(fileserver: &Fileserver, replicas: i64, labels: Labels) -> FileserverSummary {
     FileserverSummary {
         name: fileserver.name.clone(),
         rack: fileserver.rack.clone(),
@@ -275,6 +283,8 @@ fn fileserver_summary(fileserver: &Fileserver, replicas: i64) -> FileserverSumma
         replicas,
         disk_used: fileserver.disk_used,
         disk_free: fileserver.disk_free,
+        weight: fileserver.weight,
+        labels,
     }
 }
 
@@ -287,6 +297,7 @@ pub fn goal_summary(
 ) -> GoalSummary {
     GoalSummary {
         paused: overrides::find_pause(pauses, &status.goal, running_goal),
+        health: running_goal.and_then(|goal| goal.health),
         no_version: status.file_error.is_some() && status.digest.is_none(),
         file_error: status.file_error.clone(),
         name: status.goal,

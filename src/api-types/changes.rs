@@ -1,9 +1,11 @@
 //! Request and response types of mutating endpoints.
 
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use trued_model::fleet::{Intent, ObjectFormat};
 use trued_model::grant::{Endpoint, Role, SignedReceipt};
 use trued_model::id::RepositoryId;
+use trued_model::labels::Labels;
 use utoipa::ToSchema;
 
 /// Request to add a fileserver.
@@ -95,7 +97,48 @@ pub struct SetUrlRequest {
     pub dry_run: bool,
 }
 
-/// Request to change a repository's replication factor.
+/// Request to change a fileserver's placement weight.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SetWeightRequest {
+    /// The new weight in percent, 0 to 1000. 100 is normal, and 0 means no new replicas.
+    pub weight: u32,
+    /// Reason for the audit log.
+    #[serde(default)]
+    pub reason: Option<String>,
+    /// Validate the request without changing anything.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// Request to change the labels of fileservers or repositories. Other labels are kept.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct LabelRequest {
+    /// Names or IDs, at most 1000. Either all objects are changed or none.
+    pub names: Vec<String>,
+    /// Labels to add or overwrite.
+    #[serde(default)]
+    pub set: Labels,
+    /// Keys to remove, if present.
+    #[serde(default)]
+    pub remove: BTreeSet<String>,
+    /// Reason for the audit log.
+    #[serde(default)]
+    pub reason: Option<String>,
+    /// Validate the request without changing anything.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// The replication factor of new repositories that do not request one.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct DefaultReplicationFactor {
+    /// Replication factor.
+    pub replication_factor: u32,
+}
+
+/// Request to change a repository's replication factor, or the default.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SetReplicationFactorRequest {
@@ -155,8 +198,9 @@ pub struct PlanImportRequest {
     pub name: String,
     /// Git object format.
     pub object_format: ObjectFormat,
-    /// Replication factor.
-    pub replication_factor: u32,
+    /// Replication factor. Defaults to the fleet's default replication factor.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replication_factor: Option<u32>,
     /// Estimated size of one replica.
     pub bytes: i64,
     /// Fileservers that ran out of space during the upload and must be replaced.

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use trued_model::fleet::{Health, Intent};
 use trued_model::humanize::percent;
+use trued_model::labels::Labels;
 use trued_model::{DurationMs, Timestamp};
 use utoipa::ToSchema;
 
@@ -32,6 +33,10 @@ pub struct FileserverSummary {
     pub disk_used: i64,
     /// Bytes available for new replicas.
     pub disk_free: i64,
+    /// Placement weight in percent. 100 is normal, and 0 means no new replicas.
+    pub weight: i64,
+    /// Labels, for goals to select on.
+    pub labels: Labels,
 }
 
 /// Full details of a fileserver.

@@ -82,7 +82,7 @@ pub struct RunningVersion {
 /// A lint warning about a goal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LintWarning {
-    /// Rule ID, or `lint` for a problem with a `-- lint:` directive.
+    /// Rule ID, or `lint` for an unnecessary `-- lint:` directive.
     pub id: String,
     /// Position and description, such as `goals/x.sql:7:12: …`.
     pub message: String,
@@ -90,8 +90,6 @@ pub struct LintWarning {
     pub rationale: String,
     /// Suggested fix.
     pub fix: String,
-    /// Whether this warning fails the check.
-    pub fatal: bool,
 }
 
 /// A lint warning that the goal file suppresses.

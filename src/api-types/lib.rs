@@ -19,9 +19,10 @@ mod tokens;
 mod work;
 
 pub use changes::{
-    AddComponentRequest, AddFileserverRequest, ApproveRequest, ChangeResponse, FinishImportRequest,
-    FleetMembership, ImportPlan, ImportTarget, PlanImportRequest, RevokeComponentRequest,
-    ScrubRequest, SetIntentRequest, SetReplicationFactorRequest, SetUrlRequest,
+    AddComponentRequest, AddFileserverRequest, ApproveRequest, ChangeResponse,
+    DefaultReplicationFactor, FinishImportRequest, FleetMembership, ImportPlan, ImportTarget,
+    LabelRequest, PlanImportRequest, RevokeComponentRequest, ScrubRequest, SetIntentRequest,
+    SetReplicationFactorRequest, SetUrlRequest, SetWeightRequest,
 };
 pub use work::{
     AttemptList, BacklogIds, BulkActionRequest, BulkActionResponse, CancelAttemptRequest,
@@ -56,8 +57,9 @@ pub use removals::{
 
 use serde::{Deserialize, Serialize};
 use trued_model::fleet::{ObjectFormat, ReplicaState};
-use trued_model::goal::GoalState;
+use trued_model::goal::{GoalHealthCode, GoalState};
 use trued_model::id::RepositoryId;
+use trued_model::labels::Labels;
 use trued_model::{DurationMs, Timestamp};
 use utoipa::ToSchema;
 
@@ -152,6 +154,9 @@ pub struct GoalSummary {
     /// Whether no version is running: the file is invalid and no valid version was loaded.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub no_version: bool,
+    /// The health code that the goal raises while it has findings, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health: Option<GoalHealthCode>,
     /// The goal's pause, which blocks its repairs, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub paused: Option<GoalPause>,
@@ -239,6 +244,8 @@ pub struct RepositoryDetails {
     /// Git clone URL; null if no router URL is configured or the repository was removed.
     #[serde(default)]
     pub clone_url: Option<String>,
+    /// Labels, for goals to select on.
+    pub labels: Labels,
     /// Replication factor.
     pub replication_factor: u32,
     /// Number of voters in a push.
@@ -446,3 +453,6 @@ pub struct CompareResponse {
 
 /// Maximum replication factor.
 pub const MAX_REPLICATION_FACTOR: u32 = 16;
+
+/// Maximum placement weight of a fileserver, in percent.
+pub const MAX_WEIGHT: u32 = 1_000;

@@ -32,6 +32,12 @@ pub struct BacklogRow {
     /// has a replica. Absent otherwise.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub occupied_fileservers: Option<u32>,
+    /// The goal's `countable` column, if it has one: replicas that count towards replication.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub countable: Option<u32>,
+    /// The goal's `replication_factor` column, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replication_factor: Option<u32>,
     /// Time at which the finding was opened.
     pub opened_at: Timestamp,
     /// Number of failed attempts.

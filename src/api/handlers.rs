@@ -12,6 +12,7 @@ pub mod fileservers;
 pub mod goals;
 pub mod history;
 pub mod imports;
+pub mod labels;
 pub mod limits;
 pub mod maintenance_leases;
 pub mod mutes;

@@ -29,6 +29,7 @@ mod dry_runs;
 mod imports;
 mod mutes;
 mod overrides;
+mod policy;
 mod replicas;
 mod reporting;
 mod work;
@@ -68,6 +69,7 @@ fn fixture_on(scratch: ScratchDatabase) -> ApiFixture {
                 is_empty: Arc::new(|_| Box::pin(async { Ok(false) })),
                 populate: Arc::new(|_, _, _| Box::pin(async { Ok(()) })),
                 sign_import: Arc::new(|id, to, _| format!("grant of {id} for {}", to.name)),
+                raise: Arc::new(|_| {}),
                 evaluate: Arc::new(move |names: &[String]| {
                     recorded.lock().unwrap().extend_from_slice(names);
                 }),
@@ -311,7 +313,7 @@ async fn responses_have_exactly_the_documented_fields() {
         |value: &Value| value.as_object().unwrap().keys().cloned().collect::<Vec<_>>().join(" ");
     assert_eq!(
         keys(&details),
-        "checksum clone_url id name replicas replication_factor version voter_count"
+        "checksum clone_url id labels name replicas replication_factor version voter_count"
     );
     assert_eq!(
         keys(&details["replicas"][0]),
@@ -322,7 +324,7 @@ async fn responses_have_exactly_the_documented_fields() {
     assert_eq!(keys(&list), "fileservers");
     assert_eq!(
         keys(&list["fileservers"][0]),
-        "counts_for_replication disk_free disk_used health intent name rack replicas"
+        "counts_for_replication disk_free disk_used health intent labels name rack replicas weight"
     );
     let (_, status) = fixture.send("GET", "/api/v1/status", None).await;
     let all =

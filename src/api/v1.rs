@@ -2,8 +2,8 @@
 
 use super::handlers::{
     adopt, backlog, circuit_breakers, compare, components, drains, dry_run, fileservers, goals,
-    history, imports, limits, maintenance_leases, mutes, overrides, populate, refs, removals,
-    repositories, status, tokens, why, work,
+    history, imports, labels, limits, maintenance_leases, mutes, overrides, populate, refs,
+    removals, repositories, status, tokens, why, work,
 };
 use super::routes::RouteTable;
 use trued_model::operator::OperatorRole::{Admin, Operator, Viewer};
@@ -11,9 +11,8 @@ use trued_model::operator::OperatorRole::{Admin, Operator, Viewer};
 /// Returns all v1 routes.
 #[must_use]
 pub fn routes() -> RouteTable {
-    add_access_routes(add_repository_routes(add_fleet_routes(add_goal_routes(add_work_routes(
-        RouteTable::default(),
-    )))))
+    let routes = add_fleet_routes(add_goal_routes(add_work_routes(RouteTable::default())));
+    add_access_routes(add_policy_routes(add_repository_routes(routes)))
 }
 
 fn add_work_routes(routes: RouteTable) -> RouteTable {
@@ -213,6 +212,40 @@ fn add_repository_routes(routes: RouteTable) -> RouteTable {
             imports::finish,
         )
         .post("/imports/{id}/abandon", Operator, "Abandon an unfinished import", imports::abandon)
+}
+
+fn add_policy_routes(routes: RouteTable) -> RouteTable {
+    routes
+        .post(
+            "/labels/fileservers",
+            Operator,
+            "Set or remove labels of fileservers, all or none",
+            labels::fileservers,
+        )
+        .post(
+            "/labels/repositories",
+            Operator,
+            "Set or remove labels of repositories, all or none",
+            labels::repositories,
+        )
+        .put(
+            "/fileservers/{name}/weight",
+            Operator,
+            "Set a fileserver's placement weight",
+            fileservers::set_weight,
+        )
+        .get(
+            "/default-replication-factor",
+            Viewer,
+            "Get the replication factor of new repositories",
+            repositories::default_replication_factor,
+        )
+        .put(
+            "/default-replication-factor",
+            Operator,
+            "Set the replication factor of new repositories",
+            repositories::set_default_replication_factor,
+        )
 }
 
 fn add_access_routes(routes: RouteTable) -> RouteTable {

@@ -20,8 +20,8 @@ use goal::validate_timestamp;
 pub use goal::{GoalCommand, GoalOverrideArgs, GoalSubcommand, NewGoalArgs};
 pub use resources::{
     AcceptEmptyArgs, ChangeArgs, ComponentCommand, ComponentRoleArg, ComponentSubcommand,
-    EvacuateArgs, FileserverCommand, FileserverSubcommand, ImportArgs, LostArgs, OkToStopArgs,
-    QuiesceArgs, RepoCommand, RepoSubcommand,
+    EvacuateArgs, FileserverCommand, FileserverSubcommand, ImportArgs, LabelArgs, LostArgs,
+    OkToStopArgs, QuiesceArgs, RepoCommand, RepoSubcommand,
 };
 pub use work::{
     AttemptSubcommand, AttemptsArgs, BacklogArgs, BacklogSubcommand, FindingFilterArgs,
@@ -169,7 +169,7 @@ pub struct UpArgs {
     #[arg(long, value_parser = value::address, value_name = "ADDR")]
     pub listen: Option<SocketAddr>,
     /// Number of fileservers, each in its own rack. The default replication factor is 3, so fewer
-    /// than 3 fileservers leave repositories under-replicated.
+    /// than 3 fileservers leave repositories under-replicated; see `trued repo default-replicas`.
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=64), value_name = "N")]
     pub fileservers: u16,
     /// Default evaluation schedule for goals, as a cron expression with seconds, in UTC.

@@ -1,4 +1,4 @@
-//! `trued fileserver`: lists, shows and adds fileservers, and sets their intent.
+//! `trued fileserver`: lists, shows and adds fileservers, and changes their settings.
 
 use super::args::{ChangeArgs, FileserverCommand, FileserverSubcommand, GlobalArgs};
 use super::client::ApiClient;
@@ -6,11 +6,11 @@ use super::failure::{CliError, Exit};
 use super::output::{
     self, format_number, format_optional_timestamp, format_timestamp, size, yes_no,
 };
-use super::{drain, settings};
+use super::{drain, label, settings};
 use trued_admin::components::check_name;
 use trued_api_types::{
     AddFileserverRequest, ChangeResponse, FileserverDetails, FileserverList, FileserverSummary,
-    FleetMembership, SetIntentRequest, SetUrlRequest,
+    FleetMembership, SetIntentRequest, SetUrlRequest, SetWeightRequest,
 };
 use trued_db::audit::AuditEvent;
 use trued_db::{components, fileservers};
@@ -35,6 +35,10 @@ pub async fn run(global: &GlobalArgs, args: FileserverCommand) -> anyhow::Result
         FileserverSubcommand::Set { name, agent_url, api, change } => {
             set_url(&GlobalArgs { url: api, ..global.clone() }, &name, agent_url, change).await
         }
+        FileserverSubcommand::Label(args) => label::run(global, "fileservers", args).await,
+        FileserverSubcommand::Weight { name, percent, change } => {
+            set_weight(global, &name, percent, change).await
+        }
         FileserverSubcommand::Serve { name, change } => {
             set_intent(global, &name, Intent::Serve, change).await
         }
@@ -52,7 +56,10 @@ pub async fn run(global: &GlobalArgs, args: FileserverCommand) -> anyhow::Result
 async fn list(global: &GlobalArgs) -> anyhow::Result<Exit> {
     let list: FileserverList = ApiClient::new(global)?.get(&["fileservers"], &[]).await?;
     output::print_value(global.output, &list, || {
-        let columns = ["NAME", "RACK", "INTENT", "HEALTH", "COUNTED", "REPLICAS", "USED", "FREE"];
+        let columns = [
+            "NAME", "RACK", "INTENT", "HEALTH", "COUNTED", "REPLICAS", "USED", "FREE", "WEIGHT",
+            "LABELS",
+        ];
         output::table(&columns, list.fileservers.iter().map(table_row))
     })?;
     Ok(Exit::Done)
@@ -68,6 +75,8 @@ fn table_row(row: &FileserverSummary) -> Vec<String> {
         format_number(row.replicas),
         size(row.disk_used),
         size(row.disk_free),
+        row.weight.to_string(),
+        row.labels.to_string(),
     ]
 }
 
@@ -81,6 +90,8 @@ async fn show(global: &GlobalArgs, name: &str) -> anyhow::Result<Exit> {
             format!("rack     {}", fileserver.row.rack),
             format!("agent    {}", fileserver.url),
             format!("intent   {}", fileserver.row.intent),
+            format!("weight   {}", fileserver.row.weight),
+            format!("labels   {}", fileserver.row.labels),
             format!(
                 "health   {} since {}",
                 fileserver.row.health,
@@ -195,6 +206,19 @@ async fn set_url(
     let request = SetUrlRequest { url, reason: change.reason, dry_run: change.dry_run };
     let changed: ChangeResponse =
         ApiClient::new(global)?.put(&["fileservers", name, "url"], &request).await?;
+    output::print_value(global.output, &changed, || changed.message.clone())?;
+    Ok(Exit::Done)
+}
+
+async fn set_weight(
+    global: &GlobalArgs,
+    name: &str,
+    weight: u32,
+    change: ChangeArgs,
+) -> anyhow::Result<Exit> {
+    let request = SetWeightRequest { weight, reason: change.reason, dry_run: change.dry_run };
+    let changed: ChangeResponse =
+        ApiClient::new(global)?.put(&["fileservers", name, "weight"], &request).await?;
     output::print_value(global.output, &changed, || changed.message.clone())?;
     Ok(Exit::Done)
 }

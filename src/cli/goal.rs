@@ -289,7 +289,7 @@ fn first_duplicate_subject(rows: &[Violation]) -> Option<&Subject> {
 fn table_row(row: &Violation, run: &GoalRun) -> Vec<String> {
     let subject = row.subject.to_string();
     // Show the repair planning hints as evidence.
-    let PlanHints { source_id, destination_id, bytes, path } = &row.hints;
+    let PlanHints { source_id, destination_id, bytes, path, .. } = &row.hints;
     let number = |name: &str, value: Option<i64>| value.map(|value| format!("{name}={value}"));
     let mut evidence: Vec<_> =
         row.evidence.iter().map(|(key, value)| format!("{key}={value}")).collect();
@@ -503,6 +503,7 @@ mod tests {
             error,
             file_error: None,
             no_version: false,
+            health: None,
             paused: None,
         }
     }

@@ -142,7 +142,7 @@ pub async fn create(
     global: &GlobalArgs,
     name: &str,
     format: ObjectFormat,
-    replication_factor: u32,
+    replication_factor: Option<u32>,
     change: &ChangeArgs,
 ) -> anyhow::Result<Exit> {
     let client = ApiClient::new(global)?;

@@ -34,6 +34,7 @@ pub mod goal;
 pub mod health;
 pub mod import;
 pub mod inventory;
+pub mod label;
 pub mod limits;
 pub mod manual;
 pub mod migrate;

@@ -26,10 +26,7 @@ pub fn status_with_hint(row: &BacklogRow) -> String {
 /// Returns the hint only if the goal's replica count equals the number of fileservers. A replica
 /// that exists but does not count needs a different fix.
 fn placement_hint(row: &BacklogRow) -> Option<String> {
-    let (replicas, replication_factor) =
-        row.reason.as_deref()?.strip_suffix(" replicas")?.split_once(" of ")?;
-    let (replicas, replication_factor): (u32, u32) =
-        (replicas.parse().ok()?, replication_factor.parse().ok()?);
+    let (replicas, replication_factor) = (row.countable?, row.replication_factor?);
     let is_only_cause = row.progress.is_none() && row.occupied_fileservers == Some(replicas);
     (is_only_cause && replicas < replication_factor).then(|| {
         add_fileservers_hint(
@@ -57,12 +54,13 @@ mod tests {
 
     #[test]
     fn suggests_fix_when_no_fileserver_is_eligible() {
-        let row = |reason: &str, others: &[(String, u32)]| -> BacklogRow {
+        let row = |countable: u32, others: &[(String, u32)]| -> BacklogRow {
             let causes = [&[(Deferral::HAS_REPLICA.to_owned(), 2)], others].concat();
             let deferral = Deferral::NoDestination { causes };
             let row = serde_json::json!({
                 "id": 7, "goal": "replicas-suffice", "subject": "repository:1", "repository": "one",
-                "repair": "re-replicate", "state": "waiting", "priority": 600, "reason": reason,
+                "repair": "re-replicate", "state": "waiting", "priority": 600,
+                "countable": countable, "replication_factor": 3,
                 "wait_reason": deferral.to_string(),
                 "occupied_fileservers": deferral.occupied_fileservers(),
                 "opened_at": 0, "tries": 0, "ineffective": 0, "next_at": 0
@@ -71,17 +69,10 @@ mod tests {
         };
         let full = "no fileserver is eligible for the replica: 2 already storing the repository";
         let hint = "add a fileserver, or `trued repo set-replicas one 2`";
-        assert_eq!(status_with_hint(&row("2 of 3 replicas", &[])), format!("{full}; {hint}"));
-        assert_eq!(
-            status_with_hint(&row("1 of 3 replicas", &[])),
-            full,
-            "one of the two replicas does not count"
-        );
+        assert_eq!(status_with_hint(&row(2, &[])), format!("{full}; {hint}"));
+        assert_eq!(status_with_hint(&row(1, &[])), full, "one of the two replicas does not count");
         let other = format!("{full}, 1 not online");
-        assert_eq!(
-            status_with_hint(&row("2 of 3 replicas", &[("not online".to_owned(), 1)])),
-            other
-        );
+        assert_eq!(status_with_hint(&row(2, &[("not online".to_owned(), 1)])), other);
         assert!(
             under_replication_hint("one", 2, 4)
                 .ends_with("add 2 fileservers, or `trued repo set-replicas one 2`")

@@ -3,9 +3,9 @@
 use std::io::Write as _;
 
 use trued_api_types::{
-    AdoptReplicaRequest, ChangeResponse, QuarantinedReplicaDetails, RemoveRepositoryRequest,
-    RenameRepositoryRequest, RepositoryDetails, RepositoryList, RepositorySummary, SetHeadRequest,
-    SetReplicationFactorRequest, UndeleteRepositoryRequest,
+    AdoptReplicaRequest, ChangeResponse, DefaultReplicationFactor, QuarantinedReplicaDetails,
+    RemoveRepositoryRequest, RenameRepositoryRequest, RepositoryDetails, RepositoryList,
+    RepositorySummary, SetHeadRequest, SetReplicationFactorRequest, UndeleteRepositoryRequest,
 };
 use trued_model::Timestamp;
 use trued_model::fleet::quorum;
@@ -15,8 +15,8 @@ use trued_runtime::clock;
 use super::args::{ChangeArgs, GlobalArgs, RepoCommand, RepoSubcommand};
 use super::client::ApiClient;
 use super::failure::Exit;
-use super::import;
 use super::output::{self, format_optional_timestamp, format_timestamp, size, yes_no};
+use super::{import, label};
 use crate::confirm::confirm_by_name;
 use crate::failure::CliError;
 use crate::output::counted;
@@ -59,6 +59,10 @@ pub async fn run(global: &GlobalArgs, args: RepoCommand) -> anyhow::Result<Exit>
         RepoSubcommand::SetReplicas { name, replicas: replication_factor, change } => {
             set_replicas(global, &name, replication_factor, change).await
         }
+        RepoSubcommand::DefaultReplicas { replicas, change } => {
+            default_replicas(global, replicas, change).await
+        }
+        RepoSubcommand::Label(args) => label::run(global, "repositories", args).await,
     }
 }
 
@@ -135,8 +139,14 @@ pub fn render(repository: &RepositoryDetails) -> String {
     });
     let columns =
         ["FILESERVER", "RACK", "STATE", "IN SYNC", "CHECKSUM", "VERIFIED", "SCRUBBED", "PATH"];
+    let labels = if repository.labels.is_empty() {
+        String::new()
+    } else {
+        format!("labels {}\n", repository.labels)
+    };
     format!(
-        "{} (repository {}{})\n{}target {}; {}, write quorum {}; version {}; checksum {}\n{}\n{}{}",
+        "{} (repository {}{})\n{}{labels}target {}; {}, write quorum {}; version {}; \
+         checksum {}\n{}\n{}{}",
         repository.name,
         repository.id,
         repository
@@ -186,6 +196,25 @@ async fn set_replicas(
         .await?;
     output::print_value(global.output, &changed, || changed.message.clone())?;
     Ok(Exit::Done)
+}
+
+async fn default_replicas(
+    global: &GlobalArgs,
+    replication_factor: Option<u32>,
+    change: ChangeArgs,
+) -> anyhow::Result<Exit> {
+    let (client, path) = (ApiClient::new(global)?, ["default-replication-factor"]);
+    let Some(replication_factor) = replication_factor else {
+        let default: DefaultReplicationFactor = client.get(&path, &[]).await?;
+        output::print_value(global.output, &default, || default.replication_factor.to_string())?;
+        return Ok(Exit::Done);
+    };
+    let request = SetReplicationFactorRequest {
+        replication_factor,
+        reason: change.reason,
+        dry_run: change.dry_run,
+    };
+    print_response(global, &client.put(&path, &request).await?)
 }
 
 async fn remove(

@@ -68,7 +68,7 @@ fn exit_code(status: &FleetStatus) -> Exit {
 fn has_mutable_warning(status: &FleetStatus, goal: &GoalSummary) -> bool {
     let warning = mutes::goal_mute_name(&goal.name);
     let is_muted = status.health.muted.iter().any(|mute| mute.code == warning);
-    goal.state == GoalState::Unmet && !is_muted && mutes::unmutable_code(&warning).is_none()
+    goal.state == GoalState::Unmet && !is_muted && mutes::unmutable_code(goal.health).is_none()
 }
 
 /// Whether goal states are out of date because evaluations cannot be recorded.

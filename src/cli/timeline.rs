@@ -111,6 +111,8 @@ mod tests {
             reason: Some("not in sync".into()),
             wait_reason: Some("stuck: 12 attempts succeeded, but the goal still returns it".into()),
             occupied_fileservers: None,
+            countable: None,
+            replication_factor: None,
             opened_at: 0,
             tries: 1,
             ineffective: 12,

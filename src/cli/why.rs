@@ -272,6 +272,8 @@ mod tests {
             reason: None,
             wait_reason: Some("backing off after an attempt".into()),
             occupied_fileservers: None,
+            countable: None,
+            replication_factor: None,
             opened_at: 0,
             tries: 3,
             ineffective: 0,

@@ -309,8 +309,8 @@ pub struct RouterConfig {
     pub anonymous_reads: bool,
     #[serde(deserialize_with = "de::boolean")]
     pub anonymous_writes: bool,
-    #[serde(deserialize_with = "de::count::<_, _, 0, 64>")]
-    pub auto_create_replicas: u32,
+    #[serde(deserialize_with = "de::boolean")]
+    pub auto_create: bool,
     #[serde(deserialize_with = "de::optional_path")]
     pub token_file: Option<PathBuf>,
     #[serde(deserialize_with = "de::http_url")]

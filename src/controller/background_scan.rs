@@ -113,7 +113,7 @@ async fn find_drift(
 ) -> trued_db::Result<Option<(u64, Subject)>> {
     let db = &shared.database;
     let batch = background_scan::current_batch(db).await?;
-    let skips_single_fault = goal.query.words.iter().any(|word| word == "single_fault");
+    let skips_single_fault = goal.reads("single_fault") || goal.reads("surplus_replicas");
     let mut found = background_scan::missed_subjects(
         db,
         &goal.name,

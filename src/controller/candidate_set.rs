@@ -58,7 +58,7 @@ impl CandidateRefresher {
         }
         let mut lease = LeaderLease::new(
             &self.shared.database,
-            "suspects",
+            "candidates",
             &self.shared.holder,
             LEASE_WAIT_TIMEOUT,
         );

@@ -247,7 +247,7 @@ mod tests {
     fn repair_with_many_queues_does_not_starve_others() {
         let everywhere = (1..=300).map(|id| at(id, "verify"));
         let few = [
-            (PriorityClass::Common, "settle".to_owned()),
+            (PriorityClass::Common, "recover-push".to_owned()),
             (PriorityClass::LastReplica, "re-replicate".to_owned()),
             at(7, "scrub"),
         ];

@@ -29,6 +29,7 @@ use super::candidates::CandidateSelector;
 use super::lease::LeaderLease;
 use super::metrics::{add, set};
 use super::paused::PauseTracker;
+use super::placement_rules::{CheckedFindings, PlacementRules, placing_repair};
 use super::{ControllerContext, backpressure, flood, millis, oscillation};
 use crate::circuit_breakers::{self, BreakerMonitor};
 
@@ -122,6 +123,7 @@ pub(super) struct DispatchState {
     selector: CandidateSelector,
     outflow: OutflowCache,
     paused: PauseTracker,
+    rules: PlacementRules,
     recent_sources: RecentSources,
     batch_size: BatchSize,
     starts: StartCounter,
@@ -132,6 +134,7 @@ impl DispatchState {
     /// that it starts and the findings that it holds for a pause that ends meanwhile.
     fn invalidate(&mut self) {
         (self.starts, self.paused) = (StartCounter::default(), PauseTracker::default());
+        self.rules = PlacementRules::default();
     }
 }
 
@@ -174,11 +177,14 @@ async fn decide(
     let at_attempt_limit = running.len() >= fleet_in_flight as usize;
     let excluded =
         if flood::in_progress(db).await? { definitions.preemptible_names() } else { Vec::new() };
-    let candidates = state
+    let mut candidates = state
         .selector
         .select(db, state.batch_size.findings(), at_attempt_limit, &excluded, shared.rng.next())
         .await?;
+    state.rules.add_waiting(shared, &mut candidates).await?;
     let candidates = state.paused.hold(db, candidates).await?;
+    let CheckedFindings { findings: candidates, rule_results } =
+        state.rules.check(shared, &fileservers, candidates, Instant::now());
     if candidates.is_empty() {
         return Ok(RoundStats::default());
     }
@@ -186,7 +192,8 @@ async fn decide(
     let now = db.now().await?;
     let fleet = load_fleet_view(shared, fileservers, &candidates, running, &mut state.outflow);
     let (fleet, started) = tokio::try_join!(fleet, state.starts.counts(db, now))?;
-    let fleet = FleetView { recent_sources: state.recent_sources.counts(Instant::now()), ..fleet };
+    let recent_sources = state.recent_sources.counts(Instant::now());
+    let fleet = FleetView { recent_sources, rule_results, ..fleet };
     let (ready, held) =
         circuit_breakers::hold_blocked(shared, candidates, &fleet, breakers).await?;
     if ready.is_empty() {
@@ -208,7 +215,7 @@ async fn decide(
         let cancelled = attempts::preempt(db, repository, &definitions.preemptible_names()).await?;
         add(&shared.metrics.cancelled, u64::from(cancelled));
     }
-    let admitted = oscillation::hold_oscillating(shared, admitted, now).await?;
+    let admitted = oscillation::hold_oscillating(shared, admitted, &fleet, now).await?;
     let created =
         if admitted.is_empty() { Vec::new() } else { attempts::admit(db, &admitted).await? };
     let deferred = if deferred.is_empty() { 0 } else { findings::defer(db, &deferred).await? };
@@ -291,7 +298,9 @@ async fn load_fleet_view(
         .chain(running.iter().filter_map(|attempt| attempt.plan.repository_id))
         .collect();
     let ids: Vec<_> = ids.into_iter().collect();
-    let needs_flows = ready.iter().any(|finding| needs_placement(shared, finding));
+    // Only repairs that place a new replica need the data on transfers.
+    let repairs = shared.repairs.snapshot();
+    let needs_flows = ready.iter().any(|finding| placing_repair(&repairs, finding).is_some());
     let unreported = async { if needs_flows { outflow.refresh(db).await } else { Ok(Vec::new()) } };
     let (repositories, unreported) = tokio::try_join!(load_repository_views(db, &ids), unreported)?;
     let mut view = FleetView {
@@ -331,14 +340,6 @@ async fn load_repository_views(
         }
     }
     Ok(views)
-}
-
-/// Whether the finding's repair places a new replica. Other repairs do not need the data on
-/// transfers.
-fn needs_placement(shared: &ControllerContext, finding: &Finding) -> bool {
-    let repairs = shared.repairs.snapshot();
-    let repair = finding.repair.as_deref().and_then(|name| repairs.get(name));
-    repair.is_some_and(|repair| repair.step.creates_replica())
 }
 
 /// Bytes that live attempts are transferring to each fileserver.

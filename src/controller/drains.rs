@@ -14,7 +14,7 @@ use trued_model::humanize::format_count;
 use trued_model::id::RepositoryId;
 
 /// Polling interval.
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time after which another controller takes over from a dead one.
 const LEASE_TTL: Duration = Duration::from_secs(15);
 

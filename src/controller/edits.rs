@@ -122,8 +122,8 @@ async fn median_duration(
 /// Times a goal's query, discarding its rows.
 async fn time_query(shared: &ControllerContext, goal: &Goal) -> Result<Duration, GoalError> {
     let (rows, mut batches) = mpsc::channel(1);
-    let start = Instant::now();
-    let (result, ()) = tokio::join!(Box::pin(shared.source.evaluate_all(goal, rows)), async {
+    let (evaluator, start) = (shared.evaluator(), Instant::now());
+    let (result, ()) = tokio::join!(Box::pin(evaluator.evaluate_all(goal, rows)), async {
         while batches.recv().await.is_some() {}
     });
     result.map(|_| start.elapsed())

@@ -1,10 +1,9 @@
-//! The evaluation loop: runs each goal in its own task, on its own schedule.
+//! The evaluation loop: runs each goal in its own task, on its own schedule and after its events.
 //!
 //! A failing or slow goal does not affect the others. Evaluations of one goal never overlap: its
 //! task runs them sequentially, and a lease excludes other controllers. A scheduled run that falls
 //! due during an evaluation is skipped and counted.
 
-use super::ControllerContext;
 use super::backpressure;
 use super::candidate_set::CandidateRefresher;
 use super::edits::{self, LastRun};
@@ -12,6 +11,7 @@ use super::evaluation::{self, EvaluationRequest, EvaluationResult};
 use super::goals::{ActiveGoals, EvaluationReport, GoalRegistry, GoalVersion, VersionOutcome};
 use super::lease::LeaderLease;
 use super::metrics::add;
+use super::{ControllerContext, millis, triggers};
 use futures::FutureExt as _;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -62,7 +62,7 @@ enum PreviousRun {
     /// The database was unreachable or another controller held the lease. The goal's state is
     /// unchanged.
     Missed {
-        triggered: bool,
+        requested: bool,
         retry_at: Timestamp,
     },
 }
@@ -110,11 +110,11 @@ pub(super) async fn run(
                 // On an early wakeup, allow time to load repairs that a new goal may reference.
                 reload_at = reload_at.min(Instant::now() + Duration::from_secs(1));
             }
-            triggered = shared.trigger.next_evaluation_request() => {
+            requested = shared.trigger.next_evaluation_request() => {
                 // Reload first, so that an edit applies to the requested evaluation.
                 registry.reload().await;
                 sync_tasks(&evaluator, &mut tasks, &mut handles, &stop);
-                handles.iter().filter(|(goal, _)| triggered.includes(goal)).for_each(|(_, entry)| entry.wake.notify_one());
+                handles.iter().filter(|(goal, _)| requested.includes(goal)).for_each(|(_, entry)| entry.wake.notify_one());
             }
             Some(report) = report_rx.recv() => {
                 if registry.record(&report) {
@@ -161,7 +161,7 @@ impl Evaluator {
         self.running.borrow().get(name).cloned()
     }
 
-    /// Evaluates one goal whenever it is due, edited or triggered, until it is removed.
+    /// Evaluates one goal whenever it is due, edited, triggered or requested, until it is removed.
     async fn run_goal(self: Arc<Self>, name: String, wake: Arc<Notify>, stop: CancellationToken) {
         let lease_name = format!("goal:{name}");
         let mut lease =
@@ -169,31 +169,33 @@ impl Evaluator {
         let mut changes = self.running.clone();
         let mut status = self.load_status(&name).await;
         let (mut previous, mut last_run) = (PreviousRun::None, None);
+        let mut debounce_until = 0;
         while let Some(version) = self.version(&name) {
             let now = self.shared.query_now().await;
             let due = self.next_scheduled_run(&version.goal, now);
             let early_at = edits::early_run_at(&version, status.as_ref(), last_run.as_ref(), now);
             let at = next_run_at(previous, status.as_ref(), early_at, due, now);
             let wait = Duration::from_millis(u64::try_from(at - now).unwrap_or(0));
-            let triggered = tokio::select! {
+            let requested = tokio::select! {
                 () = stop.cancelled() => break,
                 () = wake.notified() => true,
-                () = tokio::time::sleep(wait) => matches!(previous, PreviousRun::Missed { triggered: true, .. }),
+                () = tokio::time::sleep(wait) => matches!(previous, PreviousRun::Missed { requested: true, .. }),
+                () = self.triggered(&version.goal, status.as_ref(), debounce_until) => false,
                 // The schedule may have changed.
                 _ = changes.changed() => continue,
             };
             let Some(version) = self.version(&name) else { break };
-            let completed = tokio::select! {
+            let elapsed = tokio::select! {
                 () = stop.cancelled() => break,
-                completed = self.run_once(&version, due, triggered, status.as_ref(), &mut lease) => completed,
+                elapsed = self.run_once(&version, due, requested, status.as_ref(), &mut lease) => elapsed,
             };
             lease.release().await;
-            previous = if completed {
-                PreviousRun::Completed
-            } else {
-                PreviousRun::Missed { triggered, retry_at: self.shared.now() + RETRY_DELAY }
-            };
-            if completed {
+            let now = self.shared.now();
+            debounce_until =
+                now + elapsed.map_or(RETRY_DELAY, |elapsed| triggers::debounce(millis(elapsed)));
+            previous = PreviousRun::Missed { requested, retry_at: debounce_until };
+            if elapsed.is_some() {
+                previous = PreviousRun::Completed;
                 status = self.load_status(&name).await.or(status);
                 last_run =
                     Some(LastRun { digest: version.goal.digest.clone(), at: self.shared.now() });
@@ -203,46 +205,67 @@ impl Evaluator {
         lease.release().await;
     }
 
-    /// Acquires the lease and evaluates the goal. Returns `false` if no controller is known to have
-    /// completed this run.
+    /// Waits until one of the goal's events has occurred and the debounce has passed.
+    async fn triggered(&self, goal: &Goal, status: Option<&GoalStatus>, earliest: Timestamp) {
+        let mut events = self.shared.events.subscribe();
+        loop {
+            let at =
+                status.and_then(|status| events.borrow_and_update().run_at(goal, status, earliest));
+            let wait = to_duration(at.map_or(0, |at| at - self.shared.now()));
+            tokio::select! {
+                () = tokio::time::sleep(wait), if at.is_some() => return,
+                _ = events.changed() => {}
+            }
+        }
+    }
+
+    /// Acquires the lease and evaluates the goal. Returns the duration of the evaluation, zero if
+    /// another controller ran it, or `None` if no controller is known to have completed this run.
+    /// A `requested` run never relies on an evaluation that started before the request.
     async fn run_once(
         &self,
         version: &GoalVersion,
         due: NextRun,
-        triggered: bool,
+        requested: bool,
         status: Option<&GoalStatus>,
         lease: &mut LeaderLease,
-    ) -> bool {
+    ) -> Option<Duration> {
         let goal = &*version.goal;
         let deadline = Instant::now() + LEASE_WAIT_TIMEOUT;
         while !lease.ensure_held().await {
             if Instant::now() >= deadline {
-                return false;
+                return None;
             }
             tokio::time::sleep(self.shared.rng.jitter(Duration::from_secs(1))).await;
         }
         let last = self.load_status(&goal.name).await;
-        if !triggered && already_evaluated(last.as_ref(), status, due, self.shared.now()) {
-            return true;
+        if !requested && already_evaluated(last.as_ref(), status, due, self.shared.now()) {
+            return Some(Duration::ZERO);
         }
-        let Ok(permit) = Arc::clone(&self.permits).acquire_owned().await else { return false };
+        let permit = Arc::clone(&self.permits).acquire_owned().await.ok()?;
         // Under backpressure the permit may take longer than the lease, and another controller may
         // have run the goal.
         if !lease.ensure_held().await {
-            return false;
+            return None;
         }
         let latest = self.load_status(&goal.name).await;
         if already_evaluated(latest.as_ref(), last.as_ref(), due, self.shared.now()) {
-            return true;
+            return Some(Duration::ZERO);
         }
-        let period = if triggered { Duration::ZERO } else { to_duration(due.period) };
-        let request = EvaluationRequest { goal, period, before: latest.or(last) };
+        let before = latest.or(last);
+        // This evaluation consumes pending events even if it is a scheduled one, so it must not
+        // reuse candidates that predate them.
+        let triggered = before
+            .as_ref()
+            .is_some_and(|before| self.shared.events.borrow().is_pending(goal, before));
+        let period = if requested || triggered { Duration::ZERO } else { to_duration(due.period) };
+        let request = EvaluationRequest { goal, period, before };
         let start = Instant::now();
         // Boxed because the future is large and is moved.
         let work = self.evaluate(version, request).boxed();
         let Some((completed, outcome)) = lease.run_while_held(work).await else {
             tracing::warn!(goal.name, "lease lost; abandoning the evaluation");
-            return false;
+            return None;
         };
         self.start_cooldown(permit, start.elapsed());
         if let Some(outcome) = outcome {
@@ -251,7 +274,7 @@ impl Evaluator {
                 EvaluationReport { goal: goal.name.clone(), digest: goal.digest.clone(), outcome },
             );
         }
-        completed
+        completed.then(|| start.elapsed())
     }
 
     /// Evaluates the goal. Returns whether the run took place, and its outcome for this version, if
@@ -409,7 +432,7 @@ mod tests {
             finished_at: Some(9_000),
             ..GoalStatus::new("daily")
         };
-        let missed = PreviousRun::Missed { triggered: false, retry_at: DAY + RETRY_DELAY };
+        let missed = PreviousRun::Missed { requested: false, retry_at: DAY + RETRY_DELAY };
         let at = |previous, early_at| next_run_at(previous, Some(&met), early_at, due, DAY);
         assert_eq!(at(missed, None), DAY + RETRY_DELAY);
         assert_eq!(

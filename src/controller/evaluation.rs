@@ -15,7 +15,6 @@ use trued_db::findings::{BreakerCheck, FindingMerge, MergeParams, MergeSummary};
 use trued_db::goals::{self, record_failure};
 use trued_goals::session::{EvaluationSummary, GoalError};
 use trued_goals::{Goal, overrides};
-use trued_model::attempt::Step;
 use trued_model::finding::Violation;
 use trued_model::goal::{GoalMode, GoalState, GoalStatus, NO_DATA_CODE};
 use trued_model::humanize::format_count;
@@ -139,8 +138,9 @@ async fn query_and_merge(
     let collect =
         collect_rows(shared, merge_params(shared, goal, started_at, lag_ms), batches, flood);
     let limit = Duration::from_millis(u64::try_from(goal.timeout).unwrap_or(0)) + TIMEOUT_MARGIN;
+    let evaluator = shared.evaluator();
     // Boxed because TLS sessions make these futures large.
-    let both = Box::pin(async { tokio::join!(shared.source.evaluate_all(goal, rows), collect) });
+    let both = Box::pin(async { tokio::join!(evaluator.evaluate_all(goal, rows), collect) });
     let (evaluated, merge) =
         tokio::time::timeout(limit, both).await.map_err(|_| write_timeout_error(goal, limit))?;
     // If both failed, the merge is the cause: the session lost its receiver.
@@ -220,10 +220,7 @@ fn merge_params(
     let repair = goal.repair.clone().filter(|_| goal.mode == GoalMode::Repair);
     let repairs = shared.repairs.snapshot();
     let file = repair.as_ref().and_then(|name| repairs.get(name));
-    let (retry, removes) = (
-        file.map(|repair| repair.retry),
-        file.is_some_and(|definition| definition.step == Step::Remove),
-    );
+    let (retry, step) = (file.map(|repair| repair.retry), file.map(|repair| repair.step));
     let stuck_after = retry.map_or(i32::MAX, |retry| retry.stuck_after);
     let backoff_ms = retry.map_or_else(Vec::new, |retry| {
         (1..=stuck_after.clamp(1, 64)).map(|n| shared.rng.up_to(retry.ceiling(n))).collect()
@@ -239,8 +236,11 @@ fn merge_params(
         backoff_ms,
         stuck_after,
         required_evaluations: goal.min_consecutive,
-        breaker: goal.circuit_breaker.limit().map(|bound| BreakerCheck { bound, population: None }),
-        removes_replicas: removes,
+        breaker: goal
+            .circuit_breaker
+            .limit_for(step)
+            .map(|bound| BreakerCheck { bound, population: None }),
+        step,
         max_findings: i64::try_from(goal.max_rows).unwrap_or(i64::MAX),
     }
 }

@@ -25,6 +25,13 @@ pub(super) struct GoalVersion {
     pub(super) fallback: Option<Arc<Goal>>,
 }
 
+/// Returns the placement rules that restrict new replicas, by name. A pause stops only a rule's own
+/// moves, so paused rules are included.
+pub(super) fn enforced_placement_rules(active: &ActiveGoals) -> Vec<Arc<Goal>> {
+    let goals = active.values().map(|version| &version.goal);
+    goals.filter(|goal| goal.is_enforced_placement_rule()).cloned().collect()
+}
+
 /// Report on the evaluation of one goal version.
 #[derive(Debug)]
 pub(super) struct EvaluationReport {
@@ -49,7 +56,6 @@ pub(super) enum VersionOutcome {
 pub(super) struct GoalRegistry {
     shared: Arc<ControllerContext>,
     library: GoalLibrary,
-    running: watch::Sender<Arc<ActiveGoals>>,
     declared: Option<Vec<GoalRegistration>>,
     /// Errors of invalid overrides that have already been logged.
     override_errors: Vec<String>,
@@ -57,18 +63,12 @@ pub(super) struct GoalRegistry {
 
 impl GoalRegistry {
     pub(super) fn new(shared: Arc<ControllerContext>, library: GoalLibrary) -> Self {
-        Self {
-            shared,
-            library,
-            running: watch::Sender::new(Arc::default()),
-            declared: None,
-            override_errors: Vec::new(),
-        }
+        Self { shared, library, declared: None, override_errors: Vec::new() }
     }
 
     /// Subscribes to changes of the active goals.
     pub(super) fn watch(&self) -> watch::Receiver<Arc<ActiveGoals>> {
-        self.running.subscribe()
+        self.shared.goals.subscribe()
     }
 
     /// Records an evaluation report. Returns `true` if the goal should run again, after a rollback
@@ -102,9 +102,9 @@ impl GoalRegistry {
         }
         let Some(running) = self.load_active_goals().await else { return false };
         let declared: Vec<_> = self.library.entries().map(to_registration).collect();
-        let before = Arc::clone(&self.running.borrow());
+        let before = self.shared.active_goals();
         if *before != running {
-            self.running.send_replace(Arc::new(running));
+            self.shared.goals.send_replace(Arc::new(running));
         }
         if self.declared.as_ref() == Some(&declared) {
             return true;

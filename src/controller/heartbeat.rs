@@ -16,7 +16,8 @@ use trued_db::components;
 use trued_db::fileservers::{self, HealthAssessment};
 use trued_db::routing::{self, PeerReport};
 use trued_model::Timestamp;
-use trued_model::fleet::{Fileserver, Health};
+use trued_model::fleet::{Fileserver, Health, Intent};
+use trued_model::goal::GoalEvent;
 use trued_model::grant::Endpoint;
 use trued_model::id::FileserverId;
 use trued_model::wire::{AgentStatus, TrustedComponents};
@@ -227,7 +228,12 @@ impl HeartbeatMonitor {
             config.reset_after,
         );
         monitored.in_flight = false;
-        monitored.poll_at += monitored.detector.interval(&config);
+        let mut interval = monitored.detector.interval(&config);
+        if monitored.row.intent == Intent::Evacuate {
+            // A drain is done only after a heartbeat shows that the empty fileserver is idle.
+            interval = interval.min(config.offline);
+        }
+        monitored.poll_at += interval;
         add(
             &self.shared.metrics.heartbeats_missed,
             u64::from(outcome != HeartbeatOutcome::Healthy),
@@ -316,6 +322,12 @@ impl HeartbeatMonitor {
             log_counting_change(row, &assessment);
             // Placement now sees a different fleet.
             self.shared.trigger.dispatch();
+        }
+        // One missed heartbeat is too common to justify evaluations.
+        let health_changed =
+            assessment.health != row.health && assessment.health != Health::Suspect;
+        if health_changed || assessment.counts != row.counts_for_replication {
+            self.shared.trigger.raise(GoalEvent::FileserverChanged);
         }
         let row = &mut monitored.row;
         (row.health, row.health_since, row.offline_ms) =

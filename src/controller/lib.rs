@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU32, Ordering};
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use trued_db::Database;
 use trued_goals::library::GoalLibrary;
@@ -35,7 +36,6 @@ pub mod circuit_breakers;
 pub mod detector;
 mod dispatch;
 mod drains;
-mod early_evaluation;
 mod edits;
 mod evaluate;
 mod evaluation;
@@ -48,8 +48,10 @@ mod lease;
 mod metrics;
 mod oscillation;
 mod paused;
+mod placement_rules;
 mod prune;
 pub mod removal_markers;
+mod triggers;
 pub mod webhook;
 
 #[cfg(test)]
@@ -173,7 +175,7 @@ pub struct Controller {
     pub agents: AgentClient,
     /// Notifies workers of new attempts.
     pub notifier: AttemptNotifier,
-    /// Triggers an early evaluation or dispatch round.
+    /// Delivers events and requests for an evaluation or a dispatch round.
     pub trigger: ReconcileTrigger,
     /// Counters and gauges.
     pub metrics: Arc<ControllerMetrics>,
@@ -193,6 +195,8 @@ struct ControllerContext {
     settings: ControllerSettings,
     database: Database,
     source: GoalEvaluator,
+    /// The active goals, published by the registry. Empty until it has loaded them.
+    goals: watch::Sender<Arc<goals::ActiveGoals>>,
     repairs: RepairRegistry,
     agents: AgentClient,
     notifier: AttemptNotifier,
@@ -202,6 +206,8 @@ struct ControllerContext {
     rng: Arc<Rng>,
     /// Heartbeat results since startup, used as input to the circuit breakers.
     reachability: Mutex<Option<circuit_breakers::Reachability>>,
+    /// Events that trigger evaluations.
+    events: tokio::sync::watch::Sender<triggers::EventTimes>,
     /// Database clock minus local clock, in milliseconds.
     clock_offset: AtomicI64,
     /// Notified when the background scan restarts from the first ID.
@@ -236,7 +242,7 @@ impl Controller {
         spawn_loop("background-scan", |shared, stop| background_scan::run(shared, stop).boxed());
         spawn_loop("drains", |shared, stop| drains::run(shared, stop).boxed());
         spawn_loop("removal-markers", |shared, stop| removal_markers::run(shared, stop).boxed());
-        spawn_loop("early-evaluation", |shared, stop| early_evaluation::run(shared, stop).boxed());
+        spawn_loop("triggers", |shared, stop| triggers::run(shared, stop).boxed());
         stop.cancelled().await;
         if !tasks.finish(Duration::from_secs(5)).await {
             tracing::warn!("a controller loop did not stop in time; abandoning it");
@@ -275,6 +281,7 @@ impl Controller {
             settings: self.settings,
             database: self.database,
             source: self.source.with_session_reuse(),
+            goals: watch::Sender::new(Arc::default()),
             repairs: self.repairs,
             agents: self.agents,
             notifier: self.notifier,
@@ -283,6 +290,7 @@ impl Controller {
             rate: self.rate,
             rng: self.rng,
             reachability: Mutex::new(None),
+            events: tokio::sync::watch::Sender::default(),
             clock_offset: AtomicI64::new(0),
             scan_pass_started: tokio::sync::Notify::new(),
         };
@@ -291,6 +299,17 @@ impl Controller {
 }
 
 impl ControllerContext {
+    /// Returns the active goals, with overrides applied.
+    fn active_goals(&self) -> Arc<goals::ActiveGoals> {
+        Arc::clone(&self.goals.borrow())
+    }
+
+    /// Returns an evaluator that proposes no move that a placement rule forbids.
+    fn evaluator(&self) -> GoalEvaluator {
+        let rules = goals::enforced_placement_rules(&self.active_goals());
+        self.source.clone().with_placement_rules(rules)
+    }
+
     /// Returns the heartbeat results so far, or `None` before the first refresh.
     fn reachability(&self) -> Option<circuit_breakers::Reachability> {
         self.reachability.lock().clone()

@@ -1,14 +1,19 @@
 //! Detects goals that undo each other, using a repository's history when a replica is about to be
-//! removed again. The removal is held for operator review. New replicas are never held.
+//! removed again or its replication factor is about to be lowered again. That repair is held for
+//! operator review. New replicas and higher factors are never held.
 
 use super::ControllerContext;
 use std::collections::BTreeMap;
 use trued_db::findings;
-use trued_model::attempt::Plan;
+use trued_model::attempt::{FactorChange, Plan};
 use trued_model::finding::Finding;
+use trued_model::fleet::ReplicaState;
 use trued_model::id::RepositoryId;
 use trued_model::{DurationMs, Timestamp};
-use trued_planner::scheduler::oscillation::{ChangeDirection, ReplicaCountChange, reverted_by};
+use trued_planner::scheduler::oscillation::{
+    ChangeDirection, ReplicaCountChange, raised_again_by, reverted_by,
+};
+use trued_planner::view::FleetView;
 
 /// Period of replica changes that is searched for an oscillation.
 const HISTORY_WINDOW: DurationMs = 24 * 3_600_000;
@@ -17,25 +22,38 @@ const HISTORY_WINDOW: DurationMs = 24 * 3_600_000;
 pub(super) async fn hold_oscillating(
     shared: &ControllerContext,
     admitted: Vec<(Finding, Plan)>,
+    fleet: &FleetView,
     now: Timestamp,
 ) -> trued_db::Result<Vec<(Finding, Plan)>> {
     let ids: Vec<RepositoryId> =
-        admitted.iter().filter_map(|(_, plan)| removal_target(plan)).collect();
+        admitted.iter().filter_map(|(_, plan)| removal_target(plan, fleet)).collect();
     if ids.is_empty() {
         return Ok(admitted);
     }
     let db = &shared.database;
     let mut moves: BTreeMap<RepositoryId, Vec<ReplicaCountChange>> = BTreeMap::new();
-    for (repository, goal, step) in
+    // Kept apart, because other goals add and remove replicas between two changes of the factor.
+    let mut factors: BTreeMap<RepositoryId, Vec<ReplicaCountChange>> = BTreeMap::new();
+    for (repository, goal, step, factor_change) in
         findings::recent_replica_changes(db, &ids, now - HISTORY_WINDOW).await?
     {
-        let Some(direction) = ChangeDirection::of(&step) else { continue };
-        moves.entry(repository).or_default().push(ReplicaCountChange { goal, direction });
+        let (history, direction) = match factor_change {
+            Some(change) => (&mut factors, ChangeDirection::of_factor(change)),
+            None => (&mut moves, ChangeDirection::of(&step)),
+        };
+        let Some(direction) = direction else { continue };
+        history.entry(repository).or_default().push(ReplicaCountChange { goal, direction });
     }
     let mut allowed = Vec::with_capacity(admitted.len());
     for (finding, plan) in admitted {
-        let undone = removal_target(&plan)
-            .and_then(|id| Some((id, reverted_by(&finding.goal, moves.get(&id)?)?)));
+        let undone = removal_target(&plan, fleet).and_then(|id| {
+            let other = if plan.factor_change.is_some() {
+                raised_again_by(&finding.goal, factors.get(&id)?)
+            } else {
+                reverted_by(&finding.goal, moves.get(&id)?)
+            };
+            Some((id, other?))
+        });
         match undone {
             Some((repository, other)) => {
                 tracing::warn!(
@@ -52,8 +70,40 @@ pub(super) async fn hold_oscillating(
     Ok(allowed)
 }
 
-/// Returns the repository from which a plan removes a replica, if it does.
-fn removal_target(plan: &Plan) -> Option<RepositoryId> {
-    plan.repository_id
-        .filter(|_| ChangeDirection::of(plan.step.as_str()) == Some(ChangeDirection::Removes))
+/// Returns the repository of a plan that removes a countable replica or lowers the replication
+/// factor. Removing a moved or evacuated replica changes no count, so no goal will undo it.
+fn removal_target(plan: &Plan, fleet: &FleetView) -> Option<RepositoryId> {
+    let repository = plan.repository_id?;
+    let is_countable = |id| {
+        let replica = fleet.repositories.get(&repository).and_then(|view| view.replica_on(id));
+        replica.is_some_and(|replica| replica.state == ReplicaState::Live)
+            && fleet.fileservers.get(&id).is_some_and(|server| server.counts_for_replication)
+    };
+    let removes = ChangeDirection::of(plan.step.as_str()) == Some(ChangeDirection::Removes)
+        && plan.destination_id.is_some_and(is_countable);
+    (removes || plan.factor_change.is_some_and(FactorChange::lowers)).then_some(repository)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use trued_model::attempt::Step;
+    use trued_model::id::FileserverId;
+    use trued_planner::plan::plan;
+    use trued_planner::testing::{fleet, repair, replica_finding, repository};
+
+    #[test]
+    fn only_removals_of_countable_replicas_can_oscillate() {
+        let target = |state, counts| {
+            let (mut fleet, mut view) = (fleet(4, 4), repository(1, &[1, 2, 3, 4]));
+            view.replicas[3].state = state;
+            fleet.repositories.insert(RepositoryId(1), view);
+            fleet.fileservers.get_mut(&FileserverId(4)).unwrap().counts_for_replication = counts;
+            let finding = replica_finding(1, Step::Remove, 1, 4);
+            removal_target(&plan(&finding, &repair(Step::Remove), &fleet, 1).unwrap(), &fleet)
+        };
+        assert_eq!(target(ReplicaState::Live, true), Some(RepositoryId(1)));
+        assert_eq!(target(ReplicaState::Leaving, true), None);
+        assert_eq!(target(ReplicaState::Live, false), None);
+    }
 }

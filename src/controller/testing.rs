@@ -263,18 +263,17 @@ impl ControllerFixture {
         });
     }
 
-    /// Starts a controller and returns the token that stops it.
-    pub(super) async fn run(&mut self, settings: ControllerSettings) -> CancellationToken {
+    /// Builds a controller without starting it.
+    pub(super) async fn controller(&self, settings: ControllerSettings) -> Controller {
         let repairs = Arc::new(self.repairs.clone());
-        let subjects =
-            repairs.by_name.values().map(|repair| (repair.name.clone(), repair.subject)).collect();
+        let subjects = repairs.subjects();
         let mut source = GoalEvaluator::new(self.scratch.url()).unwrap();
         for (name, url) in &self.databases {
             source = source.with_database(name, url).unwrap();
         }
         let goals =
             GoalLibrary::load(self.directory.path(), source.clone(), subjects).await.unwrap();
-        let controller = Controller {
+        Controller {
             name: "c".into(),
             settings,
             database: self.db().clone(),
@@ -287,7 +286,12 @@ impl ControllerFixture {
             trigger: self.trigger.clone(),
             metrics: Arc::clone(&self.metrics),
             rng: Arc::new(Rng::new(self.running.len() as u64)),
-        };
+        }
+    }
+
+    /// Starts a controller and returns the token that stops it.
+    pub(super) async fn run(&mut self, settings: ControllerSettings) -> CancellationToken {
+        let controller = self.controller(settings).await;
         let stop = CancellationToken::new();
         let token = stop.clone();
         self.running.spawn(async move { controller.run(token).await });

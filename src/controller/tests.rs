@@ -13,6 +13,23 @@ use trued_model::fleet::Health;
 use trued_model::goal::GoalState;
 use trued_model::id::RepositoryId;
 
+/// Starts a controller with one goal that only `event` can bring forward, and waits for its first
+/// evaluation.
+async fn run_triggered_goal(
+    fixture: &mut ControllerFixture,
+    event: &str,
+) -> tokio_util::sync::CancellationToken {
+    let yearly = format!("0 0 0 1 1 *\n-- triggers: {event}");
+    fixture.write_goal("nothing-is-wrong", &ALWAYS_MET_GOAL.replace("* * * * * *", &yearly));
+    let stop = fixture.run(fast_settings()).await;
+    fixture
+        .wait_until("met", async |fixture| {
+            goal_state(fixture, "nothing-is-wrong").await == Some(GoalState::Met)
+        })
+        .await;
+    stop
+}
+
 /// Runs each test on SQLite, and on PostgreSQL if `TRUED_TEST_POSTGRES_URL` is set.
 macro_rules! on_each_engine {
     ($(async fn $name:ident($scratch:ident) $body:block)+) => { $(
@@ -41,6 +58,8 @@ mod databases;
 mod edits;
 mod escalation;
 mod floods;
+mod placement_rules;
+mod replication_factor;
 
 const MISSING_REPLICAS_GOAL: &str = "\
 -- goal: copies-suffice
@@ -239,16 +258,7 @@ on_each_engine! {
     async fn partial_push_triggers_early_evaluation(scratch) {
         let mut fixture = setup(scratch, 3).await;
         let id = fixture.repository("a/b", 3, 3).await;
-        let goal = ALWAYS_MET_GOAL
-            .replace("nothing-is-wrong", "replicas-match")
-            .replace("* * * * * *", "0 0 0 1 1 *");
-        fixture.write_goal("replicas-match", &goal);
-        let stop = fixture.run(fast_settings()).await;
-        fixture
-            .wait_until("met", async |fixture| {
-                goal_state(fixture, "replicas-match").await == Some(GoalState::Met)
-            })
-            .await;
+        let stop = run_triggered_goal(&mut fixture, "replica-stale").await;
         let evaluations = "SELECT count(*) FROM evaluations";
         // The first push reaches all replicas.
         for (round, in_sync) in [(1, 3), (2, 2)] {
@@ -289,21 +299,26 @@ on_each_engine! {
 
     async fn new_under_replicated_repository_triggers_early_evaluation(scratch) {
         let mut fixture = setup(scratch, 3).await;
-        let goal = ALWAYS_MET_GOAL
-            .replace("nothing-is-wrong", "replicas-suffice")
-            .replace("* * * * * *", "0 0 0 1 1 *");
-        fixture.write_goal("replicas-suffice", &goal);
-        let stop = fixture.run(fast_settings()).await;
-        fixture
-            .wait_until("met", async |fixture| {
-                goal_state(fixture, "replicas-suffice").await == Some(GoalState::Met)
-            })
-            .await;
+        let stop = run_triggered_goal(&mut fixture, "replication-changed").await;
         fixture.repository("a/b", 3, 2).await;
         let evaluations = "SELECT count(*) FROM evaluations";
         fixture
             .wait_until("evaluated again", async |fixture| fixture.query_i64(evaluations).await > 1)
             .await;
+        stop.cancel();
+    }
+
+    async fn lost_heartbeats_trigger_evaluation(scratch) {
+        let mut fixture = setup(scratch, 3).await;
+        let stop = run_triggered_goal(&mut fixture, "fileserver-changed").await;
+        fixture.wait_until("heartbeats", async |fixture| {
+            let counted = "SELECT count(*) FROM fileservers WHERE seen_at IS NOT NULL";
+            fixture.query_i64(counted).await == 3
+        }).await;
+        fixture.kill("fs-2");
+        let seen = "SELECT count(*) FROM evaluations e, fileservers f \
+                    WHERE f.health = 'offline' AND e.started_at > f.health_since";
+        fixture.wait_until("evaluated", async |fixture| fixture.query_i64(seen).await > 0).await;
         stop.cancel();
     }
 

@@ -1,101 +1,117 @@
-//! Cheap probes for changes that justify evaluating a goal ahead of its schedule.
+//! Derives goal events from rows that other processes write anyway, so that triggers need neither
+//! Redis nor an additional write.
 //!
-//! Every probe reads at most 1,000 index entries. A change that a probe misses waits for the
-//! scheduled evaluation. All `since` arguments are milliseconds by the database's clock.
+//! Every probe reads at most 1,000 rows, or one index entry per fileserver or goal. A change that a
+//! probe misses waits for the scheduled evaluation.
 
 use super::{Database, Result, SqlContext, on};
-use trued_model::{DurationMs, Timestamp};
+use std::collections::BTreeSet;
+use trued_model::Timestamp;
+use trued_model::goal::GoalEvent;
 
-/// Returns the start of the period that the last evaluation of `goal` did not cover, at most
-/// `max_age` milliseconds ago.
-///
-/// # Errors
-/// Fails on a database error.
-pub async fn unseen_since(db: &Database, goal: &str, max_age: DurationMs) -> Result<Timestamp> {
-    let (now, evaluated_at): (Timestamp, Option<Timestamp>) = on!(db, p => sqlx::query_as(
-        "/* triggers::unseen_since */ SELECT now, (SELECT evaluated_at FROM goal_states \
-         WHERE goal = $1) FROM clock",
-    )
-    .bind(goal).fetch_one(p).await)
-    .sql_context("reading the time of a goal's last evaluation")?;
-    // A change becomes visible at its commit, shortly after its timestamp.
-    Ok((evaluated_at.unwrap_or(0) - 1000).max(now - max_age))
-}
-
-/// Whether a reachable replica fell out of sync, or an out-of-sync replica became reachable.
-///
-/// # Errors
-/// Fails on a database error.
-pub async fn any_replica_stale(db: &Database, since: Timestamp) -> Result<bool> {
-    on!(db, p => sqlx::query_scalar(
-        "/* triggers::replica_stale */ SELECT EXISTS (SELECT 1 FROM \
+/// Statements that return whether their event occurred after `$1`.
+const PROBES: [(GoalEvent, &str); 6] = [
+    (
+        GoalEvent::ReplicaStale,
+        "/* change_probes::replica_stale */ SELECT EXISTS (SELECT 1 FROM \
             (SELECT fileserver_id, state, out_of_sync_since FROM replicas WHERE NOT in_sync \
               ORDER BY repository_id, fileserver_id LIMIT 1000) r CROSS JOIN fileservers f \
           WHERE f.id = r.fileserver_id AND f.health = 'online' AND r.state IN ('live', 'leaving') \
             AND (r.out_of_sync_since > $1 OR f.health_since > $1))",
-    )
-    .bind(since).fetch_one(p).await)
-    .sql_context("probing for stale replicas")
-}
+    ),
+    // Finds a replica that missed a push even if more than 1,000 others are out of sync. The join
+    // order is fixed because SQLite would start from all of those.
+    (
+        GoalEvent::ReplicaStale,
+        "/* change_probes::push_missed */ SELECT EXISTS (SELECT 1 \
+         FROM (SELECT repository_id, closed_at FROM pushes WHERE closed_at > $1 \
+         ORDER BY closed_at DESC LIMIT 1000) u CROSS JOIN replicas r CROSS JOIN fileservers f \
+         WHERE r.repository_id = u.repository_id AND NOT r.in_sync \
+         AND r.out_of_sync_since >= u.closed_at AND f.id = r.fileserver_id \
+         AND f.health <> 'offline')",
+    ),
+    (
+        GoalEvent::ReplicaAdded,
+        "/* change_probes::replica_added */ SELECT EXISTS (SELECT 1 FROM fileservers f \
+         WHERE (SELECT max(h.finished_at) FROM attempt_history h WHERE h.destination_id = f.id \
+         AND h.outcome = 'succeeded' AND h.step IN ('replicate', 'move')) > $1)",
+    ),
+    (
+        GoalEvent::InventoryDrift,
+        "/* change_probes::inventory_drift */ SELECT EXISTS (SELECT 1 FROM (SELECT found, since \
+         FROM inventory_drift LIMIT 1000) i WHERE i.found <> 'untracked' AND i.since > $1)",
+    ),
+    // Reports only the 21st push of a burst and every 20th version after it.
+    (
+        GoalEvent::PushBurst,
+        "/* change_probes::push_burst */ SELECT EXISTS (SELECT 1 FROM (SELECT repository_id, \
+         base_version, closed_at FROM pushes WHERE closed_at > CAST($1 AS BIGINT) - 60000 \
+         ORDER BY closed_at DESC LIMIT 1000) u GROUP BY u.repository_id HAVING count(*) > 20 \
+         AND (count(CASE WHEN u.closed_at <= $1 THEN 1 END) <= 20 \
+         OR max(CASE WHEN u.base_version % 20 = 0 THEN u.closed_at END) > $1))",
+    ),
+    // Over-replicated repositories share the index and may be numerous, so they count towards the
+    // limit.
+    (
+        GoalEvent::ReplicationChanged,
+        "/* change_probes::created_under_replicated */ SELECT EXISTS (SELECT 1 \
+         FROM (SELECT created_at, replica_count, replication_factor FROM repositories \
+         WHERE miscounted ORDER BY id DESC LIMIT 1000) newest \
+         WHERE newest.replica_count < newest.replication_factor AND newest.created_at > $1)",
+    ),
+];
 
-/// Whether a replica was flagged for verification.
+/// Returns the events that occurred after `since`, by the database clock. Omits operator requests,
+/// which the API raises directly, and [`GoalEvent::RepairFinished`]; see [`goals_with_repairs`].
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn any_replica_flagged(db: &Database, since: Timestamp) -> Result<bool> {
-    on!(db, p => sqlx::query_scalar(
-        "/* triggers::replica_flagged */ SELECT EXISTS (SELECT 1 FROM (SELECT found, since \
-         FROM inventory_drift LIMIT 1000) i WHERE i.found = 'changed' AND i.since > $1)",
+pub async fn events_since(db: &Database, since: Timestamp) -> Result<BTreeSet<GoalEvent>> {
+    let context = "probing for events";
+    let actions: Vec<String> = on!(db, p => sqlx::query_scalar(
+        "/* change_probes::audited */ SELECT DISTINCT action FROM (SELECT at, action \
+         FROM audit_log ORDER BY id DESC LIMIT 1000) newest WHERE newest.at > $1",
     )
-    .bind(since).fetch_one(p).await)
-    .sql_context("probing for flagged replicas")
+    .bind(since).fetch_all(p).await)
+    .sql_context(context)?;
+    let mut events: BTreeSet<_> =
+        actions.iter().flat_map(|action| audited_events(action)).copied().collect();
+    for (event, sql) in PROBES {
+        let occurred: bool = on!(db, p => sqlx::query_scalar(sql).bind(since).fetch_one(p).await)
+            .sql_context(context)?;
+        if occurred {
+            events.insert(event);
+        }
+    }
+    Ok(events)
 }
 
-/// Whether a finding of `goal` was repaired in a repository that is receiving pushes. Such a
-/// finding must close promptly: if the condition recurs first, the repair counts as ineffective.
+/// Returns the events that an action in the audit log implies.
+fn audited_events(action: &str) -> &'static [GoalEvent] {
+    match action.split_once('.') {
+        Some(("fileserver", _)) => &[GoalEvent::FileserverChanged],
+        Some(("repo", "set-replicas" | "undelete")) => {
+            &[GoalEvent::RepositoryChanged, GoalEvent::ReplicationChanged]
+        }
+        Some(("repo", "create" | "import" | "rename" | "label" | "remove")) => {
+            &[GoalEvent::RepositoryChanged]
+        }
+        _ => &[],
+    }
+}
+
+/// Returns the goals with a successful attempt that no evaluation has checked yet. Omits goals
+/// whose last result was truncated, because further evaluations might not check it either.
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn any_repaired_under_load(db: &Database, goal: &str, since: Timestamp) -> Result<bool> {
+pub async fn goals_with_repairs(db: &Database) -> Result<Vec<String>> {
+    // `min` forces one lookup in `findings_repaired`, whatever the planner estimates.
     on!(db, p => sqlx::query_scalar(
-        "/* triggers::repaired_under_load */ SELECT EXISTS (SELECT 1 FROM (SELECT repository_id \
-         FROM pushes WHERE closed_at > $2 ORDER BY closed_at DESC LIMIT 1000) u \
-         WHERE (SELECT max(CASE WHEN f.goal = $1 THEN f.repaired_at END) FROM findings f \
-         WHERE f.repository_id = u.repository_id) > $2)",
+        "/* change_probes::goals_with_repairs */ SELECT g.goal FROM goal_states g \
+         WHERE NOT g.is_lower_bound AND (SELECT min(f.ineffective) FROM findings f \
+         WHERE f.goal = g.goal AND f.repaired_at IS NOT NULL) IS NOT NULL",
     )
-    .bind(goal).bind(since).fetch_one(p).await)
+    .fetch_all(p).await)
     .sql_context("probing for repaired findings")
-}
-
-/// Whether `goal` has fewer than 100 findings, one of which was repaired. With a larger backlog,
-/// repairs finish all the time and would keep the goal under constant evaluation.
-///
-/// # Errors
-/// Fails on a database error.
-pub async fn repaired_in_small_backlog(
-    db: &Database,
-    goal: &str,
-    since: Timestamp,
-) -> Result<bool> {
-    on!(db, p => sqlx::query_scalar(
-        "/* triggers::repaired_in_small_backlog */ SELECT count(*) < 100 \
-         AND COALESCE(max(repaired_at), 0) > $2 FROM (SELECT repaired_at FROM findings \
-         WHERE goal = $1 ORDER BY subject LIMIT 100) f",
-    )
-    .bind(goal).bind(since).fetch_one(p).await)
-    .sql_context("probing for repaired findings")
-}
-
-/// Whether one repository received more than 20 pushes, each of which adds a pack.
-///
-/// # Errors
-/// Fails on a database error.
-pub async fn any_push_burst(db: &Database, since: Timestamp) -> Result<bool> {
-    on!(db, p => sqlx::query_scalar(
-        "/* triggers::push_burst */ SELECT EXISTS (SELECT 1 FROM (SELECT repository_id \
-         FROM pushes WHERE closed_at > $1 ORDER BY closed_at DESC LIMIT 1000) u \
-         GROUP BY u.repository_id HAVING count(*) > 20)",
-    )
-    .bind(since).fetch_one(p).await)
-    .sql_context("probing for bursts of pushes")
 }

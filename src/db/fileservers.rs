@@ -162,6 +162,21 @@ pub async fn set_url(db: &Database, id: FileserverId, url: &str) -> Result<()> {
     tx.commit().await
 }
 
+/// Sets a fileserver's placement weight, in percent.
+///
+/// # Errors
+/// Fails if the fileserver does not exist, or on a database error.
+pub async fn set_weight(db: &Database, id: FileserverId, weight: u32) -> Result<()> {
+    let mut tx = Tx::begin(db).await?;
+    let changed = within!(&mut tx, c => sqlx::query(
+        "/* fileservers::set_weight */ UPDATE fileservers SET weight = $2 WHERE id = $1",
+    )
+    .bind(id).bind(i64::from(weight)).execute(c).await.map(|result| result.rows_affected()))
+    .sql_context("changing a fileserver's weight")?;
+    ensure_found(id, changed)?;
+    tx.commit().await
+}
+
 /// Sets the intent. Evacuating or retiring also clears `counts_for_replication` immediately.
 ///
 /// # Errors

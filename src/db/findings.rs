@@ -9,6 +9,7 @@
 //! them.
 use sqlx::types::Json;
 use trued_model::Timestamp;
+use trued_model::attempt::FactorChange;
 use trued_model::finding::{Deferral, Finding, PriorityClass};
 use trued_model::id::{FindingId, RepositoryId};
 
@@ -404,9 +405,9 @@ async fn try_release(db: &Database, goals: &[String], limit: i64) -> Result<u64>
     Ok(released)
 }
 
-/// Returns `(repository, goal, step)` for successful replica additions and removals on these
-/// repositories, oldest first. Includes only attempts after `since` and after the last operator
-/// retry.
+/// Returns `(repository, goal, step, factor change)` for successful replica additions, removals and
+/// replication factor changes on these repositories, oldest first. Includes only attempts after
+/// `since` and after the last operator retry.
 ///
 /// # Errors
 /// Fails on a database error.
@@ -414,27 +415,35 @@ pub async fn recent_replica_changes(
     db: &Database,
     repositories: &[RepositoryId],
     since: Timestamp,
-) -> Result<Vec<(RepositoryId, String, String)>> {
+) -> Result<Vec<(RepositoryId, String, String, Option<FactorChange>)>> {
     let ids = Ids(repositories.iter().map(|id| id.0).collect());
     let sql = db.engine().sql(
-        "/* findings::recent_replica_changes, sqlite */ SELECT h.repository_id, h.goal, h.step \
+        "/* findings::recent_replica_changes, sqlite */ SELECT h.repository_id, h.goal, h.step, \
+         h.plan->'factor_change' \
          FROM attempt_history h WHERE h.repository_id IN (SELECT value FROM json_each($1)) \
          AND h.finished_at > $2 AND h.outcome = 'succeeded' \
-         AND (h.step = 'replicate' OR (h.step = 'remove' AND h.repair <> 'evacuate')) \
+         AND h.step IN ('replicate', 'remove', 'set-replication') \
          AND h.finished_at > COALESCE((SELECT max(f.retried_at) FROM findings f \
          WHERE f.repository_id = h.repository_id), 0) ORDER BY h.finished_at, h.id",
         // Forces a lookup per repository regardless of statistics: one day of history may have
         // millions of rows.
-        "/* findings::recent_replica_changes, postgres */ SELECT h.repository_id, h.goal, h.step \
+        "/* findings::recent_replica_changes, postgres */ SELECT h.repository_id, h.goal, h.step, \
+         h.plan->'factor_change' \
          FROM (SELECT DISTINCT unnest($1::BIGINT[])) AS r (id), LATERAL ( \
-         SELECT h.id, h.repository_id, h.goal, h.step, h.finished_at FROM attempt_history h \
+         SELECT h.id, h.repository_id, h.goal, h.step, h.plan, h.finished_at \
+         FROM attempt_history h \
          WHERE h.repository_id = r.id AND h.finished_at > $2 AND h.outcome = 'succeeded' \
-         AND (h.step = 'replicate' OR (h.step = 'remove' AND h.repair <> 'evacuate')) \
+         AND h.step IN ('replicate', 'remove', 'set-replication') \
          AND h.finished_at > COALESCE((SELECT max(f.retried_at) FROM findings f \
          WHERE f.repository_id = r.id), 0) OFFSET 0) h ORDER BY h.finished_at, h.id",
     );
-    on!(db, p => sqlx::query_as(sql).bind(&ids).bind(since).fetch_all(p).await)
-        .sql_context("reading recent replica changes")
+    let rows: Vec<(RepositoryId, String, String, Option<Json<FactorChange>>)> =
+        on!(db, p => sqlx::query_as(sql).bind(&ids).bind(since).fetch_all(p).await)
+            .sql_context("reading recent replica changes")?;
+    Ok(rows
+        .into_iter()
+        .map(|(id, goal, step, change)| (id, goal, step, change.map(|json| json.0)))
+        .collect())
 }
 
 /// Marks a goal's findings for a repository as stuck, naming the goal `by` that undoes its repair.

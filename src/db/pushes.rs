@@ -442,33 +442,6 @@ pub async fn was_committed(db: &Database, id: i64) -> Result<Option<bool>> {
     Ok(state.map(|state| state == "committed"))
 }
 
-/// Returns whether a push in the last `window_ms` milliseconds left a reachable replica out of sync
-/// that no evaluation of `goal` can have seen yet. Examines only the latest 1,000 pushes.
-///
-/// # Errors
-/// Fails on a database error.
-pub async fn any_left_replica_stale(
-    db: &Database,
-    goal: &str,
-    window_ms: DurationMs,
-) -> Result<bool> {
-    // The join order is fixed because SQLite would start from all out-of-sync replicas. A push
-    // becomes visible at its commit, shortly after its timestamp, so an evaluation that began
-    // within a second may have missed it.
-    on!(db, p => sqlx::query_scalar(
-        "/* pushes::any_left_replica_stale */ SELECT EXISTS (SELECT 1 \
-         FROM (SELECT repository_id, closed_at FROM pushes \
-         WHERE closed_at > COALESCE((SELECT evaluated_at - 1000 FROM goal_states \
-         WHERE goal = $1), 0) AND closed_at > (SELECT now FROM clock) - $2 \
-         ORDER BY closed_at DESC LIMIT 1000) u CROSS JOIN replicas r CROSS JOIN fileservers f \
-         WHERE r.repository_id = u.repository_id AND NOT r.in_sync \
-         AND r.out_of_sync_since >= u.closed_at AND f.id = r.fileserver_id \
-         AND f.health <> 'offline')",
-    )
-    .bind(goal).bind(window_ms).fetch_one(p).await)
-    .sql_context("checking for replicas that missed a push")
-}
-
 /// Decodes a push row's checksum columns.
 fn new_checksum(sum: Option<&[u8]>, key: Option<i64>) -> Result<Option<Checksum>> {
     checksum(sum, key)

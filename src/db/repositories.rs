@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use trued_model::attempt::{Attempt, FactorChange};
 use trued_model::fleet::{Replica, Repository};
 use trued_model::id::RepositoryId;
 use trued_model::{DurationMs, Timestamp};
@@ -19,14 +20,12 @@ use crate::removal_markers;
 use import::ensure_name_unused;
 
 pub use import::{Import, abandon_import, find_import, finish_import, plan_import, replan_import};
+pub use trued_model::fleet::MAX_REPLICATION_FACTOR;
 
 mod import;
 
 /// Maximum number of IDs per query.
 const MAX_IDS: usize = 10_000;
-
-/// Maximum replication factor.
-pub const MAX_REPLICATION_FACTOR: u32 = 64;
 
 /// Returns the repository with this name.
 ///
@@ -137,35 +136,6 @@ pub async fn created_at(db: &Database, id: RepositoryId) -> Result<Option<Timest
     )
     .bind(id).fetch_optional(p).await)
     .sql_context("reading a repository's creation time")
-}
-
-/// Returns whether a repository created in the last `window_ms` milliseconds is under-replicated
-/// and no evaluation of `goal` can have seen it yet. Examines only the newest 1,000 candidates.
-/// Returns `false` while the goal is being evaluated, and afterwards for four times the
-/// evaluation's duration.
-///
-/// # Errors
-/// Fails on a database error.
-pub async fn any_new_under_replicated(
-    db: &Database,
-    goal: &str,
-    window_ms: DurationMs,
-) -> Result<bool> {
-    // A row becomes visible at its commit, shortly after its timestamp. Over-replicated
-    // repositories share the index and may be numerous, so they count towards the limit.
-    on!(db, p => sqlx::query_scalar(
-        "/* repositories::any_new_under_replicated */ SELECT EXISTS (SELECT 1 \
-         FROM (SELECT created_at, replica_count, replication_factor FROM repositories \
-         WHERE miscounted ORDER BY id DESC LIMIT 1000) newest \
-         WHERE newest.replica_count < newest.replication_factor \
-         AND newest.created_at > COALESCE((SELECT evaluated_at - 1000 FROM goal_states \
-         WHERE goal = $1), 0) AND newest.created_at > (SELECT now FROM clock) - $2 \
-         AND NOT EXISTS (SELECT 1 FROM goal_states WHERE goal = $1 \
-         AND evaluated_at + 5 * duration_ms > (SELECT now FROM clock)) AND NOT EXISTS (SELECT 1 \
-         FROM leases WHERE name = 'goal:' || $1 AND until > (SELECT now FROM clock)))",
-    )
-    .bind(goal).bind(window_ms).fetch_one(p).await)
-    .sql_context("checking for new under-replicated repositories")
 }
 
 /// Returns a page of repositories with names after `after`. Sorts by bytes, so that common prefixes
@@ -294,19 +264,74 @@ pub async fn set_replication_factor(
     id: RepositoryId,
     replication_factor: u32,
 ) -> Result<Repository> {
+    update_replication_factor(db, id, replication_factor, None).await
+}
+
+/// Applies the plan of a running `set-replication` attempt, under the rules of
+/// [`set_replication_factor`]. Returns the updated repository.
+///
+/// # Errors
+/// As [`set_replication_factor`]. Also returns [`DatabaseError::Rejected`] if the attempt has lost
+/// its lease, the factor has changed since planning, or the goal may no longer return that value.
+pub async fn apply_factor_change(db: &Database, attempt: &Attempt) -> Result<Repository> {
+    let (Some(id), Some(change)) = (attempt.plan.repository_id, attempt.plan.factor_change) else {
+        return Err(DatabaseError::Rejected("the plan has no replication factor".to_owned()));
+    };
+    update_replication_factor(db, id, change.to, Some((attempt, change))).await
+}
+
+async fn update_replication_factor(
+    db: &Database,
+    id: RepositoryId,
+    replication_factor: u32,
+    planned: Option<(&Attempt, FactorChange)>,
+) -> Result<Repository> {
     if replication_factor == 0 || replication_factor > MAX_REPLICATION_FACTOR {
         return Err(DatabaseError::Rejected(format!(
             "the replication factor must be between 1 and {MAX_REPLICATION_FACTOR}, not \
              {replication_factor}"
         )));
     }
-    retrying!(try_set_replication_factor(db, id, replication_factor).await)
+    retrying!(try_set_replication_factor(db, id, replication_factor, planned).await)
+}
+
+/// Rejects a planned change that is out of date. The caller must hold the repository's row lock,
+/// which also blocks the claim of a later attempt.
+async fn check_plan_is_current(
+    tx: &mut Tx,
+    repository: &Repository,
+    attempt: &Attempt,
+    change: FactorChange,
+) -> Result<()> {
+    let current: Option<(Option<i64>, bool)> = within!(tx, c => sqlx::query_as(
+        "/* repositories::check_plan_is_current */ \
+         SELECT CAST(f.evidence->>'desired_replicas' AS BIGINT), EXISTS (SELECT 1 \
+         FROM goal_states g WHERE g.goal = a.goal \
+         AND substr(g.completed_digest, 1, length(g.digest)) <> g.digest) \
+         FROM attempts a LEFT JOIN findings f ON f.id = a.finding_id WHERE a.id = $1 \
+         AND a.epoch = $2 AND a.state = 'running' AND a.lease_until >= (SELECT now FROM clock)",
+    )
+    .bind(attempt.id).bind(attempt.epoch).fetch_optional(c).await)
+    .sql_context("checking a planned replication factor")?;
+    let reason = match current {
+        None => "the attempt has lost its lease".to_owned(),
+        Some((_, true)) => "the goal was edited and has not been evaluated since".to_owned(),
+        Some((desired, _)) if desired != Some(change.to.into()) => {
+            format!("the goal no longer returns replication factor {}", change.to)
+        }
+        Some(_) if repository.replication_factor != change.from => {
+            format!("the replication factor is no longer {}", change.from)
+        }
+        Some(_) => return Ok(()),
+    };
+    Err(DatabaseError::Rejected(reason))
 }
 
 async fn try_set_replication_factor(
     db: &Database,
     id: RepositoryId,
     replication_factor: u32,
+    planned: Option<(&Attempt, FactorChange)>,
 ) -> Result<Repository> {
     let context = "setting the replication factor";
     let mut tx = Tx::begin(db).await?;
@@ -314,6 +339,9 @@ async fn try_set_replication_factor(
         .await?
         .filter(|repository| repository.removed_at.is_none())
         .ok_or_else(|| DatabaseError::Rejected(format!("repository {id} does not exist")))?;
+    if let Some((attempt, change)) = planned {
+        check_plan_is_current(&mut tx, &before, attempt, change).await?;
+    }
     if replication_factor < before.voter_count && push_is_open(&mut tx, id).await? {
         return Err(DatabaseError::Rejected(
             "cannot lower the voter count while a push is in progress; try again".to_owned(),

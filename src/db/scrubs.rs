@@ -1,8 +1,7 @@
 //! On-demand scrubs.
 //!
-//! A request sets `replicas.scrubbed_at` to 0. The replica then sorts first in the index that the
-//! goal `replicas-scrubbed` already reads, and the completed scrub clears the request by recording
-//! its time.
+//! A request sets `replicas.scrubbed_at` to 0. The replica then sorts first in the index that
+//! scrub goals already read, and the completed scrub clears the request by recording its time.
 
 use super::transaction::{Tx, retrying, within};
 use super::{Database, Result, SqlContext, on, repositories};
@@ -10,21 +9,19 @@ use std::collections::BTreeMap;
 use trued_model::Timestamp;
 use trued_model::id::{FileserverId, RepositoryId};
 
-/// The goal that schedules scrubs.
-pub const GOAL: &str = "replicas-scrubbed";
-
 /// The value of `replicas.scrubbed_at` while a requested scrub is pending.
 pub const REQUESTED: Timestamp = 0;
 
 /// Marks the live and leaving replicas of a repository as due for a scrub. Returns their number.
+/// `goals` names the goals whose repair is a scrub.
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn request(db: &Database, id: RepositoryId) -> Result<u64> {
-    retrying!(try_request(db, id).await)
+pub async fn request(db: &Database, id: RepositoryId, goals: &[String]) -> Result<u64> {
+    retrying!(try_request(db, id, goals).await)
 }
 
-async fn try_request(db: &Database, id: RepositoryId) -> Result<u64> {
+async fn try_request(db: &Database, id: RepositoryId, goals: &[String]) -> Result<u64> {
     let context = "requesting a scrub";
     let mut tx = Tx::begin(db).await?;
     repositories::lock(&mut tx, id).await?;
@@ -36,14 +33,17 @@ async fn try_request(db: &Database, id: RepositoryId) -> Result<u64> {
     .sql_context(context)?;
     // The finding of an earlier scrub may still be open. The next evaluation would count that scrub
     // as ineffective and back off.
-    within!(&mut tx, c => sqlx::query(
-        "/* scrubs::clear_backoff */ UPDATE findings \
-         SET state = 'waiting', deferral = NULL, repaired_at = NULL, tries = 0, ineffective = 0, \
-         next_at = (SELECT now FROM clock) WHERE repository_id = $1 AND goal = $2 \
-         AND state IN ('waiting', 'stuck') AND repair IS NOT NULL AND eligible_evaluation IS NULL",
-    )
-    .bind(id).bind(GOAL).execute(c).await.map(drop))
-    .sql_context(context)?;
+    for goal in goals {
+        within!(&mut tx, c => sqlx::query(
+            "/* scrubs::clear_backoff */ UPDATE findings \
+             SET state = 'waiting', deferral = NULL, repaired_at = NULL, tries = 0, \
+             ineffective = 0, next_at = (SELECT now FROM clock) WHERE repository_id = $1 \
+             AND goal = $2 AND state IN ('waiting', 'stuck') AND repair IS NOT NULL \
+             AND eligible_evaluation IS NULL",
+        )
+        .bind(id).bind(goal).execute(c).await.map(drop))
+        .sql_context(context)?;
+    }
     tx.commit().await?;
     Ok(replicas)
 }

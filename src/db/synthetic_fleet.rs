@@ -245,7 +245,8 @@ async fn drop_indexes(tx: &mut Tx) -> Result<Vec<String>> {
             "/* synthetic_fleet::sleep, postgres */ \
              SELECT set_config('session_replication_role', 'replica', true), set_config('jit', \
              'off', true), set_config('maintenance_work_mem', '1GB', true)",
-            "/* synthetic_fleet::anew, postgres */ TRUNCATE pushes, replicas, repositories",
+            "/* synthetic_fleet::anew, postgres */ TRUNCATE pushes, replicas, repositories, \
+             repository_labels",
         ] {
             within!(&mut *tx, c => sqlx::query(text).execute(c).await.map(drop))
                 .sql_context(context)?;

@@ -25,6 +25,7 @@ mod inventory;
 mod migrating;
 mod operator_actions;
 mod overrides;
+mod policy;
 mod pushes;
 mod rebuild;
 mod removals;
@@ -139,7 +140,7 @@ fn merge_target(name: &str, started_at: Timestamp) -> super::findings::MergePara
         stuck_after: 3,
         required_evaluations: 1,
         breaker: None,
-        removes_replicas: false,
+        step: None,
         max_findings: 500_000,
     }
 }

@@ -22,23 +22,25 @@ macro_rules! files {
 files!(
     "agents-current",
     "changes-finish",
-    "controller-works",
-    "copies-exist",
     "disks-balance",
     "fileservers-evacuate",
+    "goals-evaluate",
     "headroom-remains",
-    "last-copies-safe",
+    "inventory-matches",
+    "last-replicas-safe",
     "orphans-removed",
+    "pushes-finish",
     "quarantine-purged",
     "racks-differ",
     "removals-finish",
+    "repairs-progress",
+    "replicas-exist",
     "replicas-match",
     "replicas-not-excess",
     "replicas-packed",
     "replicas-scrubbed",
     "replicas-suffice",
     "replicas-verified",
-    "writes-settle",
 );
 
 /// Parses the built-in goals for one engine.
@@ -113,6 +115,19 @@ mod tests {
     fn builtin_goals_parse_on_both_engines() {
         for engine in [SqlEngine::Sqlite, SqlEngine::Postgres] {
             assert_eq!(builtin_goals(engine).unwrap().len(), FILES.len());
+        }
+    }
+
+    /// Operators edit these files. Definitions and query tuning belong in the views.
+    #[test]
+    fn builtin_goals_are_short_and_have_no_recheck() {
+        for goal in builtin_goals(SqlEngine::Sqlite).unwrap() {
+            let (name, lines) = (&goal.name, || goal.text.lines());
+            let is_sql = |line: &&str| !line.is_empty() && !line.starts_with("--");
+            let sql_lines = lines().map(str::trim).filter(is_sql).count();
+            assert!(sql_lines <= 15, "{name} has {sql_lines} lines of SQL");
+            assert_eq!(lines().find(|line| line.chars().count() > 100), None, "{name}");
+            assert!(goal.recheck.is_none(), "{name} has a recheck header");
         }
     }
 

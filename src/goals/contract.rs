@@ -8,7 +8,8 @@
 use super::diagnostic::nearest;
 use super::sqlstate::{self, COLUMN, COLUMNS, DATATYPE, DUPLICATE, NULL, VALUE};
 use serde_json::{Map, Value};
-use trued_model::finding::{PlanHints, Subject, Violation};
+use trued_model::finding::{DESIRED_REPLICAS, PlanHints, Subject, Violation};
+use trued_model::fleet::MAX_REPLICATION_FACTOR;
 use trued_model::goal::SubjectKind;
 use trued_model::humanize::format_list;
 use trued_model::id::{FileserverId, RepositoryId};
@@ -66,7 +67,8 @@ pub const fn subject_columns(kind: SubjectKind) -> &'static [&'static str] {
 /// The subject column for databases that do not know the fleet's repository IDs.
 pub const BY_NAME_COLUMNS: [&str; 1] = ["repository_name"];
 
-const OPTIONAL_COLUMNS: [(&str, ColumnType); 6] = [
+const OPTIONAL_COLUMNS: [(&str, ColumnType); 7] = [
+    (DESIRED_REPLICAS, ColumnType::Number),
     ("priority", ColumnType::Number),
     ("reason", ColumnType::Text),
     ("source_id", ColumnType::Number),
@@ -264,8 +266,12 @@ pub fn parse_row(
         .map(FileserverId),
         bytes: integer_value(row, "bytes", take_cell(&mut cells, "bytes"))?,
         path: text_value(row, "path", take_cell(&mut cells, "path"))?,
+        ..PlanHints::default()
     };
     let mut evidence = Map::new();
+    if let Some(value) = take_cell(&mut cells, DESIRED_REPLICAS) {
+        evidence.insert(DESIRED_REPLICAS.to_owned(), replication_factor(row, value)?.into());
+    }
     for (name, mut value) in cells {
         if let Value::String(text) = &mut value {
             *text = truncate(std::mem::take(text), MAX_EVIDENCE);
@@ -273,6 +279,17 @@ pub fn parse_row(
         evidence.insert(name.to_owned(), value);
     }
     Ok(Violation { subject, priority, reason, hints, evidence })
+}
+
+/// Validates the value of the [`DESIRED_REPLICAS`] column.
+fn replication_factor(row: u64, value: Value) -> Result<i64, (String, String)> {
+    let factor = integer_value(row, DESIRED_REPLICAS, Some(value))?
+        .ok_or_else(|| null_subject_error(row, DESIRED_REPLICAS))?;
+    if (1..=i64::from(MAX_REPLICATION_FACTOR)).contains(&factor) {
+        return Ok(factor);
+    }
+    let problem = format!("is {factor}, not between 1 and {MAX_REPLICATION_FACTOR}");
+    Err(column_error(row, DESIRED_REPLICAS, &problem, VALUE, "return a replication factor"))
 }
 
 fn take_cell(cells: &mut Cells<'_>, name: &str) -> Option<Value> {
@@ -387,6 +404,25 @@ mod tests {
             .iter()
             .map(|(name, value)| (name.as_str(), value.clone()))
             .collect()
+    }
+
+    #[test]
+    fn desired_replicas_must_be_a_replication_factor() {
+        let parse = |value: Value| {
+            let cells = vec![("repository_id", json!(1)), (DESIRED_REPLICAS, value)];
+            parse_row(SubjectKind::Repository, 3, cells)
+        };
+        assert_eq!(parse(json!(64.0)).unwrap().evidence[DESIRED_REPLICAS], json!(64));
+        for (value, problem) in [
+            (json!(0), "is 0, not between 1 and 64"),
+            (json!(65), "is 65, not between 1 and 64"),
+            (json!(2.5), "is 2.5 and must be an integer"),
+            (Value::Null, "is NULL"),
+        ] {
+            let (message, _) = parse(value).unwrap_err();
+            let expected = format!("row 3: column \"desired_replicas\" {problem}");
+            assert!(message.starts_with(&expected), "{message}");
+        }
     }
 
     #[test]

@@ -1,66 +1,23 @@
-//! Dry runs of goal changes: validates and lints a definition with its query plan, and compares two
-//! versions on live data. Nothing is written.
+//! Dry runs of goal changes: reports the result of checking a definition, and compares two versions
+//! on live data. Nothing is written.
 
 use super::Goal;
-use super::SqlEngine;
-use super::file;
-use super::library::{self, RepairSubjects};
-use super::lint::{LintWarning, lint};
-use super::session::plan::QueryPlan;
+use super::library::CheckedGoal;
+use super::lint::lint;
 use super::session::{EvaluationSummary, GoalError, GoalEvaluator};
 use std::collections::hash_map::DefaultHasher;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::hash::{Hash as _, Hasher as _};
-use std::path::Path;
 use tokio::sync::mpsc;
 use trued_api_types::CheckGoalResponse;
 use trued_model::Timestamp;
-use trued_model::finding::{Subject, Violation};
+use trued_model::finding::{Subject, Violation, desired_replicas};
 use trued_model::id::RepositoryId;
 
 pub use trued_api_types::GoalDiffRow;
 
 /// Maximum number of rows compared per version. Each row needs a few hundred bytes of memory.
 pub const MAX_COMPARED_ROWS: u64 = 500_000;
-
-/// A definition that parses and was prepared on the database.
-#[derive(Debug, Clone)]
-pub struct CheckedGoal {
-    /// The parsed goal.
-    pub goal: Goal,
-    /// Its query plan.
-    pub plan: QueryPlan,
-    /// Its lint warnings.
-    pub warnings: Vec<LintWarning>,
-}
-
-/// Validates a definition as the library does, fetches its plan and lints it. A variant for the
-/// other engine is rejected.
-///
-/// # Errors
-/// Fails if validation or planning fails.
-pub async fn check(
-    path: &Path,
-    text: &str,
-    evaluator: &GoalEvaluator,
-    repairs: &RepairSubjects,
-) -> Result<CheckedGoal, GoalError> {
-    let engine = evaluator.engine();
-    if let Some((name, Some(other))) = file::stem(path)
-        && other != engine
-    {
-        let (path, other, engine) = (path.display(), other.as_str(), engine.as_str());
-        let message = format!(
-            "{path}: this file is for {other}, but this fleet runs {name}.{engine}.sql or \
-             {name}.sql on {engine}"
-        );
-        return Err(GoalError { message, is_definition_error: true, timed_out: false });
-    }
-    let goal = library::check(path, text, evaluator, repairs).await?;
-    let plan = evaluator.plan(&goal).await?;
-    let warnings = lint(&goal, engine, Some(&plan));
-    Ok(CheckedGoal { goal, plan, warnings })
-}
 
 /// The difference between the results of the active and the edited version.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -87,6 +44,8 @@ pub struct ResultDiff {
     pub rows: Vec<GoalDiffRow>,
     /// Repositories of the added subjects, with their size if the goal returns one.
     pub repositories: BTreeMap<RepositoryId, Option<i64>>,
+    /// The replication factor that the edit returns for each repository, if it returns any.
+    pub desired_replicas: BTreeMap<RepositoryId, u32>,
     /// Number of added subjects that have no repository.
     pub others: u64,
     /// A subject that the edit returns twice, which would fail an evaluation.
@@ -177,6 +136,7 @@ impl ResultDiff {
         row: &Violation,
         limit: usize,
     ) {
+        self.desired_replicas.extend(row.subject.repository().zip(desired_replicas(&row.evidence)));
         let (sign, previous, count) = match before.remove(&row.subject) {
             None => ('+', None, &mut self.added),
             Some(previous) => {
@@ -224,12 +184,17 @@ async fn for_each_row(
     evaluated
 }
 
-/// Builds the API response from the checked goal or the error in its file.
+/// Builds the API response from the error in a goal's file, or from the checked goal and its lint
+/// warnings.
 #[must_use]
-pub fn check_response(engine: SqlEngine, result: Result<CheckedGoal, String>) -> CheckGoalResponse {
-    let engine = engine.as_str().to_owned();
+pub fn check_response(
+    evaluator: &GoalEvaluator,
+    result: Result<CheckedGoal, String>,
+) -> CheckGoalResponse {
+    let engine = evaluator.engine().as_str().to_owned();
     match result {
-        Ok(CheckedGoal { warnings, plan, .. }) => {
+        Ok(CheckedGoal { goal, plan }) => {
+            let warnings = lint(&goal, evaluator.engine_of(&goal.text), Some(&plan));
             CheckGoalResponse { problem: None, warnings, cost: plan.cost, engine }
         }
         Err(problem) => {

@@ -10,7 +10,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use trued_model::DurationMs;
-use trued_model::goal::{GoalMode, Severity, SubjectKind};
+use trued_model::goal::{GoalEvent, GoalHealthCode, GoalMode, Severity, SubjectKind};
 
 use super::SqlEngine;
 use super::diagnostic::{Diagnostic, GoalFileError, did_you_mean};
@@ -21,12 +21,19 @@ use super::value::{self, ParamValue};
 use crate::header::is_valid_param_name;
 use crate::value::humanize;
 
+pub use batch::Batch;
 pub use breaker::BreakerSetting;
+pub use reason::ReasonTemplate;
 
+mod batch;
 mod breaker;
+mod reason;
 
 /// Maximum size of a goal file in bytes.
 pub const MAX_FILE_BYTES: usize = 256 * 1024;
+
+/// Parameters available in every query: the evaluation time and the goal's own name.
+const BUILTIN_PARAMS: [&str; 2] = ["now", "goal"];
 
 /// Extra parameters available in `recheck`. They identify the subject being rechecked.
 pub const SUBJECT_PARAMS: [&str; 5] =
@@ -41,10 +48,18 @@ pub struct Goal {
     pub summary: String,
     /// The kind of subject that each row describes.
     pub subject: SubjectKind,
+    /// How the engine interprets the rows.
+    pub kind: GoalKind,
+    /// The reason for rows that return none.
+    pub reason: Option<ReasonTemplate>,
+    /// The limit on rows per evaluation, if any.
+    pub batch: Option<Batch>,
     /// Name of the repair. If `None`, findings are only listed.
     pub repair: Option<String>,
     /// Cron schedule with seconds, in UTC. If `None`, the configured default applies.
     pub schedule: Option<cron::Schedule>,
+    /// Events that bring the next evaluation forward.
+    pub triggers: Vec<GoalEvent>,
     /// Evaluation timeout in milliseconds.
     pub timeout: DurationMs,
     /// Maximum number of rows stored as findings.
@@ -57,6 +72,8 @@ pub struct Goal {
     pub last_replicas: bool,
     /// Severity shown to operators and used in alerts.
     pub severity: Severity,
+    /// Health code that is raised while the goal has findings.
+    pub health: Option<GoalHealthCode>,
     /// Whether all violations are within the candidate set.
     pub candidates_only: bool,
     /// Number of unexplained findings above which new repairs are blocked.
@@ -83,6 +100,18 @@ pub struct Goal {
     pub digest: String,
 }
 
+/// How the engine interprets a goal's rows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum GoalKind {
+    /// Each row is a violation.
+    Plain,
+    /// Each row is a misplaced replica. The query also restricts where new replicas go.
+    Placement,
+    /// Each row is a disk in a pool. The planner selects replicas to move off the overfull ones,
+    /// and those replicas are the violations.
+    Balance,
+}
+
 /// The source of the number of subjects that an evaluation covers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Population {
@@ -107,6 +136,25 @@ impl Goal {
         parse_goal(path, text, engine).map_err(|error| error.or_code(HEADER).in_file(path, text))
     }
 
+    /// Whether the query names a table, view or column.
+    #[must_use]
+    pub fn reads(&self, name: &str) -> bool {
+        self.query.words.iter().any(|word| word == name)
+    }
+
+    /// Whether a single subject can be rechecked. The moves of a balance goal cannot, because each
+    /// queued move already counts as done and would make itself appear unnecessary.
+    #[must_use]
+    pub fn has_recheck(&self) -> bool {
+        self.kind != GoalKind::Balance
+    }
+
+    /// Whether the goal restricts where new replicas go. A rule that only observes does not.
+    #[must_use]
+    pub fn is_enforced_placement_rule(&self) -> bool {
+        self.kind == GoalKind::Placement && self.repair.is_some() && self.mode == GoalMode::Repair
+    }
+
     /// Whether the goal runs on the fleet's own database.
     #[must_use]
     pub fn uses_fleet_database(&self) -> bool {
@@ -117,8 +165,9 @@ impl Goal {
     /// their IDs.
     #[must_use]
     pub fn is_by_name(&self) -> bool {
-        let named = || self.query.words.iter().any(|word| word == "repository_name");
-        !self.uses_fleet_database() && self.subject == SubjectKind::Repository && named()
+        !self.uses_fleet_database()
+            && self.subject == SubjectKind::Repository
+            && self.reads("repository_name")
     }
 
     /// Formats an error at a byte offset of the goal's file, with file, line and column.
@@ -182,18 +231,27 @@ fn parse_goal(path: &Path, text: &str, engine: SqlEngine) -> Result<Goal, Diagno
     let repair =
         keys.find("repair").filter(|line| line.value != "none").map(|line| line.value.to_owned());
     let subject = keys.required_word("subject", SubjectKind::ALL, SubjectKind::as_str)?;
-    Ok(Goal {
+    let goal = Goal {
         name,
+        kind: match keys.one_of("kind", &["plain", "placement", "balance"])? {
+            Some("placement") => GoalKind::Placement,
+            Some("balance") => GoalKind::Balance,
+            _ => GoalKind::Plain,
+        },
+        reason: keys.parsed("reason", reason::SYNTAX, ReasonTemplate::parse)?,
+        batch: keys.parsed("batch", batch::SYNTAX, Batch::parse)?,
         summary: keys.required("summary")?.value.to_owned(),
         subject,
         schedule: keys.schedule()?,
+        triggers: keys.triggers()?,
+        health: keys.word("health", GoalHealthCode::ALL, GoalHealthCode::as_str)?,
         timeout: keys.timeout()?.unwrap_or(30_000),
         max_rows: keys
             .positive("max-rows", "an integer", parse_integer)?
             .map_or(500_000, i64::unsigned_abs),
         mode: keys.word("mode", GoalMode::ALL, GoalMode::as_str)?.unwrap_or(GoalMode::Repair),
         min_consecutive: keys.min_consecutive()?,
-        last_replicas: keys.one_of("class", &["common", "last-copies"])? == Some("last-copies"),
+        last_replicas: keys.one_of("class", &["common", "last-replicas"])? == Some("last-replicas"),
         severity: keys
             .word("severity", Severity::ALL, Severity::as_str)?
             .unwrap_or(Severity::Normal),
@@ -210,7 +268,54 @@ fn parse_goal(path: &Path, text: &str, engine: SqlEngine) -> Result<Goal, Diagno
         path: path.to_owned(),
         text: Arc::from(text),
         digest: blake3::hash(text.as_bytes()).to_hex().to_string(),
-    })
+    };
+    check_combinations(&goal, &keys)?;
+    Ok(goal)
+}
+
+/// Tables and views with one row per existing replica. A placement rule that depended on them would
+/// forbid no destination, and so would move replicas forever.
+const REPLICA_TABLES: [&str; 5] =
+    ["replicas", "replica_details", "countable_replicas", "healthy_replicas", "surplus_replicas"];
+
+/// Rejects header keys that contradict each other or the query.
+fn check_combinations(goal: &Goal, keys: &HeaderValues<'_>) -> Result<(), Diagnostic> {
+    let (is_plain, is_balance) = (goal.kind == GoalKind::Plain, goal.kind == GoalKind::Balance);
+    let is_shared = goal.batch.as_ref().is_some_and(|batch| batch.shared);
+    let is_fleet_replica = goal.subject == SubjectKind::Replica && goal.uses_fleet_database();
+    let needs_replica = "requires `subject: replica` on the fleet's database";
+    let not_for_balance = "is not available with `kind: balance`";
+    let health_subject = goal.health.map_or(goal.subject, GoalHealthCode::subject);
+    let needs_subject = format!("requires `subject: {health_subject}`");
+    let conflicts = [
+        ("health", health_subject != goal.subject, needs_subject.as_str()),
+        (
+            "for",
+            goal.min_consecutive > 1 && !goal.triggers.is_empty(),
+            "cannot be combined with `triggers`, which can run evaluations seconds apart",
+        ),
+        ("kind", !is_plain && !is_fleet_replica, needs_replica),
+        ("batch", is_shared && !is_fleet_replica, needs_replica),
+        (
+            "kind",
+            goal.kind == GoalKind::Placement && !goal.reads("placements"),
+            "requires a query that reads the view `placements`",
+        ),
+        (
+            "kind",
+            goal.kind == GoalKind::Placement && REPLICA_TABLES.iter().any(|name| goal.reads(name)),
+            "cannot read tables of replicas, because the query also runs on placements that do not \
+             exist yet: use only the columns of `placements`",
+        ),
+        ("batch", is_balance, not_for_balance),
+        ("reason", is_balance, not_for_balance),
+        ("recheck", is_balance, not_for_balance),
+    ];
+    let conflict = conflicts.into_iter().find_map(|(key, applies, problem)| {
+        let line = keys.find(key).filter(|_| applies)?;
+        Some(Diagnostic::new(line.value_offset, format!("`{key}: {}` {problem}", line.value)))
+    });
+    conflict.map_or(Ok(()), Err)
 }
 
 /// Returns the text after the header, without the empty `--` line that ends the header.
@@ -244,8 +349,9 @@ fn prefer_truncation_error(text: &str, error: Diagnostic) -> Diagnostic {
 }
 
 fn bindable_names(params: &BTreeMap<String, ParamValue>, more: &[&str]) -> Vec<String> {
-    let now = std::iter::once("now");
-    now.chain(params.keys().map(String::as_str))
+    BUILTIN_PARAMS
+        .into_iter()
+        .chain(params.keys().map(String::as_str))
         .chain(more.iter().copied())
         .map(str::to_owned)
         .collect()
@@ -351,6 +457,18 @@ impl<'a> HeaderValues<'a> {
         number.map(Some).ok_or_else(|| invalid_value(line, &format!("{expected}, above 0"), ""))
     }
 
+    fn parsed<T>(
+        &self,
+        key: &str,
+        syntax: &str,
+        parse: fn(&str) -> Option<T>,
+    ) -> Result<Option<T>, Diagnostic> {
+        let value = |line: &HeaderLine<'_>| {
+            parse(line.value).ok_or_else(|| invalid_value(line, syntax, ""))
+        };
+        self.find(key).map(value).transpose()
+    }
+
     fn timeout(&self) -> Result<Option<DurationMs>, Diagnostic> {
         let hint =
             self.find("timeout").map_or_else(String::new, |line| value::duration_hint(line.value));
@@ -376,6 +494,20 @@ impl<'a> HeaderValues<'a> {
         schedule.map(Some).map_err(|reason| invalid_value(line, expected, &format!("; {reason}")))
     }
 
+    fn triggers(&self) -> Result<Vec<GoalEvent>, Diagnostic> {
+        let Some(line) = self.find("triggers") else { return Ok(Vec::new()) };
+        let events: Vec<_> = GoalEvent::ALL.iter().map(|event| event.as_str()).collect();
+        let parse = |value: &str| {
+            value.parse().map_err(|_| {
+                let value_offset = line.value_offset + line.value.find(value).unwrap_or(0);
+                let item = HeaderLine { value, value_offset, ..line.clone() };
+                let near = did_you_mean(value, events.iter().copied());
+                invalid_value(&item, &format!("one of {}", events.join(", ")), &near)
+            })
+        };
+        line.value.split(',').map(str::trim).map(parse).collect()
+    }
+
     fn params(&self) -> Result<BTreeMap<String, ParamValue>, Diagnostic> {
         let mut params = BTreeMap::new();
         for line in self.lines.iter().filter(|line| line.key == "param") {
@@ -386,8 +518,9 @@ impl<'a> HeaderValues<'a> {
             if !header::is_valid_param_name(name) {
                 return Err(invalid_value(line, expected, ""));
             }
-            let is_reserved =
-                name == "now" || SUBJECT_PARAMS.contains(&name) || params.contains_key(name);
+            let is_reserved = BUILTIN_PARAMS.contains(&name)
+                || SUBJECT_PARAMS.contains(&name)
+                || params.contains_key(name);
             if is_reserved {
                 let message = format!(
                     "param {name}: this name is already in use: rename it or remove the line"

@@ -17,6 +17,7 @@ use trued_model::Timestamp;
 use trued_model::finding::{FindingState, Subject, Violation};
 use trued_model::fleet::{Health, Intent, ReplicaState};
 use trued_model::goal::{GoalState, SubjectKind};
+use trued_model::labels::Labels;
 
 use super::session::{GoalError, GoalEvaluator};
 use super::{Goal, value};
@@ -122,6 +123,9 @@ pub struct FileserverRow {
     pub agent: Option<String>,
     /// Git version, or `never`. Default 2.45.0.
     pub git: Option<String>,
+    /// Labels. Default none.
+    #[serde(default, deserialize_with = "valid_labels", skip_serializing_if = "Labels::is_empty")]
+    pub labels: Labels,
 }
 
 /// A repository. By default it has a replication factor of three and is a month old.
@@ -144,6 +148,16 @@ pub struct RepositoryRow {
     /// Fileservers that store a live, in-sync replica verified an hour ago.
     #[serde(default)]
     pub on: Vec<String>,
+    /// Labels. Default none.
+    #[serde(default, deserialize_with = "valid_labels", skip_serializing_if = "Labels::is_empty")]
+    pub labels: Labels,
+}
+
+/// Rejects labels that no real object could have.
+fn valid_labels<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Labels, D::Error> {
+    let labels = Labels::deserialize(deserializer)?;
+    labels.check().map_err(serde::de::Error::custom)?;
+    Ok(labels)
 }
 
 /// A replica. By default it is live, in sync and was verified an hour ago.
@@ -300,7 +314,8 @@ pub async fn run(
     let names = scratch.write(case).await?;
     let returned = evaluate(evaluator, goal).await?;
     let mut lines = compare::compare(goal.subject, case, &names, &returned);
-    for subject in subjects_to_recheck(goal.subject, case, &names, &returned) {
+    let subjects = subjects_to_recheck(goal.subject, case, &names, &returned);
+    for subject in subjects.into_iter().filter(|_| goal.has_recheck()) {
         let is_violated = returned.iter().any(|violation| violation.subject == subject);
         if evaluator.recheck_at(goal, &subject, Some(FIXTURE_TIME)).await? != is_violated {
             lines.push(compare::describe_disagreement(&names.display_name(&subject), is_violated));
@@ -582,6 +597,10 @@ mod tests {
                 "repositories = [{ name = \"p\", byts = 3 }]",
                 "6:31: case \"few\": repositories.byts: unknown field `byts`, expected one of \
                  `name`,",
+            ),
+            (
+                "fileservers = [{ name = \"a\", labels = { disk = \"h d\" } }]",
+                "6:39: case \"few\": fileservers.labels: invalid label value \"h d\"",
             ),
             ("expect = [{ priority = 5 }]", "6:11: case \"few\": expect: missing field `subject`"),
         ] {

@@ -9,12 +9,16 @@ use super::value::Unit;
 use std::ops::Range;
 
 /// All standard keys, in documentation order.
-pub const KEYS: [&str; 16] = [
+pub const KEYS: [&str; 21] = [
     "goal",
     "summary",
     "subject",
+    "kind",
+    "reason",
+    "batch",
     "repair",
     "schedule",
+    "triggers",
     "timeout",
     "max-rows",
     "mode",
@@ -24,6 +28,7 @@ pub const KEYS: [&str; 16] = [
     "recheck",
     "param",
     "severity",
+    "health",
     "scope",
     "database",
 ];

@@ -3,7 +3,7 @@
 //! A goal is a statement about the fleet, written as a SQL query that returns its violations. This
 //! crate parses text into [`Goal`]s and evaluates a [`Goal`] at a timestamp into
 //! [`Violation`](trued_model::finding::Violation)s, within time and row limits. It does not depend
-//! on repairs, finding states or the `db` crate's queries.
+//! on the `db` crate.
 
 pub mod builtin;
 pub mod contract;

@@ -1,7 +1,7 @@
 //! Loads and reloads the goals in a directory, keeping the last valid version of each.
 //!
-//! A definition becomes active only if it parses, its repair exists and accepts its subject, and
-//! the database can prepare it. An invalid or partly written file only sets the goal's error.
+//! A definition becomes active only if it passes [`check`], which `trued goal check` also uses. An
+//! invalid or partly written file only sets the goal's error.
 //! Changed files are read twice with a short delay, so that a file being saved is neither loaded
 //! nor considered missing. Hidden files, editor backups and other extensions are ignored.
 //!
@@ -17,12 +17,15 @@ use std::time::Duration;
 use futures::stream::{self, StreamExt as _};
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use trued_model::goal::{GoalStatus, SubjectKind};
+use trued_model::attempt::RepairSignature;
+use trued_model::goal::GoalStatus;
 
-use super::diagnostic::{utf8, whole_file_error};
+use super::SqlEngine;
+use super::diagnostic::{GoalFileError, utf8, whole_file_error};
 use super::file::{Goal, MAX_FILE_BYTES, stem, too_long_error};
 use super::lint;
 use super::overrides::{self, GoalOverride};
+use super::session::plan::QueryPlan;
 use super::session::{GoalError, GoalEvaluator};
 use super::sqlstate::{FILE, HEADER};
 use crate::sqlstate::{self, SYNTAX};
@@ -42,8 +45,8 @@ const REREAD_DELAY: Duration = Duration::from_millis(200);
 /// removal.
 pub const REMOVAL_GRACE_PERIOD: Duration = Duration::from_mins(10);
 
-/// The known repairs and the subject kind that each accepts.
-pub type RepairSubjects = BTreeMap<String, SubjectKind>;
+/// The known repairs and the subject kind and step of each.
+pub type RepairSubjects = BTreeMap<String, RepairSignature>;
 
 /// The state of one goal file: its active version and any error in the latest text.
 #[derive(Debug, Clone, Default)]
@@ -296,22 +299,12 @@ impl GoalLibrary {
             else {
                 continue;
             };
-            match variant {
-                Some(other) if other != engine => {
-                    let what = format!("there is no variant for {}", engine.as_str());
-                    let hint = format!("{name}.sql or {name}.{}.sql is needed", engine.as_str());
-                    let reason = whole_file_error(&path, &what, FILE, &hint).to_string();
-                    found.entry(name).or_insert(GoalFile::Unreadable { path, reason });
-                }
-                Some(_) => {
-                    found.insert(name, read_goal_file(path).await);
-                }
-                None => {
-                    let own = self.dir.join(format!("{name}.{}.sql", engine.as_str()));
-                    if !matches!(tokio::fs::try_exists(&own).await, Ok(true)) {
-                        found.insert(name, read_goal_file(path).await);
-                    }
-                }
+            let own = self.dir.join(format!("{name}.{}.sql", engine.as_str()));
+            if let Err(error) = check_variant(&path, engine) {
+                let reason = error.to_string();
+                found.entry(name).or_insert(GoalFile::Unreadable { path, reason });
+            } else if variant.is_some() || !matches!(tokio::fs::try_exists(&own).await, Ok(true)) {
+                found.insert(name, read_goal_file(path).await);
             }
         }
         Ok(found)
@@ -396,21 +389,34 @@ impl Slot {
     }
 }
 
-/// Validates a file: parses it, checks its repair and prepares it on the database.
+/// Applies [`check`] to a file that was read from the directory.
 async fn validate_file(
     read: &GoalFile,
     evaluator: &GoalEvaluator,
     repairs: &RepairSubjects,
 ) -> Result<Goal, GoalError> {
     match read {
-        GoalFile::Text { path, text } => check(path, text, evaluator, repairs).await,
+        GoalFile::Text { path, text } => Ok(check(path, text, evaluator, repairs).await?.goal),
         GoalFile::Unreadable { reason, .. } => {
             Err(GoalError { message: reason.clone(), is_definition_error: true, timed_out: false })
         }
     }
 }
 
-/// Validates a goal definition as the library does before activating it. Also used by the CLI.
+/// A definition that passed [`check`].
+#[derive(Debug, Clone)]
+pub struct CheckedGoal {
+    /// The parsed goal.
+    pub goal: Goal,
+    /// Its query plan.
+    pub plan: QueryPlan,
+}
+
+/// Validates a goal definition: its syntax, its repair and the safety lint rules, and that the
+/// database can prepare and plan its queries. Executes no query of the goal.
+///
+/// This is the only definition of a valid goal. The library and the `trued goal` commands all call
+/// it, so add new checks here and not in a caller.
 ///
 /// # Errors
 /// Returns the file, line and column. The definition is not blamed if the database was unavailable.
@@ -419,20 +425,30 @@ pub async fn check(
     text: &str,
     evaluator: &GoalEvaluator,
     repairs: &RepairSubjects,
-) -> Result<Goal, GoalError> {
-    validate_goal(Goal::parse(path, text, evaluator.engine_of(text))?, evaluator, repairs).await
+) -> Result<CheckedGoal, GoalError> {
+    check_variant(path, evaluator.engine())?;
+    let engine = evaluator.engine_of(text);
+    let goal = Goal::parse(path, text, engine)?;
+    check_repair(&goal, repairs)?;
+    // These checks must precede the database's, because a goal may be activated without the latter
+    // during an outage.
+    lint::check_safety(&goal, engine)?;
+    repairs::check_required_column(&goal, repairs, &evaluator.checked_columns(&goal).await?)?;
+    let plan = evaluator.plan(&goal).await?;
+    Ok(CheckedGoal { goal, plan })
 }
 
-/// Checks a parsed goal against the known repairs and the database.
-async fn validate_goal(
-    goal: Goal,
-    evaluator: &GoalEvaluator,
-    repairs: &RepairSubjects,
-) -> Result<Goal, GoalError> {
-    check_repair(&goal, repairs)?;
-    evaluator.check(&goal).await?;
-    let engine = evaluator.engine_of(&goal.text);
-    Ok(lint::guard_unconditional(goal, engine))
+/// Rejects a file that is the variant for another engine.
+fn check_variant(path: &Path, engine: SqlEngine) -> Result<(), GoalFileError> {
+    match stem(path) {
+        Some((name, Some(other))) if other != engine => {
+            let (other, engine) = (other.as_str(), engine.as_str());
+            let problem = format!("this file is for {other}, but this fleet runs on {engine}");
+            let hint = format!("{name}.sql or {name}.{engine}.sql is needed");
+            Err(whole_file_error(path, &problem, FILE, &hint))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Checks that the goal's repair exists and accepts its subject kind.
@@ -453,7 +469,7 @@ fn check_repair(goal: &Goal, repairs: &RepairSubjects) -> Result<(), GoalError> 
             let without = "without this line, findings are only listed";
             reject(format!("unknown repair \"{repair}\"{near} (repairs: {known}); {without}"))
         }
-        Some(subject) if *subject != goal.subject => reject(format!(
+        Some(RepairSignature { subject, .. }) if *subject != goal.subject => reject(format!(
             "repair {repair} applies to a {subject}, but this goal's subject is a {}{}",
             goal.subject,
             repairs::repair_hint(repairs, goal.subject)
@@ -488,25 +504,26 @@ async fn list_goal_files(dir: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 async fn read_goal_file(path: PathBuf) -> GoalFile {
-    let max_bytes = u64::try_from(MAX_FILE_BYTES).unwrap_or(u64::MAX);
-    let io_error = |error: io::Error| {
-        whole_file_error(
-            &path,
-            &error.to_string(),
-            FILE,
-            "check any symlink target and the file's permissions",
-        )
-    };
-    let read = async {
-        if tokio::fs::metadata(&path).await.map_err(io_error)?.len() > max_bytes {
-            return Err(too_long_error().in_file(&path, ""));
-        }
-        utf8(&path, tokio::fs::read(&path).await.map_err(io_error)?)
-    };
-    match read.await {
+    match read_text(&path).await {
         Ok(text) => GoalFile::Text { path, text },
         Err(error) => GoalFile::Unreadable { path, reason: error.to_string() },
     }
+}
+
+/// Reads the text of a goal file.
+///
+/// # Errors
+/// Fails if the file is unreadable, larger than [`MAX_FILE_BYTES`] or not UTF-8.
+pub async fn read_text(path: &Path) -> Result<String, GoalFileError> {
+    let max_bytes = u64::try_from(MAX_FILE_BYTES).unwrap_or(u64::MAX);
+    let io_error = |error: io::Error| {
+        let hint = "check any symlink target and the file's permissions";
+        whole_file_error(path, &error.to_string(), FILE, hint)
+    };
+    if tokio::fs::metadata(path).await.map_err(io_error)?.len() > max_bytes {
+        return Err(too_long_error().in_file(path, ""));
+    }
+    utf8(path, tokio::fs::read(path).await.map_err(io_error)?)
 }
 
 /// The latest fallback version of each goal. Clones share state.
@@ -587,12 +604,12 @@ impl GoalLibrary {
         let mut complete = true;
         for (name, text) in stored {
             let path = self.slots.get(name).and_then(Slot::path);
+            let path = path.filter(|path| check_variant(path, self.evaluator.engine()).is_ok());
             let path = path.unwrap_or_else(|| self.dir.join(format!("{name}.sql")));
             // Boxed to keep the startup future small.
-            let result =
-                Box::pin(validate_stored(&path, text, &self.evaluator, &self.repairs)).await;
+            let result = Box::pin(check(&path, text, &self.evaluator, &self.repairs)).await;
             let goal = match result {
-                Ok(goal) => Arc::new(goal),
+                Ok(checked) => Arc::new(checked.goal),
                 Err(GoalError { is_definition_error: true, .. }) => continue,
                 Err(_) => {
                     complete = false;
@@ -628,15 +645,6 @@ fn missing_file_error(running: Option<&Goal>, after: Duration) -> String {
          needed"
     );
     crate::diagnostic::whole_file_error(path, "the file is missing", FILE, &hint).to_string()
-}
-
-async fn validate_stored(
-    path: &Path,
-    text: &str,
-    evaluator: &GoalEvaluator,
-    repairs: &RepairSubjects,
-) -> Result<Goal, GoalError> {
-    validate_goal(Goal::parse(path, text, evaluator.engine_of(text))?, evaluator, repairs).await
 }
 
 impl Slot {

@@ -1,16 +1,15 @@
 //! Lint rules for goals that parse and run but are probably wrong. Each rule has an ID, a rationale
 //! and a fix.
 //!
-//! A `-- lint: ignore ID reason` comment line suppresses a warning. The reason is required, and
-//! unnecessary ignores are reported. Safety rules cannot be ignored. Rules inspect the query's
-//! tokens and its plan. Lints never stop a goal from running.
+//! Rules inspect the query's tokens and its plan. Violating a safety rule makes the goal invalid
+//! ([`check_safety`]); the other rules only warn. A `-- lint: ignore ID reason` comment line
+//! suppresses a rule. The reason is required, and unnecessary ignores are reported.
 
-use super::diagnostic::{Diagnostic, did_you_mean};
-use super::file::BreakerSetting;
+use super::diagnostic::{Diagnostic, GoalFileError, did_you_mean};
 use super::session::plan::QueryPlan;
+use super::sqlstate::HEADER;
 use super::{Goal, SqlEngine, header};
 use serde::Serialize;
-use trued_model::goal::SubjectKind;
 
 pub use trued_api_types::{LintWarning, SuppressedWarning};
 
@@ -21,7 +20,7 @@ mod rules;
 pub struct LintRule {
     /// ID used in ignore directives.
     pub id: &'static str,
-    /// Whether the rule fails the check and cannot be ignored.
+    /// Whether a violation makes the goal invalid. Otherwise it is a warning.
     pub safety: bool,
     /// Rationale for the rule.
     pub rationale: &'static str,
@@ -45,22 +44,24 @@ pub const RULES: [LintRule; 11] = [
         true,
         "a goal with a repair and no condition returns everything, and everything would be \
          repaired",
-        "add a WHERE, HAVING or ON clause that defines a violation",
+        "add a WHERE, HAVING or ON clause that defines a violation; to repair every row, explain \
+         with `-- lint: ignore no-condition REASON`",
     ),
     rule(
         "limit-order",
         true,
         "LIMIT without ORDER BY returns arbitrary rows, so findings would close and reopen on \
          every evaluation",
-        "add ORDER BY with the subject's columns last",
+        "replace the LIMIT with `-- batch: N order by COLUMN`, or add ORDER BY with the subject's \
+         columns last",
     ),
     rule(
         "limit-recheck",
         false,
         "the goal is rechecked for one subject before each repair: a LIMIT computes the whole \
          result first, and a full scan of a large table takes seconds, thousands of times over",
-        "add `-- recheck: SELECT 1 FROM … \
-         WHERE … = :subject` that finds the subject by index; if that is impossible, explain with \
+        "replace a LIMIT with `-- batch: N order by COLUMN`, and return the subject's columns \
+         unchanged so that an index finds them; if that is impossible, explain with \
          `-- lint: ignore limit-recheck REASON`",
     ),
     rule(
@@ -79,7 +80,7 @@ pub const RULES: [LintRule; 11] = [
         "no-reason",
         false,
         "on-call operators see the reason in the backlog and in `why`",
-        "return a short text as `reason`",
+        "add `-- reason: TEXT`, in which {column} shows a column, or return a `reason` column",
     ),
     rule(
         "idle-key",
@@ -111,32 +112,51 @@ pub const RULES: [LintRule; 11] = [
         false,
         "every evaluation scans a table that grows with the fleet, which takes seconds at a \
          million repositories",
-        "filter on an indexed column (in_sync, state, miscounted), join `candidates`, or evaluate \
-         at most hourly with a line such as `-- schedule: 0 45 * * * *`; if that is impossible, \
-         explain with `-- lint: ignore large-scan REASON`",
+        "filter on an indexed column (in_sync, state, miscounted), read repository_redundancy with \
+         `-- scope: candidates` if no healthy repository can be a violation, or evaluate at most \
+         hourly with a line such as `-- schedule: 0 45 * * * *`; if that is impossible, explain \
+         with `-- lint: ignore large-scan REASON`",
     ),
 ];
 
-/// Lints a goal and returns the warnings in rule order. Rules that need a plan are skipped without
-/// one.
+/// Rejects a goal that has a malformed ignore directive or violates a safety rule without ignoring
+/// it. Needs no database.
+///
+/// # Errors
+/// Returns the first such error, with its position and fix.
+pub fn check_safety(goal: &Goal, engine: SqlEngine) -> Result<(), GoalFileError> {
+    let in_file = |error: Diagnostic| error.in_file(&goal.path, &goal.text);
+    let ignores = parse_ignores(goal).map_err(in_file)?;
+    let found = rules::run_safety_rules(goal, engine, header_end(goal));
+    let Some((rule, at)) = unsuppressed(&found, &ignores).next() else { return Ok(()) };
+    let problem = format!("{}: {}", at.message, rule.rationale);
+    Err(in_file(Diagnostic::with_code(at.offset, &problem, HEADER, rule.fix)))
+}
+
+fn header_end(goal: &Goal) -> usize {
+    header::read(&goal.text).map_or(0, |header| header.end)
+}
+
+/// Pairs each violation with its rule, omitting those that a directive suppresses.
+fn unsuppressed<'a>(
+    found: &'a [(&'static str, Diagnostic)],
+    ignores: &'a [IgnoreDirective],
+) -> impl Iterator<Item = (LintRule, &'a Diagnostic)> {
+    found
+        .iter()
+        .filter(|(id, _)| !ignores.iter().any(|ignore| ignore.id == *id))
+        .filter_map(|(id, at)| Some((RULES.into_iter().find(|rule| rule.id == *id)?, at)))
+}
+
+/// Returns the warnings for a goal that passed [`check_safety`]. Rules that need a plan are skipped
+/// without one.
 #[must_use]
 pub fn lint(goal: &Goal, engine: SqlEngine, plan: Option<&QueryPlan>) -> Vec<LintWarning> {
-    let end = header::read(&goal.text).map_or(0, |header| header.end);
-    let found = rules::run_rules(goal, engine, end, plan);
-    let (ignores, mut warnings) = parse_ignores(goal);
-    for (id, at) in &found {
-        let Some(rule) = RULES.iter().find(|rule| rule.id == *id) else { continue };
-        if rule.safety || !ignores.iter().any(|ignore| ignore.id == *id) {
-            warnings.push(build_warning(
-                goal,
-                rule.id,
-                at.clone(),
-                rule.rationale,
-                rule.fix,
-                rule.safety,
-            ));
-        }
-    }
+    let found = rules::run_rules(goal, engine, header_end(goal), plan);
+    let ignores = parse_ignores(goal).unwrap_or_default();
+    let mut warnings: Vec<_> = unsuppressed(&found, &ignores)
+        .map(|(rule, at)| build_warning(goal, rule.id, at.clone(), rule.rationale, rule.fix))
+        .collect();
     // A condition that is never true has no meaningful plan, so scans only show once it is fixed.
     let has_suspect_condition = found.iter().any(|(id, _)| CORRECTNESS_RULES.contains(id));
     let needs_plan =
@@ -150,7 +170,6 @@ pub fn lint(goal: &Goal, engine: SqlEngine, plan: Option<&QueryPlan>) -> Vec<Lin
                 at,
                 "it could hide a future warning",
                 "remove the line",
-                false,
             ));
         }
     }
@@ -167,21 +186,6 @@ pub fn correctness_warnings(goal: &Goal, engine: SqlEngine) -> Vec<LintWarning> 
         .into_iter()
         .filter(|warning| CORRECTNESS_RULES.contains(&warning.id.as_str()))
         .collect()
-}
-
-/// Requires operator approval for every finding of a goal that has a repair but no condition,
-/// unless its file sets a circuit breaker. Such a goal returns the whole fleet, and the default
-/// threshold of 100 would let all of a small fleet through. Goals about keys are exempt.
-#[must_use]
-pub fn guard_unconditional(goal: Goal, engine: SqlEngine) -> Goal {
-    let header = header::read(&goal.text);
-    let (end, sets_breaker) = header
-        .map_or((0, true), |all| (all.end, all.lines.iter().any(|line| line.key == "breaker")));
-    let repairs_fleet = goal.repair.is_some() && goal.subject != SubjectKind::Key;
-    if sets_breaker || !repairs_fleet || !rules::returns_everything(&goal, engine, end) {
-        return goal;
-    }
-    Goal { circuit_breaker: BreakerSetting::Above { count: Some(0), share: None }, ..goal }
 }
 
 /// Whether a goal declares a parameter that none of its queries uses.
@@ -202,9 +206,8 @@ pub fn lint_plan(
 ) -> (Vec<LintWarning>, Vec<SuppressedWarning>) {
     let mut warnings = lint(goal, engine, Some(plan));
     warnings.retain(|entry| PLAN_RULES.contains(&entry.id.as_str()));
-    let end = header::read(&goal.text).map_or(0, |header| header.end);
-    let (ignores, _) = parse_ignores(goal);
-    let found = rules::run_rules(goal, engine, end, Some(plan))
+    let ignores = parse_ignores(goal).unwrap_or_default();
+    let found = rules::run_rules(goal, engine, header_end(goal), Some(plan))
         .into_iter()
         .filter(|(id, _)| PLAN_RULES.contains(id));
     let suppressed = found.filter_map(|(id, at)| {
@@ -221,9 +224,9 @@ struct IgnoreDirective {
     reason: String,
 }
 
-/// Parses a file's ignore directives. Also returns warnings for malformed ones.
-fn parse_ignores(goal: &Goal) -> (Vec<IgnoreDirective>, Vec<LintWarning>) {
-    let (mut ignores, mut warnings) = (Vec::new(), Vec::new());
+/// Parses a file's ignore directives. Fails at the first malformed one.
+fn parse_ignores(goal: &Goal) -> Result<Vec<IgnoreDirective>, Diagnostic> {
+    let mut ignores = Vec::new();
     let mut at = 0;
     for line in goal.text.split_inclusive('\n') {
         let start = at;
@@ -236,28 +239,15 @@ fn parse_ignores(goal: &Goal) -> (Vec<IgnoreDirective>, Vec<LintWarning>) {
         else {
             continue;
         };
-        match parse_ignore(rest.trim()) {
-            Ok((id, reason)) => {
-                ignores.push(IgnoreDirective { id, at: start, reason: reason.to_owned() });
-            }
-            Err(message) => {
-                let (rationale, fix) = (
-                    "an ignore directive needs a rule ID and a reason",
-                    "write `-- lint: ignore ID reason`",
-                );
-                warnings.push(build_warning(
-                    goal,
-                    "lint",
-                    Diagnostic::new(start, message),
-                    rationale,
-                    fix,
-                    true,
-                ));
-            }
-        }
+        let (id, reason) = parse_ignore(rest.trim())
+            .map_err(|problem| Diagnostic::with_code(start, &problem, HEADER, IGNORE_HINT))?;
+        ignores.push(IgnoreDirective { id, at: start, reason: reason.to_owned() });
     }
-    (ignores, warnings)
+    Ok(ignores)
 }
+
+const IGNORE_HINT: &str =
+    "write `-- lint: ignore ID reason`; `trued goal check --lint-rules` lists the IDs";
 
 fn parse_ignore(text: &str) -> Result<(&'static str, &str), String> {
     let rest = text.strip_prefix("ignore").map(str::trim_start);
@@ -268,31 +258,15 @@ fn parse_ignore(text: &str) -> Result<(&'static str, &str), String> {
         let near = did_you_mean(id, RULES.iter().map(|rule| rule.id));
         format!("unknown rule \"{id}\"{near}")
     })?;
-    if known.safety {
-        return Err(format!("{id} is a safety rule and cannot be ignored"));
-    }
     if reason.trim().is_empty() {
         return Err(format!("`ignore {id}` gives no reason"));
     }
     Ok((known.id, reason.trim()))
 }
 
-fn build_warning(
-    goal: &Goal,
-    id: &str,
-    at: Diagnostic,
-    rationale: &str,
-    fix: &str,
-    fatal: bool,
-) -> LintWarning {
+fn build_warning(goal: &Goal, id: &str, at: Diagnostic, rationale: &str, fix: &str) -> LintWarning {
     let message = goal.format_error(at.offset, at.message);
-    LintWarning {
-        id: id.to_owned(),
-        message,
-        rationale: rationale.to_owned(),
-        fix: fix.to_owned(),
-        fatal,
-    }
+    LintWarning { id: id.to_owned(), message, rationale: rationale.to_owned(), fix: fix.to_owned() }
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ use trued_model::{DurationMs, Timestamp};
 use super::Goal;
 use super::contract::{self, Column};
 use super::diagnostic::GoalFileError;
-use super::file::Population;
+use super::file::{GoalKind, Population};
 use super::sql::GoalQuery;
 use super::sqlstate::{self, CANCELLED, DATATYPE, PARAMETER};
 use super::value::ParamValue;
@@ -29,14 +29,20 @@ use crate::sqlstate::REFERENCE;
 use evaluator::GoalDatabase;
 
 pub use evaluator::{GoalEvaluator, RepositoryResolver};
+pub use placement::ForbiddenPlacements;
 pub use rechecks::RecheckBatcher;
+use statement::Snapshot;
 
+mod balance;
 mod evaluator;
 mod explain;
+mod placement;
 pub mod plan;
 mod postgres;
 mod rechecks;
+mod shared_batch;
 mod sqlite;
+mod statement;
 
 /// Percentage of a goal's timeout during which rows beyond `max-rows` are still read. The remainder
 /// is reserved for merging.
@@ -118,6 +124,11 @@ impl GoalEvaluator {
     /// # Errors
     /// Returns the file, line and column of the error.
     pub async fn check(&self, goal: &Goal) -> Result<(), GoalError> {
+        self.checked_columns(goal).await.map(drop)
+    }
+
+    /// Like [`Self::check`], but returns the query's columns.
+    pub(crate) async fn checked_columns(&self, goal: &Goal) -> Result<Vec<Column>, GoalError> {
         // Report an unknown database before any features that it does not support.
         let database = self.database(goal)?;
         check_external_options(goal)?;
@@ -131,7 +142,8 @@ impl GoalEvaluator {
             }
         };
         let columns = with_timeout(goal, database, CHECK_TIMEOUT, &backend, query).await?;
-        check_columns(goal, &columns)
+        check_columns(goal, &columns)?;
+        Ok(columns)
     }
 
     /// Evaluates a goal and sends its rows in batches. The channel's capacity limits memory use.
@@ -186,7 +198,12 @@ impl GoalEvaluator {
         let database = self.database(goal)?;
         let backend = postgres::BackendHandle::default();
         let query = async {
-            let sink = RowSink { sender: rows, names: self.names.clone(), overflow_deadline };
+            let sink = RowSink {
+                sender: rows,
+                names: self.names.clone(),
+                placement_rules: Arc::clone(&self.placement_rules),
+                overflow_deadline,
+            };
             match database {
                 GoalDatabase::Sqlite(connector) => {
                     sqlite::evaluate(connector, goal, now, sink).await
@@ -239,6 +256,9 @@ impl GoalEvaluator {
         subject: &Subject,
         now: Option<Timestamp>,
     ) -> Result<bool, GoalError> {
+        if !goal.has_recheck() {
+            return Ok(true);
+        }
         let timeout = goal.timeout.min(RECHECK_TIMEOUT);
         let database = self.database(goal)?;
         let Some(subject) = self.resolve_subject(goal, subject).await? else { return Ok(false) };
@@ -326,12 +346,52 @@ fn format_timeout(millis: DurationMs) -> String {
 
 /// Checks columns against the contract and locates any error in the file.
 fn check_columns(goal: &Goal, columns: &[Column]) -> Result<(), GoalError> {
-    let subject = subject_columns(goal);
-    contract::check_subject(goal.subject, subject, columns).map_err(|(message, word)| {
+    check_named_columns(goal, columns)?;
+    let (kind, subject) = match goal.kind {
+        GoalKind::Balance => (SubjectKind::Fileserver, ["fileserver_id"].as_slice()),
+        GoalKind::Plain | GoalKind::Placement => (goal.subject, subject_columns(goal)),
+    };
+    contract::check_subject(kind, subject, columns).map_err(|(message, word)| {
         let offset = word.and_then(|word| explain::find_word(&goal.query.text, &word));
         GoalError::definition(
             goal.format_error(goal.query.file_offset(offset.unwrap_or(0)), message),
         )
+    })
+}
+
+/// Checks that the query returns the columns that the header requires.
+fn check_named_columns(goal: &Goal, columns: &[Column]) -> Result<(), GoalError> {
+    let in_reason =
+        goal.reason.iter().flat_map(|reason| reason.columns().map(|name| ("reason:", name)));
+    let order = goal.batch.iter().flat_map(|batch| &batch.order);
+    let in_batch = order.map(|(name, _)| ("batch:", name.as_str()));
+    let of_balance = [("kind:", "overfull"), ("kind:", "tolerance")];
+    let of_balance = of_balance.into_iter().filter(|_| goal.kind == GoalKind::Balance);
+    let mut required = in_reason.chain(in_batch).chain(of_balance);
+    let Some((key, name)) =
+        required.find(|(_, name)| columns.iter().all(|column| column.name != *name))
+    else {
+        return Ok(());
+    };
+    let message = format!("{key} the query does not return column \"{name}\"");
+    let message = sqlstate::message(&message, sqlstate::COLUMN, "add it to the SELECT list");
+    Err(GoalError::definition(goal.format_error(goal.text.find(key).unwrap_or(0), message)))
+}
+
+/// Evaluates a goal that takes several statements, and returns whether `rows` reached its limit.
+/// Returns `None` without running anything if a single statement evaluates the goal.
+async fn evaluate_in_steps<S: Snapshot>(
+    snapshot: &mut S,
+    now: Timestamp,
+    rows: &mut RowBatcher<'_>,
+) -> Result<Option<bool>, S::Error> {
+    // Boxed to keep the futures of all other evaluations small.
+    Ok(match (rows.goal.kind, &rows.goal.batch) {
+        (GoalKind::Balance, _) => Some(Box::pin(balance::evaluate(snapshot, now, rows)).await?),
+        (_, Some(batch)) if batch.shared => {
+            Some(Box::pin(shared_batch::evaluate(snapshot, batch, now, rows)).await?)
+        }
+        _ => None,
     })
 }
 
@@ -381,8 +441,10 @@ fn bindings(
         .names
         .iter()
         .map(|name| {
-            let value =
-                goal.params.get(name).cloned().or_else(|| builtin_param(name, now, subject));
+            let value = match goal.params.get(name) {
+                None if name == "goal" => Some(ParamValue::Text(goal.name.clone())),
+                value => value.cloned().or_else(|| builtin_param(name, now, subject)),
+            };
             value.ok_or_else(|| {
                 GoalError::definition(goal.format_error(
                     query.file_offset(0),
@@ -466,6 +528,8 @@ const BATCH_SIZE: usize = 500;
 struct RowSink {
     sender: mpsc::Sender<Vec<Violation>>,
     names: Option<Arc<dyn RepositoryResolver>>,
+    /// Rules that the moves of a balance goal must respect.
+    placement_rules: Arc<[Arc<Goal>]>,
     /// Deadline until which rows beyond the goal's limit are also sent. If `None`, they are not
     /// sent.
     overflow_deadline: Option<Instant>,
@@ -514,6 +578,13 @@ impl<'a> RowBatcher<'a> {
         }
     }
 
+    /// Adds a violation that the engine derived, instead of a row of the query.
+    async fn push_violation(&mut self, violation: Violation) -> Result<(), GoalError> {
+        self.rows += 1;
+        self.batch.push(violation);
+        if self.batch.len() >= BATCH_SIZE { self.flush().await } else { Ok(()) }
+    }
+
     async fn flush(&mut self) -> Result<(), GoalError> {
         self.resolve_names().await?;
         if self.batch.is_empty() {
@@ -529,7 +600,14 @@ impl<'a> RowBatcher<'a> {
         })
     }
 
-    fn to_violation(&self, row: u64, cells: Cells<'_>) -> Result<Violation, GoalError> {
+    fn to_violation(&self, row: u64, mut cells: Cells<'_>) -> Result<Violation, GoalError> {
+        if let Some(template) = &self.goal.reason
+            && cells.iter().all(|(name, value)| *name != "reason" || value.is_null())
+        {
+            let reason = template.render(&cells);
+            cells.retain(|(name, _)| *name != "reason");
+            cells.push(("reason", Json::String(reason)));
+        }
         let parsed = contract::parse_row(self.goal.subject, row, cells);
         parsed.map_err(|(message, column)| self.row_error(message, &column))
     }

@@ -16,24 +16,27 @@ impl GoalTemplate {
     /// select from.
     #[must_use]
     pub fn new(name: &str, subject: SubjectKind) -> Option<Self> {
-        let (table, columns, filter, example, cases) = match subject {
+        let (table, columns, reason, filter, example, cases) = match subject {
             SubjectKind::Repository => (
                 "repositories",
-                "id AS repository_id",
+                "id AS repository_id, bytes",
+                "{bytes} bytes",
                 "removed_at IS NULL",
                 "bytes > 1073741824",
                 REPOSITORY_CASES,
             ),
             SubjectKind::Replica => (
                 "replicas",
-                "repository_id, fileserver_id",
+                "repository_id, fileserver_id, packs",
+                "in {packs} packs",
                 "state = 'live'",
                 "packs > 50",
                 REPLICA_CASES,
             ),
             SubjectKind::Fileserver => (
                 "fileservers",
-                "id AS fileserver_id",
+                "id AS fileserver_id, health",
+                "is {health}",
                 "intent <> 'retire'",
                 "health = 'offline'",
                 FILESERVER_CASES,
@@ -49,9 +52,11 @@ impl GoalTemplate {
 -- summary:    Replace this with a sentence that is true when the goal is met.
 -- subject:    {subject}
 -- population: {table}
+-- reason:     {reason}
 {schedule}--
 -- Replace FALSE with the condition that makes a row a violation, such as {example}.
-SELECT {columns}, 'describe the violation' AS reason
+-- The reason describes a violation to operators. A name in braces shows that column.
+SELECT {columns}
   FROM {table}
  WHERE FALSE AND {filter};
 "
@@ -118,6 +123,7 @@ mod tests {
             for engine in [SqlEngine::Sqlite, SqlEngine::Postgres] {
                 let goal = Goal::parse(Path::new("example.sql"), &template.goal, engine).unwrap();
                 assert_eq!(lint(&goal, engine, None), []);
+                assert!(goal.reason.is_some(), "{subject}");
             }
             let fixture =
                 Fixture::parse_for(Path::new("example.toml"), &template.fixture, subject).unwrap();

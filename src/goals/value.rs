@@ -14,6 +14,8 @@ pub enum ParamValue {
     Integer(i64),
     /// A percentage, as a fraction: `20%` is 0.2.
     Fraction(f64),
+    /// A version such as `v2.39`, as major × 10¹² + minor × 10⁶ + patch.
+    Version(i64),
     /// Any other value.
     Text(String),
 }
@@ -22,7 +24,7 @@ pub enum ParamValue {
 impl std::fmt::Display for ParamValue {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::Integer(number) => write!(f, "{number}"),
+            Self::Integer(number) | Self::Version(number) => write!(f, "{number}"),
             Self::Fraction(number) => write!(f, "{number}"),
             Self::Text(text) => write!(f, "'{text}'"),
         }
@@ -36,6 +38,7 @@ impl ParamValue {
         match self {
             Self::Integer(_) => "a number, a duration such as 7d or a size such as 100MiB",
             Self::Fraction(_) => "a percentage such as 20%",
+            Self::Version(_) => "a version such as v2.39",
             Self::Text(_) => "text",
         }
     }
@@ -97,6 +100,9 @@ impl ParamValue {
     pub fn parse(text: &str) -> Result<Self, ValueError> {
         if let Some(inner) = strip_quotes(text) {
             return Ok(Self::Text(inner.to_owned()));
+        }
+        if let Some(number) = version(text) {
+            return Ok(Self::Version(number));
         }
         if !text.starts_with(|c: char| c.is_ascii_digit() || matches!(c, '-' | '+' | '.')) {
             return Ok(Self::Text(text.to_owned()));
@@ -191,6 +197,18 @@ pub fn percentage(number: &str) -> Option<f64> {
     let percent: f64 =
         plain.chars().all(|c| c.is_ascii_digit() || c == '.').then(|| plain.parse().ok())??;
     (0.0..=100.0).contains(&percent).then_some(percent)
+}
+
+/// Parses `vMAJOR.MINOR[.PATCH]` into the form of the `fileservers.*_version_number` columns.
+fn version(text: &str) -> Option<i64> {
+    let part = |part: &str| part.parse::<i64>().ok().filter(|part| (0..1_000_000).contains(part));
+    let parts: Vec<i64> = text.strip_prefix('v')?.split('.').map(part).collect::<Option<_>>()?;
+    let (major, minor, patch) = match parts[..] {
+        [major, minor] => (major, minor, 0),
+        [major, minor, patch] => (major, minor, patch),
+        _ => return None,
+    };
+    Some((major * 1_000_000 + minor) * 1_000_000 + patch)
 }
 
 fn strip_quotes(text: &str) -> Option<&str> {

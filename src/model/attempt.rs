@@ -8,7 +8,8 @@
 //!    └───────────────▶ stale         the finding or the plan no longer applies
 //! ```
 
-use super::finding::{PriorityClass, Subject};
+use super::finding::{DESIRED_REPLICAS, PriorityClass, Subject};
+use super::goal::SubjectKind;
 use super::id::{AttemptId, FileserverId, FindingId, RepositoryId};
 use super::{DurationMs, Timestamp};
 use crate::words;
@@ -40,7 +41,7 @@ words!(
         /// A worker claimed the attempt.
         Claim = "claim",
         /// The worker returned the unfinished attempt to the queue during shutdown.
-        Requeue = "hand-back",
+        Requeue = "requeue",
         /// The step completed.
         Succeed = "succeed",
         /// The step failed.
@@ -48,9 +49,9 @@ words!(
         /// The attempt was cancelled.
         Cancel = "cancel",
         /// The lease expired.
-        ExpireLease = "lose",
+        ExpireLease = "expire-lease",
         /// The finding or the plan no longer applies.
-        MarkStale = "go-stale",
+        MarkStale = "mark-stale",
     }
 );
 
@@ -100,18 +101,22 @@ words!(
         /// Delete a quarantined or orphaned replica.
         Purge = "purge",
         /// Recover an in-doubt push whose router is gone.
-        RecoverPush = "settle",
+        RecoverPush = "recover-push",
+        /// Set a repository's replication factor to the value that the goal returns.
+        SetReplication = "set-replication",
         /// Run an operator-supplied program.
         Exec = "exec",
     }
 );
 
 impl Step {
-    /// Returns whether the step removes data. Such a step requires positive confirmation that its
-    /// finding still applies.
+    /// Returns the column that a goal must return to use this step, besides its subject.
     #[must_use]
-    pub const fn is_destructive(self) -> bool {
-        matches!(self, Self::Remove | Self::Purge)
+    pub const fn required_column(self) -> Option<&'static str> {
+        match self {
+            Self::SetReplication => Some(DESIRED_REPLICAS),
+            _ => None,
+        }
     }
 
     /// Returns whether the step transfers data to its destination. Those bytes count as used before
@@ -127,6 +132,7 @@ impl Step {
             | Self::Remove
             | Self::Purge
             | Self::RecoverPush
+            | Self::SetReplication
             | Self::Exec => false,
         }
     }
@@ -144,6 +150,32 @@ impl Step {
     #[must_use]
     pub const fn creates_replica(self) -> bool {
         matches!(self, Self::Replicate | Self::Move)
+    }
+}
+
+/// The properties of a repair that a goal is validated against.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RepairSignature {
+    /// The kind of subject that the repair applies to.
+    pub subject: SubjectKind,
+    /// The step that the repair performs.
+    pub step: Step,
+}
+
+/// A planned change of a repository's replication factor.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FactorChange {
+    /// The factor at planning time. The change applies only if the repository still has it.
+    pub from: u32,
+    /// The factor that the goal returned.
+    pub to: u32,
+}
+
+impl FactorChange {
+    /// Returns whether the change lowers the factor, which makes replicas surplus.
+    #[must_use]
+    pub const fn lowers(self) -> bool {
+        self.to < self.from
     }
 }
 
@@ -170,6 +202,19 @@ pub struct Plan {
     /// its normal path.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path: Option<String>,
+    /// The change that a `set-replication` step makes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub factor_change: Option<FactorChange>,
+}
+
+impl Plan {
+    /// Returns whether the plan removes data or leads to its removal. Such a plan requires positive
+    /// confirmation that its finding still applies.
+    #[must_use]
+    pub fn is_destructive(&self) -> bool {
+        matches!(self.step, Step::Remove | Step::Purge)
+            || self.factor_change.is_some_and(FactorChange::lowers)
+    }
 }
 
 /// A queued or running attempt.

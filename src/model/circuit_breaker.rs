@@ -21,6 +21,9 @@ pub const RESET_AFTER_EVALUATIONS: i64 = 3;
 /// Threshold for unexplained removals per evaluation: a minimum count, and a share of all replicas
 /// in thousandths.
 const REMOVAL_THRESHOLD: (i64, i64) = (50, 1);
+/// Threshold for lowered replication factors per evaluation: a minimum count, and a share of all
+/// repositories in thousandths. The count is low so that it also protects a small fleet.
+const LOWERING_THRESHOLD: (i64, i64) = (5, 1);
 /// Threshold for fileservers past their grace period: a minimum count, and a percentage of the
 /// fleet.
 const PAST_GRACE_THRESHOLD: (i64, i64) = (2, 3);
@@ -31,7 +34,7 @@ pub fn name_for_goal(goal: &str) -> String {
     format!("goal:{goal}")
 }
 
-/// Returns the name of the breaker on a goal's removals.
+/// Returns the name of the breaker on a goal's replica removals and lowered replication factors.
 #[must_use]
 pub fn name_for_removals(goal: &str) -> String {
     format!("removals:{goal}")
@@ -85,6 +88,13 @@ impl BreakerThreshold {
 pub fn max_removals(replicas: i64) -> i64 {
     let (count, thousandths) = REMOVAL_THRESHOLD;
     count.max(replicas.saturating_mul(thousandths) / 1_000)
+}
+
+/// Returns how many of `repositories` one evaluation may lower the replication factor of.
+#[must_use]
+pub fn max_lowered(repositories: i64) -> i64 {
+    let (count, thousandths) = LOWERING_THRESHOLD;
+    count.max(repositories.saturating_mul(thousandths) / 1_000)
 }
 
 /// Returns how many fileservers may be past their grace period at once.
@@ -219,6 +229,7 @@ mod tests {
         assert_eq!(threshold(None, Some(0.5)).max_findings(7), 3);
         assert_eq!(threshold(Some(5), None).max_findings(1_000_000), 5);
         assert_eq!((max_removals(1_000), max_removals(1_000_000)), (50, 1_000));
+        assert_eq!((max_lowered(20), max_lowered(1_000_000)), (5, 1_000));
         assert_eq!((max_past_grace(4), max_past_grace(300)), (2, 9));
     }
 

@@ -2,6 +2,7 @@
 //! explains why its repair is waiting.
 
 use super::Timestamp;
+use super::fleet::MAX_REPLICATION_FACTOR;
 use super::goal::SubjectKind;
 use super::humanize::{format_count, format_size_pair};
 use super::id::{EvaluationId, FileserverId, FindingId, RepositoryId};
@@ -100,6 +101,17 @@ impl std::fmt::Display for Subject {
 pub const DUPLICATE_SUBJECT_HINT: &str =
     "return each subject once, using GROUP BY, DISTINCT or EXISTS";
 
+/// The evidence column that gives the `set-replication` step its replication factor.
+pub const DESIRED_REPLICAS: &str = "desired_replicas";
+
+/// Returns the [`DESIRED_REPLICAS`] column of a row's evidence, or `None` if it is missing or is
+/// not a valid replication factor.
+#[must_use]
+pub fn desired_replicas(evidence: &serde_json::Map<String, serde_json::Value>) -> Option<u32> {
+    let factor = u32::try_from(evidence.get(DESIRED_REPLICAS)?.as_u64()?).ok()?;
+    (1..=MAX_REPLICATION_FACTOR).contains(&factor).then_some(factor)
+}
+
 /// One row returned by a goal's query, validated against the column contract.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Violation {
@@ -125,6 +137,13 @@ pub struct PlanHints {
     /// The fileserver to copy to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub destination_id: Option<FileserverId>,
+    /// If not empty, the only fileservers that may receive the replica. Set for rebalancing moves.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub destination_ids: Vec<FileserverId>,
+    /// Utilization that the destination must stay below, in hundredths of a percent, including
+    /// transfers in flight. Set for rebalancing moves.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub utilization_limit: Option<u32>,
     /// Bytes that the repair will transfer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bytes: Option<i64>,
@@ -267,7 +286,6 @@ pub enum Deferral {
     /// The step would leave too few replicas for a write quorum.
     QuorumAtRisk,
     /// The step would leave fewer verified replicas than the replication factor.
-    #[serde(rename = "copy_needed")]
     ReplicaNeeded {
         /// Other countable replicas that are verified, reachable and have the authoritative
         /// checksum.
@@ -282,12 +300,28 @@ pub enum Deferral {
         /// Number of excluded candidates by cause.
         causes: Vec<(String, u32)>,
     },
+    /// The desired replication factor exceeds the number of fileservers that can store a replica.
+    TooFewFileservers {
+        /// The desired replication factor.
+        replication_factor: u32,
+        /// Fileservers that store a countable replica of the repository or accept a new one.
+        fileservers: u32,
+        /// The placement rules that exclude further fileservers.
+        rules: Vec<String>,
+    },
     /// The eligible fileservers lack free space.
     NotEnoughSpace {
         /// Bytes needed.
         needed: i64,
         /// Bytes available on the best candidate.
         placeable: i64,
+    },
+    /// A placement rule cannot be evaluated, so no destination is known to be allowed.
+    RuleUnavailable {
+        /// Goal name.
+        goal: String,
+        /// Why the goal cannot be evaluated.
+        error: String,
     },
     /// Paused by an operator.
     Paused {
@@ -299,13 +333,11 @@ pub enum Deferral {
         reason: String,
     },
     /// Blocked by a circuit breaker.
-    #[serde(rename = "braked")]
     BreakerTripped {
         /// Circuit breaker name.
         name: String,
     },
     /// The finding's fileserver is unreachable.
-    #[serde(rename = "fileserver_away")]
     FileserverDown {
         /// Fileserver name.
         fileserver: String,
@@ -321,7 +353,6 @@ pub enum Deferral {
         by: String,
     },
     /// The goal requires the finding to appear in several consecutive evaluations.
-    #[serde(rename = "ripening")]
     AwaitingConfirmation {
         /// Number of evaluations required.
         evaluations: i64,
@@ -396,9 +427,23 @@ impl std::fmt::Display for Deferral {
                 }
                 Ok(())
             }
+            Self::TooFewFileservers { replication_factor, fileservers, rules } => {
+                write!(
+                    f,
+                    "replication factor {replication_factor} exceeds the {} that can store a \
+                     replica",
+                    format_count(*fileservers, "fileserver")
+                )?;
+                rules
+                    .iter()
+                    .try_for_each(|rule| write!(f, "; placement rule {rule} excludes others"))
+            }
             Self::NotEnoughSpace { needed, placeable } => {
                 let (needed, placeable) = format_size_pair(*needed, *placeable);
                 write!(f, "needs {needed}, only {placeable} available")
+            }
+            Self::RuleUnavailable { goal, error } => {
+                write!(f, "cannot check destinations against goal {goal}: {error}")
             }
             Self::Paused { by, reason, .. } => write!(f, "paused by {by}: {reason}"),
             Self::BreakerTripped { name } => write!(f, "blocked by circuit breaker {name}"),

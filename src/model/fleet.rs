@@ -57,6 +57,9 @@ words!(
     }
 );
 
+/// Maximum replication factor that the database stores.
+pub const MAX_REPLICATION_FACTOR: u32 = 64;
+
 /// Maximum length of a repository name in bytes.
 pub const MAX_REPOSITORY_NAME_LEN: usize = 512;
 

@@ -55,6 +55,57 @@ words!(
     }
 );
 
+words!(
+    /// A change that brings forward the next evaluation of the goals that list it in `triggers`.
+    GoalEvent, "event" {
+        /// A reachable replica fell out of sync, or an out-of-sync replica became reachable.
+        ReplicaStale = "replica-stale",
+        /// A repair created a replica, either an additional one or as part of a move.
+        ReplicaAdded = "replica-added",
+        /// A replica is missing from its disk, was changed outside trued, or appears corrupt.
+        InventoryDrift = "inventory-drift",
+        /// A repository received more than 20 pushes within a minute.
+        PushBurst = "push-burst",
+        /// A repository was created, renamed, labelled, removed or undeleted, or its replication
+        /// factor changed.
+        RepositoryChanged = "repository-changed",
+        /// A replication factor changed, or a repository was created with too few replicas.
+        ReplicationChanged = "replication-changed",
+        /// A fileserver was added, went online or offline, or started or stopped counting towards
+        /// replication, or an operator changed it.
+        FileserverChanged = "fileserver-changed",
+        /// An operator requested a scrub.
+        ScrubRequested = "scrub-requested",
+        /// An operator requested the adoption of a replica.
+        AdoptionRequested = "adoption-requested",
+        /// An attempt on one of the goal's own findings succeeded.
+        RepairFinished = "repair-finished",
+    }
+);
+
+words!(
+    /// A health code that is raised while a goal has findings.
+    GoalHealthCode, "health code" {
+        /// The returned repositories have no healthy replica.
+        NoReplica = "NO_REPLICA",
+        /// The returned repositories have only one healthy replica.
+        LastReplica = "LAST_REPLICA",
+        /// The data on the returned fileservers would not fit elsewhere after a rack failure.
+        HeadroomLow = "HEADROOM_LOW",
+    }
+);
+
+impl GoalHealthCode {
+    /// Returns the kind of subject that the code's message counts.
+    #[must_use]
+    pub const fn subject(self) -> SubjectKind {
+        match self {
+            Self::NoReplica | Self::LastReplica => SubjectKind::Repository,
+            Self::HeadroomLow => SubjectKind::Fileserver,
+        }
+    }
+}
+
 /// A row of `goal_states`: the latest result of one goal.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct GoalStatus {

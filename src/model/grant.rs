@@ -45,7 +45,7 @@ words!(
         /// Take part in a push: receive objects, then prepare and finish the ref update.
         Push = "push",
         /// Fence an in-doubt push and catch a replica up with the others.
-        RecoverPush = "settle",
+        RecoverPush = "recover-push",
     }
 );
 

@@ -20,6 +20,7 @@ pub mod hmac;
 pub mod humanize;
 pub mod id;
 pub mod keyword;
+pub mod labels;
 pub mod operator;
 pub mod per_id;
 pub mod published;

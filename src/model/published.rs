@@ -4,11 +4,12 @@
 //! if a table is in none of them.
 
 /// Tables and views that goals may read.
-pub const PUBLISHED: [&str; 31] = [
+pub const PUBLISHED: [&str; 43] = [
     "adoptions",
     "attempt_history",
     "attempts",
     "audit_log",
+    "candidate_redundancy",
     "candidates",
     "circuit_breakers",
     "clock",
@@ -16,11 +17,16 @@ pub const PUBLISHED: [&str; 31] = [
     "counters",
     "evaluations",
     "fileserver_flows",
+    "fileserver_labels",
+    "fileserver_usage",
     "fileservers",
     "finding_history",
     "findings",
+    "fleet_settings",
+    "goal_backlogs",
     "goal_settings",
     "goal_states",
+    "healthy_replicas",
     "imports",
     "inventory_drift",
     "leases",
@@ -29,12 +35,18 @@ pub const PUBLISHED: [&str; 31] = [
     "maintenance_leases",
     "observations",
     "pauses",
+    "placements",
+    "possible_placements",
     "pushes",
     "quarantine",
     "racks",
+    "replica_details",
     "replicas",
     "replicas_ahead",
     "repositories",
+    "repository_labels",
+    "repository_redundancy",
+    "surplus_replicas",
     "tombstones",
 ];
 

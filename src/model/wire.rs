@@ -29,8 +29,8 @@
 //! | `POST /v1/repositories/{id}/pushes/{ingest}/prepare` (body [`PrepareRequest`](push::PrepareRequest)) | push, with epoch | [`Vote`](push::Vote) |
 //! | `POST /v1/repositories/{id}/pushes/{ingest}/finish` (body [`FinishRequest`](push::FinishRequest)) | push, with epoch | [`FinishResponse`](push::FinishResponse) |
 //! | `DELETE /v1/repositories/{id}/pushes/{ingest}` | push | 204 |
-//! | `POST /v1/repositories/{id}/fence` (body [`FenceRequest`](push::FenceRequest)) | settle, with epoch | [`FenceResponse`](push::FenceResponse) |
-//! | `POST /v1/repositories/{id}/bring` (body [`ResyncRequest`]) | settle, with source and epoch | stream of [`StreamMessage`]`<`[`CopyResponse`]`>` |
+//! | `POST /v1/repositories/{id}/fence` (body [`FenceRequest`](push::FenceRequest)) | recover-push, with epoch | [`FenceResponse`](push::FenceResponse) |
+//! | `POST /v1/repositories/{id}/bring` (body [`ResyncRequest`]) | recover-push, with source and epoch | stream of [`StreamMessage`]`<`[`CopyResponse`]`>` |
 //! | `GET /v1/repositories/{id}/references` | read | text, see below |
 //! | `POST /v1/repositories/{id}/hold` | read | [`Manifest`] |
 //! | `GET /v1/repositories/{id}/files/{path}` with `Range` | read | contents of a manifest file |

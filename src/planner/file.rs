@@ -2,7 +2,7 @@
 //!
 //! Parsing is strict, because running with an unintended limit is worse than not starting. Errors
 //! for unknown keys, unknown steps and out-of-range limits name the line, the key and the allowed
-//! values.
+//! values. Only `summary` and the action are required, plus `subject` for a program.
 
 use std::ops::{Range, RangeInclusive};
 use std::path::{Component, Path};
@@ -28,6 +28,8 @@ pub struct Repair {
     pub subject: SubjectKind,
     /// The step to perform.
     pub step: Step,
+    /// Whether the new replica must be in a rack that has none yet. Only for [`Step::Replicate`].
+    pub distinct_rack: bool,
     /// The program and its arguments for an `exec` repair. Otherwise empty.
     pub exec: Vec<String>,
     /// Concurrency and rate limits.
@@ -77,6 +79,31 @@ pub struct RetryPolicy {
     pub stuck_after: i32,
 }
 
+impl Default for Throttle {
+    fn default() -> Self {
+        Self {
+            in_flight: 100,
+            per_fileserver: 2,
+            per_rack: 20,
+            starts_per_minute: 600,
+            bytes_per_second: 0,
+        }
+    }
+}
+
+impl Default for ProgressDeadline {
+    fn default() -> Self {
+        Self { base_ms: 120_000, per_gib_ms: 120_000 }
+    }
+}
+
+impl Default for RetryPolicy {
+    /// The finding is stuck long before `lock_after`, so a repair blocks pushes only on request.
+    fn default() -> Self {
+        Self { first_ms: 30_000, max_ms: 3_600_000, lock_after: 1_000, stuck_after: 12 }
+    }
+}
+
 /// An error in a repair file, with its location.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{file}:{line}: {message}")]
@@ -93,7 +120,7 @@ pub struct RepairFileError {
 #[must_use]
 pub const fn subject_of(step: Step) -> Option<SubjectKind> {
     match step {
-        Step::Replicate | Step::RecoverPush => Some(SubjectKind::Repository),
+        Step::Replicate | Step::RecoverPush | Step::SetReplication => Some(SubjectKind::Repository),
         Step::Resync
         | Step::Verify
         | Step::Move
@@ -126,6 +153,13 @@ impl Repair {
     #[must_use]
     pub const fn is_maintenance(&self) -> bool {
         matches!(self.step, Step::Scrub | Step::Repack)
+    }
+
+    /// Returns whether the repair only changes where a repository is stored, as opposed to adding
+    /// a missing replica. Such a repair can always wait.
+    #[must_use]
+    pub const fn is_relocation(&self) -> bool {
+        matches!(self.step, Step::Move) || self.distinct_rack
     }
 
     /// Returns whether the repair applies to this kind of subject.
@@ -174,41 +208,45 @@ const MAX_ARGUMENT_BYTES: usize = 8 << 10;
 #[serde(deny_unknown_fields)]
 struct RawRepair {
     summary: Spanned<String>,
-    subject: Spanned<String>,
+    subject: Option<Spanned<String>>,
     step: Option<Spanned<String>>,
     exec: Option<Spanned<Vec<String>>>,
+    distinct_rack: Option<Spanned<bool>>,
+    #[serde(default)]
     throttle: RawThrottle,
+    #[serde(default)]
     deadline: RawDeadline,
+    #[serde(default)]
     retry: RawRetry,
 }
 
 /// The `[throttle]` table before validation.
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct RawThrottle {
-    in_flight: Spanned<i64>,
-    per_fileserver: Spanned<i64>,
-    per_rack: Spanned<i64>,
-    starts_per_minute: Spanned<i64>,
-    bytes_per_second: Spanned<String>,
+    in_flight: Option<Spanned<i64>>,
+    per_fileserver: Option<Spanned<i64>>,
+    per_rack: Option<Spanned<i64>>,
+    starts_per_minute: Option<Spanned<i64>>,
+    bytes_per_second: Option<Spanned<String>>,
 }
 
 /// The `[deadline]` table before validation.
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct RawDeadline {
-    base: Spanned<String>,
-    per_gib: Spanned<String>,
+    base: Option<Spanned<String>>,
+    per_gib: Option<Spanned<String>>,
 }
 
 /// The `[retry]` table before validation.
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct RawRetry {
-    first: Spanned<String>,
-    max: Spanned<String>,
-    lock_after: Spanned<i64>,
-    stuck_after: Spanned<i64>,
+    first: Option<Spanned<String>>,
+    max: Option<Spanned<String>>,
+    lock_after: Option<Spanned<i64>>,
+    stuck_after: Option<Spanned<i64>>,
 }
 
 /// The file being parsed, used to locate errors.
@@ -251,9 +289,10 @@ impl SourceFile<'_> {
     fn number<T: TryFrom<i64>>(
         &self,
         key: &str,
-        value: &Spanned<i64>,
+        value: Option<&Spanned<i64>>,
         bounds: RangeInclusive<i64>,
-    ) -> Result<T, RepairFileError> {
+    ) -> Result<Option<T>, RepairFileError> {
+        let Some(value) = value else { return Ok(None) };
         let number = *value.get_ref();
         let out_of_range = || {
             let message =
@@ -263,25 +302,30 @@ impl SourceFile<'_> {
         if !bounds.contains(&number) {
             return Err(out_of_range());
         }
-        T::try_from(number).map_err(|_| out_of_range())
+        T::try_from(number).map(Some).map_err(|_| out_of_range())
     }
 
     /// Parses a limit, using the same bounds as run-time overrides.
-    fn limit(&self, key: &str, value: &Spanned<i64>) -> Result<u32, RepairFileError> {
+    fn limit(
+        &self,
+        key: &str,
+        value: Option<&Spanned<i64>>,
+    ) -> Result<Option<u32>, RepairFileError> {
         self.number(key, value, LimitKey::bounds_of(key))
     }
 
     fn duration(
         &self,
         key: &str,
-        value: &Spanned<String>,
+        value: Option<&Spanned<String>>,
         bounds: RangeInclusive<DurationMs>,
-    ) -> Result<DurationMs, RepairFileError> {
+    ) -> Result<Option<DurationMs>, RepairFileError> {
+        let Some(value) = value else { return Ok(None) };
         let at = Some(value.span());
         let ms = units::parse_duration(value.get_ref())
             .map_err(|error| self.error(at.clone(), format!("{key}: {error}")))?;
         if bounds.contains(&ms) {
-            return Ok(ms);
+            return Ok(Some(ms));
         }
         let (from, to) = (
             units::format_exact_duration(*bounds.start()),
@@ -334,23 +378,48 @@ fn parse(name: &str, file: &str, text: &str) -> Result<Repair, RepairFileError> 
     let repair = Repair {
         name: name.to_owned(),
         summary: parse_summary(&source, &raw.summary)?,
-        subject: source.keyword("subject", &raw.subject)?,
+        subject: parse_subject(&source, raw.subject.as_ref(), step)?,
         step,
+        distinct_rack: parse_distinct_rack(&source, raw.distinct_rack.as_ref(), step)?,
         exec,
         throttle: parse_throttle(&source, &raw.throttle)?,
         deadline: parse_deadline(&source, &raw.deadline)?,
         retry: parse_retry(&source, &raw.retry)?,
         text: text.into(),
     };
-    let Some(required) = subject_of(repair.step).filter(|required| *required != repair.subject)
-    else {
-        return Ok(repair);
+    Ok(repair)
+}
+
+/// Returns the subject kind, which a built-in step implies.
+fn parse_subject(
+    source: &SourceFile<'_>,
+    value: Option<&Spanned<String>>,
+    step: Step,
+) -> Result<SubjectKind, RepairFileError> {
+    let Some(value) = value else {
+        let message = "missing subject: set subject = \"repository\", \"replica\", \
+                       \"fileserver\" or \"key\"";
+        return subject_of(step).ok_or_else(|| source.error(None, message));
     };
-    let message = format!(
-        "subject: step {} applies to a {required}, not to a {}",
-        repair.step, repair.subject
-    );
-    Err(source.error(Some(raw.subject.span()), message))
+    let subject = source.keyword("subject", value)?;
+    let Some(required) = subject_of(step).filter(|required| *required != subject) else {
+        return Ok(subject);
+    };
+    let message = format!("subject: step {step} applies to a {required}, not to a {subject}");
+    Err(source.error(Some(value.span()), message))
+}
+
+fn parse_distinct_rack(
+    source: &SourceFile<'_>,
+    value: Option<&Spanned<bool>>,
+    step: Step,
+) -> Result<bool, RepairFileError> {
+    let Some(value) = value else { return Ok(false) };
+    if step == Step::Replicate {
+        return Ok(*value.get_ref());
+    }
+    let message = format!("distinct_rack: applies only to step replicate, not to {step}");
+    Err(source.error(Some(value.span()), message))
 }
 
 fn check_name(name: &str) -> Result<(), String> {
@@ -431,7 +500,25 @@ fn check_program(exec: &[String]) -> Result<(), String> {
 }
 
 fn parse_throttle(source: &SourceFile<'_>, raw: &RawThrottle) -> Result<Throttle, RepairFileError> {
-    let rate = &raw.bytes_per_second;
+    let default = Throttle::default();
+    let rate = raw.bytes_per_second.as_ref().map(|rate| parse_bandwidth(source, rate));
+    Ok(Throttle {
+        in_flight: source.limit("in_flight", raw.in_flight.as_ref())?.unwrap_or(default.in_flight),
+        per_fileserver: source
+            .limit("per_fileserver", raw.per_fileserver.as_ref())?
+            .unwrap_or(default.per_fileserver),
+        per_rack: source.limit("per_rack", raw.per_rack.as_ref())?.unwrap_or(default.per_rack),
+        starts_per_minute: source
+            .limit("starts_per_minute", raw.starts_per_minute.as_ref())?
+            .unwrap_or(default.starts_per_minute),
+        bytes_per_second: rate.transpose()?.unwrap_or(default.bytes_per_second),
+    })
+}
+
+fn parse_bandwidth(
+    source: &SourceFile<'_>,
+    rate: &Spanned<String>,
+) -> Result<i64, RepairFileError> {
     let bytes_per_second = units::parse_size(rate.get_ref())
         .map_err(|error| source.error(Some(rate.span()), format!("bytes_per_second: {error}")))?;
     if bytes_per_second != 0 && !BANDWIDTH_RANGE.contains(&bytes_per_second) {
@@ -441,38 +528,43 @@ fn parse_throttle(source: &SourceFile<'_>, raw: &RawThrottle) -> Result<Throttle
         );
         return Err(source.error(Some(rate.span()), message));
     }
-    Ok(Throttle {
-        in_flight: source.limit("in_flight", &raw.in_flight)?,
-        per_fileserver: source.limit("per_fileserver", &raw.per_fileserver)?,
-        per_rack: source.limit("per_rack", &raw.per_rack)?,
-        starts_per_minute: source.limit("starts_per_minute", &raw.starts_per_minute)?,
-        bytes_per_second,
-    })
+    Ok(bytes_per_second)
 }
 
 fn parse_deadline(
     source: &SourceFile<'_>,
     raw: &RawDeadline,
 ) -> Result<ProgressDeadline, RepairFileError> {
+    let default = ProgressDeadline::default();
+    let base = source.duration("base", raw.base.as_ref(), WAIT_RANGE)?;
+    let per_gib = source.duration("per_gib", raw.per_gib.as_ref(), 0..=86_400_000)?;
     Ok(ProgressDeadline {
-        base_ms: source.duration("base", &raw.base, WAIT_RANGE)?,
-        per_gib_ms: source.duration("per_gib", &raw.per_gib, 0..=86_400_000)?,
+        base_ms: base.unwrap_or(default.base_ms),
+        per_gib_ms: per_gib.unwrap_or(default.per_gib_ms),
     })
 }
 
 fn parse_retry(source: &SourceFile<'_>, raw: &RawRetry) -> Result<RetryPolicy, RepairFileError> {
-    let retry = RetryPolicy {
-        first_ms: source.duration("first", &raw.first, WAIT_RANGE)?,
-        max_ms: source.duration("max", &raw.max, WAIT_RANGE)?,
-        lock_after: source.number("lock_after", &raw.lock_after, 1..=1_000)?,
-        stuck_after: source.number("stuck_after", &raw.stuck_after, 1..=1_000)?,
-    };
-    if retry.max_ms < retry.first_ms {
-        let message =
-            format!("max: {:?} is less than first, {:?}", raw.max.get_ref(), raw.first.get_ref());
-        return Err(source.error(Some(raw.max.span()), message));
+    let default = RetryPolicy::default();
+    let first = source.duration("first", raw.first.as_ref(), WAIT_RANGE)?;
+    let max = source.duration("max", raw.max.as_ref(), WAIT_RANGE)?;
+    // An omitted bound gives way to the bound that the file sets.
+    let first_ms = first.unwrap_or_else(|| default.first_ms.min(max.unwrap_or(default.max_ms)));
+    let max_ms = max.unwrap_or_else(|| default.max_ms.max(first_ms));
+    if let (Some(first), Some(max)) = (&raw.first, &raw.max)
+        && max_ms < first_ms
+    {
+        let message = format!("max: {:?} is less than first, {:?}", max.get_ref(), first.get_ref());
+        return Err(source.error(Some(max.span()), message));
     }
-    Ok(retry)
+    let lock_after = source.number("lock_after", raw.lock_after.as_ref(), 1..=1_000)?;
+    let stuck_after = source.number("stuck_after", raw.stuck_after.as_ref(), 1..=1_000)?;
+    Ok(RetryPolicy {
+        first_ms,
+        max_ms,
+        lock_after: lock_after.unwrap_or(default.lock_after),
+        stuck_after: stuck_after.unwrap_or(default.stuck_after),
+    })
 }
 
 #[cfg(test)]

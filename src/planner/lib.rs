@@ -5,6 +5,7 @@
 //! [`Plan`](trued_model::attempt::Plan) or a deferral. Time and random seeds are arguments. This
 //! crate does not depend on goals, the database or agents.
 
+pub mod balance;
 pub mod feasibility;
 pub mod file;
 pub mod library;

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use trued_model::goal::SubjectKind;
+use trued_model::attempt::RepairSignature;
 
 mod fallback;
 
@@ -24,12 +24,15 @@ pub const SHIPPED: &[(&str, &str)] = &[
     ("evacuate", include_str!("../../repairs/evacuate.toml")),
     ("purge", include_str!("../../repairs/purge.toml")),
     ("re-replicate", include_str!("../../repairs/re-replicate.toml")),
+    ("relocate", include_str!("../../repairs/relocate.toml")),
     ("repack", include_str!("../../repairs/repack.toml")),
     ("resume", include_str!("../../repairs/resume.toml")),
     ("rebalance", include_str!("../../repairs/rebalance.toml")),
     ("resync", include_str!("../../repairs/resync.toml")),
     ("scrub", include_str!("../../repairs/scrub.toml")),
-    ("settle", include_str!("../../repairs/settle.toml")),
+    ("recover-push", include_str!("../../repairs/recover-push.toml")),
+    ("spread", include_str!("../../repairs/spread.toml")),
+    ("set-replication", include_str!("../../repairs/set-replication.toml")),
     ("trim", include_str!("../../repairs/trim.toml")),
     ("verify", include_str!("../../repairs/verify.toml")),
 ];
@@ -71,10 +74,12 @@ impl RepairSet {
         self.by_name.get(name).map(AsRef::as_ref)
     }
 
-    /// Returns each repair's subject kind, for validating goals.
+    /// Returns each repair's subject kind and step, for validating goals.
     #[must_use]
-    pub fn subjects(&self) -> BTreeMap<String, SubjectKind> {
-        self.by_name.iter().map(|(name, repair)| (name.clone(), repair.subject)).collect()
+    pub fn subjects(&self) -> BTreeMap<String, RepairSignature> {
+        let signature =
+            |repair: &Repair| RepairSignature { subject: repair.subject, step: repair.step };
+        self.by_name.iter().map(|(name, repair)| (name.clone(), signature(repair))).collect()
     }
 
     /// Returns each repair's source text, to be stored as a fallback for a restart with an invalid

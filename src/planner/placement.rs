@@ -1,10 +1,11 @@
 //! Replica placement.
 //!
 //! A fileserver is eligible if it is serving, is online with its original root directory, has no
-//! replica of the repository in any state, and stays below the utilization limit after the
-//! reservation. Only eligible fileservers in the racks with the fewest replicas are considered, so
-//! replicas share a rack only when unavoidable. A few of those are sampled at random, weighted by
-//! capacity, and the least utilized wins. This avoids a stampede on the emptiest disk.
+//! replica of the repository in any state, is allowed by every placement rule, and stays below the
+//! utilization limit after the reservation. Only eligible fileservers in the racks with the fewest
+//! replicas are considered, so replicas share a rack only when unavoidable. A few of those are
+//! sampled at random, weighted by capacity, and the least utilized wins. This avoids a stampede on
+//! the emptiest disk.
 //!
 //! Sampling is seeded and its sequence never changes between versions, so a seed gives the same
 //! decision everywhere.
@@ -15,33 +16,47 @@ use trued_model::finding::Deferral;
 use trued_model::fleet::{Fileserver, Health, Intent, ReplicaState};
 use trued_model::id::{FileserverId, RackId};
 
-use super::view::{FleetView, RepositoryView, is_available};
+use super::view::{FleetView, RepositoryView, RuleResult, is_available};
 use crate::view::{InFlightLoad, NoLoad};
 
 /// Number of candidates sampled before choosing the least utilized.
 const SAMPLE_SIZE: usize = 3;
 
+/// Restrictions on a destination that come from the finding, its repair and the placement rules.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Restrictions<'a> {
+    /// Whether the rack must have no countable replica yet.
+    pub distinct_rack: bool,
+    /// The placement rules to respect.
+    pub rules: &'a [RuleResult],
+    /// If not empty, the only permitted fileservers.
+    pub destinations: &'a [FileserverId],
+    /// Utilization that the destination must stay below, in hundredths of a percent, including this
+    /// replica and transfers in flight.
+    pub utilization_limit: Option<u32>,
+}
+
+impl Restrictions<'_> {
+    /// Returns why a fileserver is not permitted, whatever its state.
+    fn exclusion_cause(&self, id: FileserverId) -> Option<ExclusionCause> {
+        let rule = self.rules.iter().position(|rule| rule.forbids(id)).map(ExclusionCause::Rule);
+        let unlisted = !self.destinations.is_empty() && !self.destinations.contains(&id);
+        rule.or_else(|| unlisted.then_some(ExclusionCause::Unlisted))
+    }
+}
+
 /// The constraints for placing one replica.
 #[derive(Debug)]
-struct PlacementRequest {
+pub(crate) struct PlacementRequest<'a> {
     /// Fileservers that have a replica of the repository, in any state.
     occupied: BTreeSet<FileserverId>,
     /// Countable replicas per rack.
     racks: BTreeMap<RackId, u32>,
     /// Bytes to reserve. At least 1, so that a full disk rejects even an empty repository.
     bytes: i64,
-    /// Whether the rack must have no replica yet.
-    new_rack: bool,
-    /// Extra constraints when the replica replaces another one.
-    move_constraints: Option<MoveConstraints>,
-}
-
-/// Constraints for a move: the maximum number of replicas already in the destination rack, so that
-/// rack diversity does not decrease, and an optional utilization limit in hundredths of a percent.
-#[derive(Debug, Clone, Copy)]
-struct MoveConstraints {
-    rack_replicas: u32,
-    utilization_ceiling: Option<u128>,
+    /// Maximum number of replicas that the destination's rack may already have.
+    max_rack_replicas: u32,
+    restrictions: Restrictions<'a>,
 }
 
 /// Returns whether a fileserver accepts new replicas, ignoring free space.
@@ -66,7 +81,10 @@ fn ineligibility(server: &Fileserver) -> Option<ExclusionCause> {
 /// Why a fileserver is ineligible for a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum ExclusionCause {
+    /// Forbidden by the placement rule with this index.
+    Rule(usize),
     HasReplica,
+    Unlisted,
     NotServing,
     NotOnline,
     EmptyRoot,
@@ -79,9 +97,11 @@ enum ExclusionCause {
 }
 
 impl ExclusionCause {
-    const fn description(self) -> &'static str {
-        match self {
+    fn description(self, rules: &[RuleResult]) -> String {
+        let text = match self {
+            Self::Rule(index) => return format!("excluded by goal {}", rules[index].goal),
             Self::HasReplica => Deferral::HAS_REPLICA,
+            Self::Unlisted => "not among the goal's destinations",
             Self::NotServing => "not serving",
             Self::NotOnline => "not online",
             Self::EmptyRoot => "with an empty root",
@@ -90,7 +110,8 @@ impl ExclusionCause {
             Self::RackOccupied => "in a rack that has a replica",
             Self::AboveTarget => "above the target utilization",
             Self::NoSpace(_) => "without free space",
-        }
+        };
+        text.to_owned()
     }
 }
 
@@ -104,148 +125,72 @@ pub fn choose_destination(
     bytes: i64,
     seed: u64,
 ) -> Result<FileserverId, Deferral> {
-    choose_destination_with_load(fleet, repository, bytes, false, &NoLoad, seed)
-}
-
-/// Like [`choose_destination`], but accounts for work in flight. A fileserver at its limit is
-/// skipped only for one in an equally good rack. `new_rack` requires a rack without a countable
-/// replica.
-///
-/// # Errors
-/// Returns a deferral if no fileserver is eligible.
-pub fn choose_destination_with_load(
-    fleet: &FleetView,
-    repository: &RepositoryView,
-    bytes: i64,
-    new_rack: bool,
-    in_flight: &dyn InFlightLoad,
-    seed: u64,
-) -> Result<FileserverId, Deferral> {
-    let request = PlacementRequest::additional_replica(fleet, repository, bytes, new_rack);
-    choose(fleet, &request, in_flight, &mut WeightedSampler::new(seed))
-}
-
-/// Like [`choose_destination_with_load`], for moving a replica. The destination rack may not have
-/// more replicas than the source rack has after the move. `utilization_ceiling` limits the
-/// destination's utilization, in hundredths of a percent, including transfers in flight.
-///
-/// # Errors
-/// Returns a deferral if no fileserver is eligible.
-pub fn choose_move_destination(
-    fleet: &FleetView,
-    repository: &RepositoryView,
-    bytes: i64,
-    (moved_from, utilization_ceiling): (FileserverId, Option<u128>),
-    in_flight: &dyn InFlightLoad,
-    seed: u64,
-) -> Result<FileserverId, Deferral> {
     let request =
-        PlacementRequest::for_move(fleet, repository, bytes, moved_from, utilization_ceiling);
-    choose(fleet, &request, in_flight, &mut WeightedSampler::new(seed))
+        PlacementRequest::additional_replica(fleet, repository, bytes, Restrictions::default());
+    choose_with_load(fleet, &request, &NoLoad, seed)
 }
 
-/// Checks whether a fileserver is a valid destination for a move, ignoring any unfinished replica
-/// on it.
-///
-/// # Errors
-/// Returns a deferral if it is not.
-pub fn check_move_destination(
+/// Chooses a fileserver for a request, accounting for work in flight. A fileserver at its limit is
+/// skipped only for one in an equally good rack. Returns a deferral if none is eligible.
+pub(crate) fn choose_with_load(
     fleet: &FleetView,
-    repository: &RepositoryView,
-    bytes: i64,
-    (moved_from, utilization_ceiling): (FileserverId, Option<u128>),
+    request: &PlacementRequest<'_>,
+    in_flight: &dyn InFlightLoad,
+    seed: u64,
+) -> Result<FileserverId, Deferral> {
+    choose(fleet, request, in_flight, &mut WeightedSampler::new(seed))
+}
+
+/// Checks whether a fileserver is eligible, ignoring any replica that it already has.
+pub(crate) fn check_destination(
+    fleet: &FleetView,
+    request: &PlacementRequest<'_>,
     in_flight: &dyn InFlightLoad,
     id: FileserverId,
 ) -> Result<(), Deferral> {
-    let mut request =
-        PlacementRequest::for_move(fleet, repository, bytes, moved_from, utilization_ceiling);
-    request.occupied = BTreeSet::from([moved_from]);
-    check_eligible(fleet, &request, in_flight, id)
-}
-
-/// Checks whether a fileserver can take an additional replica, ignoring any unfinished replica on
-/// it.
-///
-/// # Errors
-/// Returns a deferral if it cannot.
-pub fn check_destination(
-    fleet: &FleetView,
-    repository: &RepositoryView,
-    bytes: i64,
-    new_rack: bool,
-    in_flight: &dyn InFlightLoad,
-    id: FileserverId,
-) -> Result<(), Deferral> {
-    let mut request = PlacementRequest::additional_replica(fleet, repository, bytes, new_rack);
-    request.occupied.clear();
-    check_eligible(fleet, &request, in_flight, id)
-}
-
-fn check_eligible(
-    fleet: &FleetView,
-    request: &PlacementRequest,
-    in_flight: &dyn InFlightLoad,
-    id: FileserverId,
-) -> Result<(), Deferral> {
-    let fileserver = fleet
-        .fileservers
-        .get(&id)
-        .ok_or_else(|| to_deferral(request, &[ExclusionCause::NotServing]))?;
-    request
-        .exclusion_cause(fleet, in_flight, fileserver)
-        .map_or(Ok(()), |cause| Err(to_deferral(request, &[cause])))
+    let cause = fleet.fileservers.get(&id).map_or(Some(ExclusionCause::NotServing), |server| {
+        request.unsuitability(fleet, in_flight, server)
+    });
+    cause.map_or(Ok(()), |cause| Err(to_deferral(request, &[cause])))
 }
 
 /// Returns whether no eligible fileserver is in a rack with fewer replicas than that of `id`.
-#[must_use]
-pub fn is_best_rack(
+pub(crate) fn is_best_rack(
     fleet: &FleetView,
-    repository: &RepositoryView,
-    bytes: i64,
+    request: &PlacementRequest<'_>,
     in_flight: &dyn InFlightLoad,
     id: FileserverId,
 ) -> bool {
-    let request = PlacementRequest::additional_replica(fleet, repository, bytes, false);
-    let rack_replicas =
-        |server: &Fileserver| request.racks.get(&server.rack_id).copied().unwrap_or(0);
     let best = fleet
         .fileservers
         .values()
         .filter(|server| request.exclusion_cause(fleet, in_flight, server).is_none())
-        .map(rack_replicas);
-    fleet
-        .fileservers
-        .get(&id)
-        .is_some_and(|server| best.min().is_none_or(|fewest| rack_replicas(server) <= fewest))
+        .map(|server| request.rack_replicas(server));
+    fleet.fileservers.get(&id).is_some_and(|server| {
+        best.min().is_none_or(|fewest| request.rack_replicas(server) <= fewest)
+    })
 }
 
 /// Finds a healthy leaving replica that can be retained instead of creating a new one. Its rack
-/// must be at least as good as any eligible destination's. It needs no free space. `new_rack`
-/// requires a rack without a countable replica.
-#[must_use]
-pub fn find_retainable_replica(
+/// must be at least as good as any eligible destination's. It needs no free space.
+pub(crate) fn find_retainable_replica(
     fleet: &FleetView,
     repository: &RepositoryView,
-    bytes: i64,
-    new_rack: bool,
+    request: &PlacementRequest<'_>,
     in_flight: &dyn InFlightLoad,
 ) -> Option<FileserverId> {
-    let racks = fleet.replicas_per_rack(repository);
-    let rack_replicas = |server: &Fileserver| racks.get(&server.rack_id).copied().unwrap_or(0);
     let leaving =
         repository.replicas.iter().filter(|replica| replica.state == ReplicaState::Leaving);
     let server = leaving
         .filter(|replica| repository.is_authoritative(replica))
+        .filter(|replica| request.restrictions.exclusion_cause(replica.fileserver_id).is_none())
         .filter_map(|replica| fleet.fileservers.get(&replica.fileserver_id))
         .filter(|server| {
             server.counts_for_replication && server.intent == Intent::Serve && is_available(server)
         })
-        .min_by_key(|server| (rack_replicas(server), server.id))?;
-    let fits = if new_rack {
-        rack_replicas(server) == 0
-    } else {
-        is_best_rack(fleet, repository, bytes, in_flight, server.id)
-    };
+        .min_by_key(|server| (request.rack_replicas(server), server.id))?;
+    let fits = request.rack_replicas(server) <= request.max_rack_replicas
+        && is_best_rack(fleet, request, in_flight, server.id);
     fits.then_some(server.id)
 }
 
@@ -298,42 +243,38 @@ pub fn explain_shortfall(
     choose(fleet, &request, &NoLoad, &mut WeightedSampler::new(0)).err()
 }
 
-impl PlacementRequest {
-    fn additional_replica(
+impl<'a> PlacementRequest<'a> {
+    /// Builds the request for one more replica.
+    pub(crate) fn additional_replica(
         fleet: &FleetView,
         repository: &RepositoryView,
         bytes: i64,
-        new_rack: bool,
+        restrictions: Restrictions<'a>,
     ) -> Self {
         Self {
             occupied: repository.replicas.iter().map(|replica| replica.fileserver_id).collect(),
             racks: fleet.replicas_per_rack(repository),
             bytes: bytes.max(1),
-            new_rack,
-            move_constraints: None,
+            max_rack_replicas: if restrictions.distinct_rack { 0 } else { u32::MAX },
+            restrictions,
         }
     }
 
-    fn for_move(
-        fleet: &FleetView,
-        repository: &RepositoryView,
-        bytes: i64,
-        moved_from: FileserverId,
-        utilization_ceiling: Option<u128>,
-    ) -> Self {
-        let mut request = Self::additional_replica(fleet, repository, bytes, false);
+    /// Turns the request into a move of the live replica on `moved_from`. The destination rack may
+    /// not have more replicas than the source rack has after the move, so that rack diversity does
+    /// not decrease.
+    pub(crate) fn replacing(mut self, fleet: &FleetView, moved_from: FileserverId) -> Self {
         let rack = fleet
             .fileservers
             .get(&moved_from)
             .filter(|server| server.counts_for_replication)
             .map(|server| server.rack_id);
-        let mut rack_replicas = 0;
-        if let Some(count) = rack.and_then(|rack| request.racks.get_mut(&rack)) {
+        self.max_rack_replicas = 0;
+        if let Some(count) = rack.and_then(|rack| self.racks.get_mut(&rack)) {
             *count = count.saturating_sub(1);
-            rack_replicas = *count;
+            self.max_rack_replicas = *count;
         }
-        request.move_constraints = Some(MoveConstraints { rack_replicas, utilization_ceiling });
-        request
+        self
     }
 
     fn for_new_repository(occupied: BTreeSet<FileserverId>, bytes: i64) -> Self {
@@ -341,9 +282,13 @@ impl PlacementRequest {
             occupied,
             racks: BTreeMap::new(),
             bytes: bytes.max(1),
-            new_rack: false,
-            move_constraints: None,
+            max_rack_replicas: u32::MAX,
+            restrictions: Restrictions::default(),
         }
+    }
+
+    fn rack_replicas(&self, server: &Fileserver) -> u32 {
+        self.racks.get(&server.rack_id).copied().unwrap_or(0)
     }
 
     /// Returns the first reason to exclude a fileserver, in order of relevance to an operator.
@@ -356,15 +301,21 @@ impl PlacementRequest {
         if self.occupied.contains(&server.id) {
             return Some(ExclusionCause::HasReplica);
         }
-        if let Some(cause) = ineligibility(server) {
-            return Some(cause);
+        self.unsuitability(fleet, in_flight, server)
+    }
+
+    /// Like [`Self::exclusion_cause`], but ignores a replica that the fileserver already has.
+    fn unsuitability(
+        &self,
+        fleet: &FleetView,
+        in_flight: &dyn InFlightLoad,
+        server: &Fileserver,
+    ) -> Option<ExclusionCause> {
+        let cause = self.restrictions.exclusion_cause(server.id).or_else(|| ineligibility(server));
+        if cause.is_some() {
+            return cause;
         }
-        let rack_replicas = self.racks.get(&server.rack_id).copied().unwrap_or(0);
-        if (self.new_rack && rack_replicas > 0)
-            || self
-                .move_constraints
-                .is_some_and(|constraints| rack_replicas > constraints.rack_replicas)
-        {
+        if self.rack_replicas(server) > self.max_rack_replicas {
             return Some(ExclusionCause::RackOccupied);
         }
         let free_bytes = fleet
@@ -374,8 +325,7 @@ impl PlacementRequest {
         if free_bytes < self.bytes {
             return Some(ExclusionCause::NoSpace(free_bytes));
         }
-        let ceiling =
-            self.move_constraints.and_then(|constraints| constraints.utilization_ceiling)?;
+        let ceiling = u128::from(self.restrictions.utilization_limit?);
         (self.utilization(fleet, in_flight, server) >= ceiling)
             .then_some(ExclusionCause::AboveTarget)
     }
@@ -398,7 +348,7 @@ impl PlacementRequest {
 /// Chooses among the eligible fileservers in the racks with the fewest replicas.
 fn choose(
     fleet: &FleetView,
-    request: &PlacementRequest,
+    request: &PlacementRequest<'_>,
     in_flight: &dyn InFlightLoad,
     sampler: &mut WeightedSampler,
 ) -> Result<FileserverId, Deferral> {
@@ -409,14 +359,12 @@ fn choose(
             Some(cause) => causes.push(cause),
         }
     }
-    let rack_replicas =
-        |server: &Fileserver| request.racks.get(&server.rack_id).copied().unwrap_or(0);
     let fewest = eligible
         .iter()
-        .map(|server| rack_replicas(server))
+        .map(|server| request.rack_replicas(server))
         .min()
         .ok_or_else(|| to_deferral(request, &causes))?;
-    eligible.retain(|server| rack_replicas(server) == fewest);
+    eligible.retain(|server| request.rack_replicas(server) == fewest);
     // Limits are temporary but a poor rack choice is permanent, so apply limits only within the
     // best racks.
     let unthrottled: Vec<&Fileserver> =
@@ -431,14 +379,14 @@ fn choose(
 /// reservation.
 fn least_utilized(
     fleet: &FleetView,
-    request: &PlacementRequest,
+    request: &PlacementRequest<'_>,
     in_flight: &dyn InFlightLoad,
     eligible: &[&Fileserver],
     sampler: &mut WeightedSampler,
 ) -> Option<FileserverId> {
     // Rebalancing favours fileservers furthest below the target. New replicas are spread by
     // capacity.
-    let ceiling = request.move_constraints.and_then(|constraints| constraints.utilization_ceiling);
+    let ceiling = request.restrictions.utilization_limit.map(u128::from);
     let headroom = |server: &Fileserver| {
         ceiling.map_or(1, |utilization| {
             utilization.saturating_sub(request.utilization(fleet, in_flight, server)).max(1)
@@ -463,20 +411,26 @@ fn least_utilized(
 }
 
 /// Builds the deferral: lack of space if that alone excluded some fileserver, otherwise a count per
-/// cause.
-fn to_deferral(request: &PlacementRequest, causes: &[ExclusionCause]) -> Deferral {
+/// cause. A placement rule is always named, because the fileservers it excludes may have space.
+fn to_deferral(request: &PlacementRequest<'_>, causes: &[ExclusionCause]) -> Deferral {
     let free_sizes = causes.iter().filter_map(|cause| {
         if let ExclusionCause::NoSpace(free_bytes) = cause { Some(*free_bytes) } else { None }
     });
-    if let Some(placeable) = free_sizes.max() {
+    let has_rule = causes.iter().any(|cause| matches!(cause, ExclusionCause::Rule(_)));
+    if let Some(placeable) = free_sizes.max().filter(|_| !has_rule) {
         return Deferral::NotEnoughSpace { needed: request.bytes, placeable };
     }
     let mut counts: BTreeMap<ExclusionCause, u32> = BTreeMap::new();
     for cause in causes {
-        *counts.entry(*cause).or_insert(0) += 1;
+        let cause = match cause {
+            ExclusionCause::NoSpace(_) => ExclusionCause::NoSpace(0),
+            other => *other,
+        };
+        *counts.entry(cause).or_insert(0) += 1;
     }
+    let rules = request.restrictions.rules;
     let causes =
-        counts.into_iter().map(|(cause, count)| (cause.description().to_owned(), count)).collect();
+        counts.into_iter().map(|(cause, count)| (cause.description(rules), count)).collect();
     Deferral::NoDestination { causes }
 }
 

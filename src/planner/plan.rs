@@ -10,14 +10,12 @@ use trued_model::fleet::{Fileserver, Health, Intent, ReplicaState};
 use trued_model::id::FileserverId;
 
 use super::file::Repair;
-use super::placement;
-use super::view::{FleetView, RepositoryView, is_available};
+use super::placement::{self, PlacementRequest, Restrictions};
+use super::view::{FleetView, RepositoryView, RuleResult, is_available};
 use crate::safety::check_removal;
 use crate::view::{InFlightLoad, NoLoad};
 
-/// The built-in goal that only a replica in a new rack can satisfy. Adding one in an occupied rack
-/// would repeat forever.
-const RACK_DIVERSITY_GOAL: &str = "racks-differ";
+mod replication_factor;
 
 /// Salvage downloads every replica, so it is not planned for a finding that has already failed this
 /// many times.
@@ -53,6 +51,9 @@ pub fn plan_with_load(
     if repair.step == Step::RecoverPush {
         return plan_push_recovery(finding, repair, fleet);
     }
+    if repair.step == Step::SetReplication {
+        return replication_factor::plan(finding, repair, fleet);
+    }
     if repair.step == Step::Exec {
         return plan_exec(finding, repair, fleet, in_flight);
     }
@@ -62,6 +63,9 @@ pub fn plan_with_load(
         .and_then(|id| fleet.repositories.get(&id))
         .ok_or_else(subject_missing)?;
     let planner = Planner { finding, repair, fleet, repository, in_flight };
+    if repair.is_relocation() {
+        planner.require_rule_results()?;
+    }
     if repair.step == Step::Replicate
         && let Some(plan) = planner.retain_leaving_replica()
     {
@@ -73,7 +77,7 @@ pub fn plan_with_load(
         Step::Resync | Step::Verify | Step::Scrub | Step::Repack => planner.subject_fileserver()?,
         Step::Resume => planner.unfinished_fileserver()?,
         // Only `Remove` reaches this arm. The other steps returned above.
-        Step::Remove | Step::Purge | Step::RecoverPush | Step::Exec => {
+        Step::Remove | Step::Purge | Step::RecoverPush | Step::SetReplication | Step::Exec => {
             planner.removal_fileserver()?
         }
     };
@@ -85,6 +89,7 @@ pub fn plan_with_load(
         | Step::Remove
         | Step::Purge
         | Step::RecoverPush
+        | Step::SetReplication
         | Step::Exec => None,
         // A resync without a source is a salvage.
         Step::Resync if planner.needs_salvage() && finding.tries < MAX_SALVAGE_ATTEMPTS => None,
@@ -115,6 +120,7 @@ fn plan_push_recovery(
         bytes_per_second: repair.throttle.bytes_per_second,
         write_lock: false,
         path: None,
+        factor_change: None,
     })
 }
 
@@ -142,6 +148,7 @@ impl Planner<'_> {
             write_lock: !self.repair.is_preemptible()
                 && self.finding.ineffective >= self.repair.retry.lock_after,
             path: None,
+            factor_change: None,
         }
     }
 
@@ -175,14 +182,11 @@ impl Planner<'_> {
     /// nothing. Its fileserver cannot take a new replica, so this may be the only option. Not used
     /// for a last replica, because retaining it adds no redundancy.
     fn retain_leaving_replica(&self) -> Option<Plan> {
-        let hints = &self.finding.hints;
-        let bytes = hints.bytes.unwrap_or(0).max(self.repository.repository.bytes);
-        let new_rack = self.finding.goal == RACK_DIVERSITY_GOAL;
+        let (hints, request) = (&self.finding.hints, self.request(self.rule_results()));
         let id = placement::find_retainable_replica(
             self.fleet,
             self.repository,
-            bytes,
-            new_rack,
+            &request,
             self.in_flight,
         )?;
         let permitted = hints.destination_id.is_none_or(|permitted| permitted == id)
@@ -190,14 +194,65 @@ impl Planner<'_> {
         permitted.then(|| Plan { bytes: 0, ..self.build_plan(None, id) })
     }
 
-    /// Chooses the destination of a new replica: the goal's hint, else an unfinished replica in an
-    /// equally good rack, else a new placement.
+    fn rule_results(&self) -> &[RuleResult] {
+        self.fleet.rule_results.get(&self.repository.repository.id).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns a deferral if a placement rule cannot be evaluated.
+    fn require_rule_results(&self) -> Result<(), Deferral> {
+        let unavailable = self.rule_results().iter().find_map(|rule| {
+            let error = rule.forbidden.as_ref().err()?.to_string();
+            Some(Deferral::RuleUnavailable { goal: rule.goal.clone(), error })
+        });
+        unavailable.map_or(Ok(()), Err)
+    }
+
+    /// Builds the placement request for one more replica.
+    fn request<'r>(&'r self, rules: &'r [RuleResult]) -> PlacementRequest<'r> {
+        let hints = &self.finding.hints;
+        let bytes = hints.bytes.unwrap_or(0).max(self.repository.repository.bytes);
+        let restrictions = Restrictions {
+            distinct_rack: self.repair.distinct_rack,
+            rules,
+            destinations: &hints.destination_ids,
+            utilization_limit: hints.utilization_limit,
+        };
+        PlacementRequest::additional_replica(self.fleet, self.repository, bytes, restrictions)
+    }
+
+    /// Chooses the destination of an additional replica. A last replica is copied to a forbidden
+    /// fileserver rather than not at all.
     fn replicate_destination(&self, seed: u64) -> Result<FileserverId, Deferral> {
-        let bytes = self.finding.hints.bytes.unwrap_or(0).max(self.repository.repository.bytes);
-        let new_rack = self.finding.goal == RACK_DIVERSITY_GOAL;
+        match self.choose_destination(&self.request(self.rule_results()), seed) {
+            Err(Deferral::NoDestination { .. })
+                if self.finding.priority_class == PriorityClass::LastReplica =>
+            {
+                self.choose_destination(&self.request(&[]), seed)
+            }
+            chosen => chosen,
+        }
+    }
+
+    /// Chooses the destination of a move.
+    fn move_destination(&self, seed: u64) -> Result<FileserverId, Deferral> {
+        let moved_from = self.finding.subject.fileserver().ok_or_else(subject_missing)?;
+        self.repository
+            .replica_on(moved_from)
+            .filter(|replica| replica.state == ReplicaState::Live)
+            .ok_or_else(subject_missing)?;
+        let request = self.request(self.rule_results()).replacing(self.fleet, moved_from);
+        self.choose_destination(&request, seed)
+    }
+
+    /// Chooses the goal's hint, else an unfinished replica that is still eligible, else a new
+    /// placement.
+    fn choose_destination(
+        &self,
+        request: &PlacementRequest<'_>,
+        seed: u64,
+    ) -> Result<FileserverId, Deferral> {
         let (fleet, repository, in_flight) = (self.fleet, self.repository, self.in_flight);
-        let check =
-            |id| placement::check_destination(fleet, repository, bytes, new_rack, in_flight, id);
+        let check = |id| placement::check_destination(fleet, request, in_flight, id);
         if let Some(id) = self.finding.hints.destination_id {
             if repository
                 .replica_on(id)
@@ -211,15 +266,15 @@ impl Planner<'_> {
         }
         let unfinished =
             repository.replicas.iter().filter(|replica| replica.state == ReplicaState::Creating);
-        let mut unfinished = unfinished.map(|replica| replica.fileserver_id);
-        let resumable = unfinished.find(|id| {
-            check(*id).is_ok() && placement::is_best_rack(fleet, repository, bytes, in_flight, *id)
+        // Any eligible rack will do for a move, because none reduces rack diversity.
+        let resumable = unfinished.map(|replica| replica.fileserver_id).find(|id| {
+            check(*id).is_ok()
+                && (self.repair.step == Step::Move
+                    || placement::is_best_rack(fleet, request, in_flight, *id))
         });
         match resumable {
             Some(id) => in_flight.limit_deferral(id).map_or(Ok(id), Err),
-            None => placement::choose_destination_with_load(
-                fleet, repository, bytes, new_rack, in_flight, seed,
-            ),
+            None => placement::choose_with_load(fleet, request, in_flight, seed),
         }
     }
 
@@ -376,58 +431,8 @@ fn plan_exec(
         bytes_per_second: 0,
         write_lock: repository_id.is_some() && finding.ineffective >= repair.retry.lock_after,
         path: None,
+        factor_change: None,
     })
-}
-
-/// Evidence column that limits the destination's utilization, in hundredths of a percent, including
-/// this replica and transfers in flight. It prevents rebalancing from oscillating.
-const FILL_BELOW: &str = "fill_below";
-
-impl Planner<'_> {
-    /// Chooses the destination of a move: the goal's hint, else an unfinished replica that is still
-    /// eligible, else a new placement.
-    fn move_destination(&self, seed: u64) -> Result<FileserverId, Deferral> {
-        let moved_from = self.finding.subject.fileserver().ok_or_else(subject_missing)?;
-        self.repository
-            .replica_on(moved_from)
-            .filter(|replica| replica.state == ReplicaState::Live)
-            .ok_or_else(subject_missing)?;
-        let (fleet, repository, in_flight) = (self.fleet, self.repository, self.in_flight);
-        let bytes = self.finding.hints.bytes.unwrap_or(0).max(repository.repository.bytes);
-        let constraints = (moved_from, utilization_ceiling(self.finding));
-        let check = |id| {
-            placement::check_move_destination(fleet, repository, bytes, constraints, in_flight, id)
-        };
-        if let Some(id) = self.finding.hints.destination_id {
-            if repository
-                .replica_on(id)
-                .is_some_and(|replica| replica.state != ReplicaState::Creating)
-            {
-                let causes = vec![(Deferral::HAS_REPLICA.to_owned(), 1)];
-                return Err(Deferral::NoDestination { causes });
-            }
-            return check(id).and_then(|()| in_flight.limit_deferral(id).map_or(Ok(id), Err));
-        }
-        let unfinished =
-            repository.replicas.iter().filter(|replica| replica.state == ReplicaState::Creating);
-        match unfinished.map(|replica| replica.fileserver_id).find(|id| check(*id).is_ok()) {
-            Some(id) => in_flight.limit_deferral(id).map_or(Ok(id), Err),
-            None => placement::choose_move_destination(
-                fleet,
-                repository,
-                bytes,
-                constraints,
-                in_flight,
-                seed,
-            ),
-        }
-    }
-}
-
-/// Returns the finding's [`FILL_BELOW`] value, if it has one.
-fn utilization_ceiling(finding: &Finding) -> Option<u128> {
-    let value = finding.evidence.get(FILL_BELOW)?;
-    value.as_i64().map(|ceiling| ceiling.max(0).unsigned_abs().into())
 }
 
 impl Planner<'_> {
@@ -478,6 +483,7 @@ fn plan_purge(
         bytes_per_second: 0,
         write_lock: false,
         path: finding.hints.path.clone(),
+        factor_change: None,
     })
 }
 

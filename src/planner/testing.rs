@@ -124,7 +124,8 @@ pub fn repair(step: Step) -> Repair {
         Step::Resume => "resume",
         Step::Remove => "evacuate",
         Step::Purge => "purge",
-        Step::RecoverPush => "settle",
+        Step::RecoverPush => "recover-push",
+        Step::SetReplication => "set-replication",
         Step::Exec => "tell",
     };
     Repair {
@@ -132,6 +133,7 @@ pub fn repair(step: Step) -> Repair {
         summary: "Test repair.".to_owned(),
         subject: subject_of(step).unwrap_or(SubjectKind::Key),
         step,
+        distinct_rack: false,
         exec: if step == Step::Exec { vec!["/usr/bin/true".to_owned()] } else { Vec::new() },
         throttle: Throttle {
             in_flight: 400,
@@ -159,7 +161,8 @@ pub fn finding(id: i64, step: Step, subject: Subject) -> Finding {
         Step::Resume => ("changes-finish", 250),
         Step::Remove => ("fileservers-evacuate", 100),
         Step::Purge => ("quarantine-purged", 10),
-        Step::RecoverPush => ("writes-settle", 400),
+        Step::RecoverPush => ("pushes-finish", 400),
+        Step::SetReplication => ("large-have-four", 100),
         Step::Exec => ("things-told", 20),
     };
     Finding {

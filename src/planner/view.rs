@@ -3,7 +3,8 @@
 //! A snapshot is small. It has all fileservers, of which there are hundreds, but only the
 //! repositories involved in the round's findings and live attempts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use trued_model::finding::Deferral;
 use trued_model::fleet::{Fileserver, Health, Replica, ReplicaState, Repository};
@@ -25,6 +26,25 @@ pub struct FleetView {
     pub recent_sources: PerId<FileserverId, u32>,
     /// Maximum disk utilization in percent.
     pub max_utilization: i64,
+    /// Results of the placement rules, for the repositories that may get a new replica.
+    pub rule_results: BTreeMap<RepositoryId, Vec<RuleResult>>,
+}
+
+/// The result of one placement rule for one repository.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RuleResult {
+    /// Name of the rule's goal.
+    pub goal: String,
+    /// The fileservers that must not store the repository, or why the rule cannot be evaluated.
+    pub forbidden: Result<Arc<BTreeSet<FileserverId>>, Arc<str>>,
+}
+
+impl RuleResult {
+    /// Returns whether the rule is known to forbid a fileserver.
+    #[must_use]
+    pub fn forbids(&self, id: FileserverId) -> bool {
+        self.forbidden.as_ref().is_ok_and(|forbidden| forbidden.contains(&id))
+    }
 }
 
 /// One repository with its replicas.

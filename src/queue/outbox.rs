@@ -1,16 +1,16 @@
 //! Buffers messages for other processes until the transport sends them.
 //!
 //! The outbox is bounded: attempt IDs up to the window size (the oldest are dropped), one dispatch
-//! request and up to 1,000 goal names. Adding never blocks or fails. Undeliverable messages are
+//! request and one event of each kind. Adding never blocks or fails. Undeliverable messages are
 //! dropped, which is harmless because every process also polls the database.
 
-use super::EvaluationRequest;
 use parking_lot::Mutex;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::{Notify, watch};
 use trued_model::Timestamp;
+use trued_model::goal::GoalEvent;
 use trued_model::id::AttemptId;
 use trued_runtime::clock;
 
@@ -63,13 +63,13 @@ pub(super) struct OutboxBatch {
     pub(super) ids: VecDeque<i64>,
     /// Whether a dispatch round was requested.
     pub(super) dispatch: bool,
-    /// Goals whose evaluation was requested.
-    pub(super) evaluate: EvaluationRequest,
+    /// Events that were raised.
+    pub(super) events: BTreeSet<GoalEvent>,
 }
 
 impl OutboxBatch {
     fn is_empty(&self) -> bool {
-        self.ids.is_empty() && !self.dispatch && self.evaluate.is_empty()
+        self.ids.is_empty() && !self.dispatch && self.events.is_empty()
     }
 }
 
@@ -122,9 +122,9 @@ impl Outbox {
         self.update(|pending| pending.dispatch = true);
     }
 
-    /// Queues an evaluation request.
-    pub(super) fn evaluate(&self, request: &EvaluationRequest) {
-        self.update(|pending| pending.evaluate.merge(request));
+    /// Queues an event.
+    pub(super) fn raise(&self, event: GoalEvent) {
+        self.update(|pending| pending.events.insert(event));
     }
 
     /// Waits until the outbox is not empty, then takes its contents.

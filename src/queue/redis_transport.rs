@@ -1,7 +1,7 @@
 //! Redis transport for notifications and triggers between processes.
 //!
 //! Each fleet uses a list of attempt IDs, capped at the window size, from which idle workers pop,
-//! and a channel that carries dispatch and evaluation triggers to controllers. Messages may be
+//! and a channel that carries dispatch triggers and events to controllers. Messages may be
 //! flushed, lost, duplicated or late. Senders and receivers reconnect with capped, jittered backoff
 //! and block no other work: a process that cannot reach Redis polls the database.
 //!
@@ -9,13 +9,12 @@
 //! during the wait and leave the connection unusable.
 
 use super::outbox::{Outbox, OutboxBatch};
-use super::{AttemptNotifier, EvaluationRequest, ReconcileTrigger};
+use super::{AttemptNotifier, ReconcileTrigger};
 use futures::StreamExt as _;
 use redis::aio::MultiplexedConnection;
 use redis::{
     AsyncConnectionConfig, Client, ConnectionInfo, IntoConnectionInfo as _, RedisError, RedisResult,
 };
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,10 +34,6 @@ const BATCH_INTERVAL: Duration = Duration::from_millis(10);
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Expiry of the list in seconds, so that the list of a decommissioned fleet is deleted.
 const LIST_TTL_SECONDS: i64 = 3_600;
-/// Keyword that precedes the goal names in a channel message.
-const EVALUATE_KEYWORD: &str = "evaluate";
-/// Wildcard in a channel message. It is not a valid goal name.
-const ALL_GOALS: &str = "*";
 /// Initial backoff after a failure.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
 const MAX_BACKOFF: Duration = Duration::from_secs(4);
@@ -249,7 +244,7 @@ impl RedisTransport {
         Ok(true)
     }
 
-    /// Relays dispatch and evaluation triggers from other processes to the local controller, until
+    /// Relays dispatch triggers and events from other processes to the local controller, until
     /// `stop` is cancelled.
     pub async fn receive_triggers(self, trigger: ReconcileTrigger, stop: CancellationToken) {
         let mut failures = 0;
@@ -340,30 +335,24 @@ impl RedisTransport {
     }
 }
 
-/// Encodes triggers as channel messages. Each is the sender ID, followed by the goals to evaluate
-/// or by nothing for a dispatch round. An older version reads an evaluation message as a dispatch
-/// trigger, which is harmless.
+/// Encodes triggers as channel messages. Each is the sender ID, followed by an event or by nothing
+/// for a dispatch round.
 fn encode_triggers(sender: &str, batch: &OutboxBatch) -> Vec<String> {
-    let mut lines: Vec<String> = batch.dispatch.then(|| sender.to_owned()).into_iter().collect();
-    if batch.evaluate.all {
-        lines.push(format!("{sender} {EVALUATE_KEYWORD} {ALL_GOALS}"));
-    } else if !batch.evaluate.goals.is_empty() {
-        let goals: Vec<&str> = batch.evaluate.goals.iter().map(String::as_str).collect();
-        lines.push(format!("{sender} {EVALUATE_KEYWORD} {}", goals.join(" ")));
-    }
-    lines
+    let events = batch.events.iter().map(|event| format!("{sender} {event}"));
+    batch.dispatch.then(|| sender.to_owned()).into_iter().chain(events).collect()
 }
 
-/// Fires the local trigger for a message from another process.
+/// Fires the local trigger for a message from another process. Ignores events that only a newer
+/// version knows.
 fn handle_message(trigger: &ReconcileTrigger, line: &str, own_id: &str) {
     let mut fields = line.split(' ');
-    match (fields.next(), fields.next()) {
-        (Some(sender), _) if sender == own_id => {}
-        (_, Some(EVALUATE_KEYWORD)) => {
-            let goals: BTreeSet<String> = fields.map(str::to_owned).collect();
-            trigger.evaluate_locally(&EvaluationRequest { all: goals.contains(ALL_GOALS), goals });
-        }
-        _ => trigger.dispatch_locally(),
+    if fields.next() == Some(own_id) {
+        return;
+    }
+    match fields.next().map(str::parse) {
+        None => trigger.dispatch_locally(),
+        Some(Ok(event)) => trigger.raise_locally(event),
+        Some(Err(_)) => {}
     }
 }
 
@@ -410,35 +399,20 @@ mod tests {
     #[tokio::test]
     async fn triggers_reach_other_processes_only() {
         use futures::FutureExt as _;
-        let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
-        let some = OutboxBatch {
-            dispatch: true,
-            evaluate: EvaluationRequest { all: false, goals: names(&["a", "b"]) },
-            ..OutboxBatch::default()
-        };
-        let lines = encode_triggers("me", &some);
-        let trigger = ReconcileTrigger::new();
-        let deliver_all = |trigger: &ReconcileTrigger, lines: &[String], own_id: &str| {
+        use trued_model::goal::GoalEvent;
+        let events = [GoalEvent::ReplicaStale, GoalEvent::InventoryDrift].into();
+        let batch = OutboxBatch { dispatch: true, events, ..OutboxBatch::default() };
+        let deliver = |lines: &[String], own_id: &str| {
+            let trigger = ReconcileTrigger::new();
             for line in lines {
-                handle_message(trigger, line, own_id);
+                handle_message(&trigger, line, own_id);
             }
+            (trigger.dispatch_requested().now_or_never(), trigger.next_events().now_or_never())
         };
-        deliver_all(&trigger, &lines, "me");
-        assert!(
-            trigger.next_evaluation_request().now_or_never().is_none()
-                && trigger.dispatch_requested().now_or_never().is_none()
-        );
-        deliver_all(&trigger, &lines, "you");
-        assert!(trigger.dispatch_requested().now_or_never().is_some());
-        let requested = trigger.next_evaluation_request().now_or_never().unwrap();
-        assert!(requested.includes("a") && requested.includes("b") && !requested.includes("c"));
-        let all = OutboxBatch {
-            evaluate: EvaluationRequest { all: true, ..EvaluationRequest::default() },
-            ..OutboxBatch::default()
-        };
-        deliver_all(&trigger, &encode_triggers("me", &all), "you");
-        assert!(trigger.next_evaluation_request().now_or_never().unwrap().all);
-        assert!(trigger.dispatch_requested().now_or_never().is_none());
+        let lines = encode_triggers("me", &batch);
+        assert_eq!(deliver(&lines, "me"), (None, None));
+        assert_eq!(deliver(&lines, "you"), (Some(()), Some(batch.events)));
+        assert_eq!(deliver(&["me future-event".to_owned()], "you"), (None, None));
     }
 
     // Notifying never blocks: the outbox accepts messages and reports that the transport is down.

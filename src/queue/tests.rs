@@ -38,6 +38,7 @@ fn attempt(id: i64) -> Attempt {
             bytes_per_second: 0,
             write_lock: false,
             path: None,
+            factor_change: None,
         },
         epoch: 1,
         worker: Some("w".into()),

@@ -2,48 +2,35 @@
 //!
 //! A trigger carries no state, and a controller that misses one runs on its normal schedule.
 //! Dispatch triggers are always forwarded, because the dispatching controller may be in another
-//! process. Evaluation triggers go to the local controller, which always runs next to the API. A
-//! process without a controller, such as a router, forwards them too.
+//! process. Events go to the local controller, which always runs next to the API. A process without
+//! a controller, such as a router, forwards them too. Only operators request a goal by name.
 
 use super::Outbox;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::sync::Notify;
+use trued_model::goal::GoalEvent;
 
-/// Maximum number of goal names to track. Beyond it, a trigger applies to all goals.
+/// Maximum number of goal names to track. Beyond it, a request applies to all goals.
 const MAX_GOAL_NAMES: usize = 1_000;
 
 /// The goals whose immediate evaluation was requested.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EvaluationRequest {
-    /// Whether all goals were requested.
-    pub all: bool,
-    /// Names of the requested goals.
-    pub goals: BTreeSet<String>,
+    all: bool,
+    goals: BTreeSet<String>,
 }
 
 impl EvaluationRequest {
-    /// Requests one goal, or all goals for `None`.
-    fn for_goal(goal: Option<&str>) -> Self {
-        Self { all: goal.is_none(), goals: goal.map(str::to_owned).into_iter().collect() }
-    }
-
-    /// Merges another request. Exceeding the name limit requests all goals.
-    pub(super) fn merge(&mut self, other: &Self) {
-        self.all |= other.all;
-        for goal in &other.goals {
-            if self.goals.len() < MAX_GOAL_NAMES {
-                self.goals.insert(goal.clone());
-            } else {
-                self.all |= !self.goals.contains(goal);
+    /// Adds one goal, or all goals for `None` and beyond the name limit.
+    fn add(&mut self, goal: Option<&str>) {
+        match goal {
+            Some(goal) if self.goals.len() < MAX_GOAL_NAMES || self.goals.contains(goal) => {
+                self.goals.insert(goal.to_owned());
             }
+            _ => self.all = true,
         }
-    }
-
-    /// Whether no goal was requested.
-    pub(super) fn is_empty(&self) -> bool {
-        !self.all && self.goals.is_empty()
     }
 
     /// Whether `goal` was requested.
@@ -64,9 +51,11 @@ pub struct ReconcileTrigger {
 struct Inner {
     requested: Mutex<EvaluationRequest>,
     evaluate: Notify,
+    events: Mutex<BTreeSet<GoalEvent>>,
+    raised: Notify,
     dispatch: Notify,
     outbox: Option<Outbox>,
-    /// This process has no controller, so evaluation requests are forwarded.
+    /// This process has no controller, so events are forwarded.
     remote_only: bool,
 }
 
@@ -83,27 +72,31 @@ impl ReconcileTrigger {
         Self { inner: Arc::new(Inner { outbox, ..Inner::default() }) }
     }
 
-    /// Creates a trigger for a process without a controller. All requests are forwarded through the
+    /// Creates a trigger for a process without a controller. Events are also forwarded through the
     /// outbox.
     #[must_use]
     pub fn remote_only(outbox: Option<Outbox>) -> Self {
         Self { inner: Arc::new(Inner { outbox, remote_only: true, ..Inner::default() }) }
     }
 
-    /// Requests the immediate evaluation of one goal, or of all goals for `None`.
+    /// Makes this process's controller evaluate one goal immediately, or all goals for `None`.
     pub fn evaluate(&self, goal: Option<&str>) {
+        self.inner.requested.lock().add(goal);
+        self.inner.evaluate.notify_one();
+    }
+
+    /// Reports an event to the goals that it triggers. Call it after the change is committed.
+    pub fn raise(&self, event: GoalEvent) {
         match &self.inner.outbox {
-            Some(outbox) if self.inner.remote_only => {
-                outbox.evaluate(&EvaluationRequest::for_goal(goal));
-            }
-            _ => self.evaluate_locally(&EvaluationRequest::for_goal(goal)),
+            Some(outbox) if self.inner.remote_only => outbox.raise(event),
+            _ => self.raise_locally(event),
         }
     }
 
-    /// Requests evaluations from this process's controller.
-    pub(super) fn evaluate_locally(&self, requested: &EvaluationRequest) {
-        self.inner.requested.lock().merge(requested);
-        self.inner.evaluate.notify_one();
+    /// Reports an event to this process's controller.
+    pub(super) fn raise_locally(&self, event: GoalEvent) {
+        self.inner.events.lock().insert(event);
+        self.inner.raised.notify_one();
     }
 
     /// Requests an immediate round from the dispatching controller.
@@ -123,6 +116,12 @@ impl ReconcileTrigger {
     pub async fn next_evaluation_request(&self) -> EvaluationRequest {
         self.inner.evaluate.notified().await;
         std::mem::take(&mut *self.inner.requested.lock())
+    }
+
+    /// Waits for an event and takes all pending ones.
+    pub async fn next_events(&self) -> BTreeSet<GoalEvent> {
+        self.inner.raised.notified().await;
+        std::mem::take(&mut *self.inner.events.lock())
     }
 
     /// Waits for a dispatch request.
@@ -149,22 +148,21 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn process_without_controller_forwards_requests() {
+    async fn only_process_without_controller_forwards_events() {
         let outbox = Outbox::new(1);
-        let trigger = ReconcileTrigger::remote_only(Some(outbox.clone()));
-        trigger.evaluate(Some("a"));
-        trigger.evaluate(Some("b"));
-        assert!(
-            trigger.next_evaluation_request().now_or_never().is_none(),
-            "the request should not be handled locally"
-        );
-        let requested = outbox.take().await.evaluate;
-        assert!(requested.includes("a") && requested.includes("b") && !requested.all);
-        ReconcileTrigger::with_outbox(Some(outbox.clone())).evaluate(None);
-        assert!(
-            outbox.take().now_or_never().is_none(),
-            "a process with a controller should not forward evaluations"
-        );
+        let events = BTreeSet::from([GoalEvent::ReplicaStale, GoalEvent::InventoryDrift]);
+        let remote = ReconcileTrigger::remote_only(Some(outbox.clone()));
+        let local = ReconcileTrigger::with_outbox(Some(outbox.clone()));
+        for event in &events {
+            remote.raise(*event);
+        }
+        assert_eq!(remote.next_events().now_or_never(), None);
+        assert_eq!(outbox.take().await.events, events);
+        for event in &events {
+            local.raise(*event);
+        }
+        assert!(outbox.take().now_or_never().is_none());
+        assert_eq!(local.next_events().now_or_never(), Some(events));
     }
 
     #[tokio::test]

@@ -46,7 +46,7 @@ pub use receive::{receive_pack, reject_unavailable};
 pub use ref_update::{is_empty, populate, set_head, update_refs};
 
 /// Name of the repair with which workers recover pushes.
-const RECOVERY_REPAIR: &str = "settle";
+const RECOVERY_REPAIR: &str = "recover-push";
 
 /// Error message while the database is down.
 const DATABASE_DOWN_MESSAGE: &str = "pushes are unavailable: the database is down";

@@ -112,7 +112,7 @@ impl PushRecovery<'_> {
             else {
                 return Ok(RecoveryOutcome::NothingToDo);
             };
-            let span = tracing::info_span!("push.settle", repository.id = %id, push.id = takeover.handle.id);
+            let span = tracing::info_span!("push.recover", repository.id = %id, push.id = takeover.handle.id);
             let work = tracing::Instrument::instrument(self.decide_and_apply(&takeover), span);
             let outcome = tokio::select! {
                 outcome = work => outcome?,

@@ -6,7 +6,7 @@
 use futures::future::join_all;
 use std::sync::Arc;
 use trued_db::repositories::{self, Import};
-use trued_db::{Database, DatabaseError, audit, fileservers};
+use trued_db::{Database, DatabaseError, audit, fileservers, fleet_settings};
 use trued_model::checksum::Checksum;
 use trued_model::fleet::{Fileserver, ObjectFormat, is_repository_name, quorum};
 use trued_model::grant::Endpoint;
@@ -23,8 +23,8 @@ pub struct RepositoryCreator {
     pub database: Database,
     /// Agent client for creating the replicas.
     pub agents: AgentClient,
-    /// Replication factor of new repositories. 0 disables auto-creation.
-    pub replication_factor: u32,
+    /// Whether auto-creation is enabled.
+    pub enabled: bool,
     /// Maximum disk utilization for new replicas, in percent.
     pub max_utilization: i64,
     /// Source of placement seeds.
@@ -62,12 +62,6 @@ pub enum CreateError {
 }
 
 impl RepositoryCreator {
-    /// Returns whether auto-creation is enabled.
-    #[must_use]
-    pub const fn is_enabled(&self) -> bool {
-        self.replication_factor > 0
-    }
-
     /// Validates a name for auto-creation.
     ///
     /// # Errors
@@ -83,25 +77,21 @@ impl RepositoryCreator {
         }
     }
 
-    /// Creates an empty repository. Also succeeds if it was created concurrently.
+    /// Creates an empty repository with the default replication factor. Also succeeds if it was
+    /// created concurrently.
     ///
     /// # Errors
     /// See [`CreateError`].
     pub async fn create(&self, name: &str, user: &str) -> Result<(), CreateError> {
         Self::validate_name(name)?;
+        let replication_factor = fleet_settings::default_replication_factor(&self.database).await?;
         let fleet = fileservers::all(&self.database).await?;
-        let chosen = self.place_replicas(&fleet, Vec::new(), self.replication_factor);
-        require_quorum(chosen.len(), self.replication_factor)?;
+        let chosen = self.place_replicas(&fleet, Vec::new(), replication_factor);
+        require_quorum(chosen.len(), replication_factor)?;
         let format = ObjectFormat::Sha1;
-        let plan = repositories::plan_import(
-            &self.database,
-            name,
-            format,
-            self.replication_factor,
-            0,
-            &chosen,
-        )
-        .await;
+        let plan =
+            repositories::plan_import(&self.database, name, format, replication_factor, 0, &chosen)
+                .await;
         let Some(mut import) = unless_exists(plan)? else { return Ok(()) };
         // An operator's import of an empty repository is equivalent and can be shared.
         if import.bytes > 0 || import.object_format != format {

@@ -187,7 +187,7 @@ impl HttpFrontend {
         };
         match found {
             Ok(Some(route)) => Ok(AdmittedRequest { target, route, user, permit }),
-            Ok(None) if access == Access::Write && self.creator.is_enabled() => {
+            Ok(None) if access == Access::Write && self.creator.enabled => {
                 self.admit_first_push(target, user, permit, headers).await
             }
             Ok(None) => Err(self.reject(access, responses::not_found()).into()),

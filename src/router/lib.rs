@@ -56,8 +56,8 @@ pub struct RouterSettings {
     pub hidden_refs: HiddenRefs,
     /// How long a client may accept no response data before it is disconnected.
     pub send_timeout: Duration,
-    /// Replication factor of a repository created by its first push. 0 disables auto-creation.
-    pub auto_create_replicas: u32,
+    /// Whether the first push to a new name creates the repository.
+    pub auto_create: bool,
     /// Maximum disk utilization for new replicas, in percent.
     pub max_utilization: i64,
 }
@@ -108,7 +108,7 @@ impl Router {
         let creator = RepositoryCreator {
             database: database.clone(),
             agents: agents.clone(),
-            replication_factor: settings.auto_create_replicas,
+            enabled: settings.auto_create,
             max_utilization: settings.max_utilization,
             rng: Arc::clone(&rng),
         };

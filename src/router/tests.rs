@@ -184,7 +184,7 @@ pub(super) fn settings() -> RouterSettings {
         hidden_refs: HiddenRefs::default(),
         send_timeout: Duration::from_secs(1),
         filters: vec![CloneFilter::BlobNone],
-        auto_create_replicas: 0,
+        auto_create: false,
         max_utilization: 90,
     }
 }
@@ -527,7 +527,7 @@ async fn rename_and_removal_take_effect_immediately() {
 
 #[tokio::test]
 async fn auto_create_errors_are_visible_to_git() {
-    let auto_create = RouterSettings { auto_create_replicas: 3, ..settings() };
+    let auto_create = RouterSettings { auto_create: true, ..settings() };
     let fixture = Fixture::start(
         &[AgentBehaviour::Serve],
         Authorizer::new(Some(Access::Write), None, None),
@@ -565,10 +565,12 @@ async fn a_former_name_reveals_nothing_without_access_to_the_current_name() {
     let fixture = Fixture::start(
         &[AgentBehaviour::Serve],
         authorizer,
-        RouterSettings { auto_create_replicas: 1, ..settings() },
+        RouterSettings { auto_create: true, ..settings() },
     )
     .await;
-    repositories::rename(fixture.scratch.database(), RepositoryId(1), "secret/it").await.unwrap();
+    let db = fixture.scratch.database();
+    trued_db::fleet_settings::set_default_replication_factor(db, 1).await.unwrap();
+    repositories::rename(db, RepositoryId(1), "secret/it").await.unwrap();
     let client =
         reqwest::Client::builder().redirect(reqwest::redirect::Policy::none()).build().unwrap();
     let url = format!("{}/team/it.git", fixture.url);

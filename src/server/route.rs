@@ -193,7 +193,7 @@ fn router_settings(config: &RouterConfig, name: &str, max_utilization: i64) -> R
         hidden_refs: config.hidden_refs.clone(),
         send_timeout: config.send_timeout,
         filters: config.filters.clone(),
-        auto_create_replicas: config.auto_create_replicas,
+        auto_create: config.auto_create,
         max_utilization,
     }
 }

@@ -656,11 +656,12 @@ impl ProcessContext {
     ) -> AdminHooks {
         let (trigger, goals, files) =
             (self.trigger.clone(), self.goals.clone(), Arc::clone(&self.files));
-        let tasks = coordinator.tasks.tasks();
+        let (tasks, events) = (coordinator.tasks.tasks(), self.trigger.clone());
         let [for_ref_changes, for_set_head, for_is_empty, for_populate, for_markers] =
             std::array::from_fn(|_| Arc::clone(coordinator));
         AdminHooks {
             sign_import,
+            raise: Arc::new(move |event| events.raise(event)),
             evaluate: Arc::new(move |names: &[String]| {
                 for name in names {
                     trigger.evaluate(Some(name));

@@ -102,10 +102,9 @@ impl Worker {
         control: &CallControl,
         barrier: &WriteBarrier,
     ) -> StepOutcome {
-        let step = attempt.plan.step;
         match self.recheck.is_still_violated(&attempt.goal, &attempt.subject).await {
             Some(true) => {}
-            None if !step.is_destructive() => {}
+            None if !attempt.plan.is_destructive() => {}
             Some(false) => {
                 return StepOutcome::Stale("the goal no longer reports the subject".into());
             }
@@ -143,6 +142,11 @@ impl Worker {
         }
         if step == Step::RecoverPush {
             return steps::recover_push(self, attempt, control)
+                .await
+                .unwrap_or_else(|early_outcome| early_outcome);
+        }
+        if step == Step::SetReplication {
+            return steps::set_replication(self, attempt)
                 .await
                 .unwrap_or_else(|early_outcome| early_outcome);
         }

@@ -114,7 +114,7 @@ impl RepositorySnapshot {
                 self.require_retainable(destination_id)?;
             }
             Step::Replicate | Step::Move => self.require_accepts_replica(destination_id)?,
-            Step::RecoverPush | Step::Exec => {
+            Step::RecoverPush | Step::SetReplication | Step::Exec => {
                 return Err(StepOutcome::Stale(
                     "the step does not apply to a single replica".into(),
                 ));
@@ -129,6 +129,7 @@ impl RepositorySnapshot {
                 | Step::Remove
                 | Step::Purge
                 | Step::RecoverPush
+                | Step::SetReplication
                 | Step::Exec,
                 _,
             )

@@ -24,10 +24,12 @@ mod resume;
 mod resync;
 mod salvage;
 mod scrub;
+mod set_replication;
 mod verify;
 
 pub(super) use purge::purge;
 pub(super) use recover_push::recover_push;
+pub(super) use set_replication::set_replication;
 
 /// Interval between progress updates while waiting for a checksum.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -64,7 +66,7 @@ pub(super) async fn run(ctx: &StepContext<'_>, snapshot: RepositorySnapshot) -> 
         Step::Resume => resume::resume(ctx, snapshot).await,
         Step::Remove => remove::remove(ctx, snapshot).await,
         Step::Purge => purge::purge(ctx.worker, ctx.attempt, ctx.control, ctx.barrier).await,
-        Step::RecoverPush | Step::Exec => {
+        Step::RecoverPush | Step::SetReplication | Step::Exec => {
             Err(StepOutcome::Stale("the step does not apply to a single replica".into()))
         }
     }

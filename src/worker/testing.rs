@@ -234,6 +234,7 @@ impl WorkerTestFleet {
             bytes_per_second: 0,
             write_lock: false,
             path: None,
+            factor_change: None,
         }
     }
 
@@ -258,6 +259,7 @@ impl WorkerTestFleet {
             bytes_per_second: 0,
             write_lock: false,
             path: None,
+            factor_change: None,
         };
         assert_eq!(attempts::admit(self.db(), &[(finding, plan)]).await.unwrap().len(), 1);
     }
@@ -276,7 +278,7 @@ impl WorkerTestFleet {
             stuck_after: 9,
             required_evaluations: 1,
             breaker: None,
-            removes_replicas: false,
+            step: None,
             max_findings: 500_000,
         };
         let evidence = serde_json::json!({ "size": 7 });

@@ -44,6 +44,7 @@ macro_rules! on_each_engine {
 mod concurrent_push;
 mod maintenance;
 mod removal;
+mod replication_factor;
 mod retention;
 
 on_each_engine! {

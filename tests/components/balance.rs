@@ -248,7 +248,7 @@ impl Simulation {
             max_findings: 500_000,
             required_evaluations: 1,
             breaker: None,
-            removes_replicas: false,
+            step: None,
         };
         let mut merge = FindingMerge::begin(db, into).await.unwrap();
         merge.add(&rows).await.unwrap();

@@ -72,7 +72,9 @@ async fn forges() -> Vec<(GoalEvaluator, ScratchDatabase)> {
 
 async fn goal(source: &GoalEvaluator, header: &str, sql: &str) -> Result<Goal, GoalError> {
     let text = format!("-- goal: x\n-- summary: X.\n{header}\n--\n{sql}\n");
-    library::check(Path::new("goals/x.sql"), &text, source, &BTreeMap::new()).await
+    library::check(Path::new("goals/x.sql"), &text, source, &BTreeMap::new())
+        .await
+        .map(|checked| checked.goal)
 }
 
 async fn subjects(source: &GoalEvaluator, goal: &Goal) -> Result<Vec<String>, GoalError> {

@@ -155,7 +155,7 @@ async fn plan_reports_full_scans_in_recheck() {
             let plan = source.plan(&goal).await.unwrap();
             plan.recheck_scans.into_iter().map(|scan| scan.table).collect::<Vec<_>>()
         };
-        let repair = "-- repair: settle\n";
+        let repair = "-- repair: recover-push\n";
         let plain = "SELECT id AS repository_id FROM repositories WHERE replication_factor < 4";
         assert!(scans(repair, plain).await.is_empty(), "a lookup by ID needs no scan");
         let counted =
@@ -181,10 +181,7 @@ async fn builtin_goals_pass_lint() {
         for goal in library::builtin_goals(source.engine()).unwrap() {
             let plan = source.plan(&goal).await.unwrap();
             assert_eq!(plan.recheck_scans, [], "{}: recheck scans a table", goal.name);
-            let warnings = lint(&goal, source.engine(), Some(&plan));
-            let errors: Vec<_> =
-                warnings.iter().filter(|warning| warning.fatal || warning.id == "lint").collect();
-            assert!(errors.is_empty(), "{errors:?}");
+            assert_eq!(lint(&goal, source.engine(), Some(&plan)), []);
         }
         tables.drop().await;
     }

@@ -36,7 +36,7 @@ fn unvalidated_goal(engine: SqlEngine, sql: &str) -> Goal {
 async fn validate_as_file(source: &GoalEvaluator, sql: &str) -> Result<Goal, String> {
     let path = Path::new("goals/x.sql");
     let checked = library::check(path, &goal_file(sql, ""), source, &BTreeMap::new()).await;
-    checked.map_err(|problem| problem.message)
+    checked.map(|checked| checked.goal).map_err(|problem| problem.message)
 }
 
 async fn postgres() -> Option<(ScratchDatabase, GoalEvaluator)> {

@@ -15,7 +15,7 @@ use trued_model::id::RepositoryId;
 
 fn repairs() -> RepairSubjects {
     let shipped = trued_planner::library::shipped().unwrap();
-    shipped.by_name.iter().map(|(name, repair)| (name.clone(), repair.subject)).collect()
+    shipped.subjects()
 }
 
 fn goals_dir() -> &'static Path {
@@ -76,6 +76,31 @@ async fn builtin_goals_pass_their_fixtures() {
         tables.drop().await;
     }
     assert!(failed.is_empty(), "{}", failed.join("\n\n"));
+}
+
+#[tokio::test]
+async fn goals_read_the_labels_of_a_fixture() {
+    let text = "[[case]]\nname = 'x'\nexpect = ['p@b']\n\
+         fileservers = [{ name = 'a', labels = { disk = 'hdd' } }, { name = 'b' }]\n\
+         repositories = [{ name = 'p', on = ['a', 'b'], labels = { cold = '' } }, \
+         { name = 'q', on = ['b'] }]";
+    let sql = "SELECT r.repository_id, r.fileserver_id FROM replicas r \
+         JOIN repository_labels l ON l.repository_id = r.repository_id WHERE l.key = 'cold' \
+         AND r.fileserver_id NOT IN (SELECT fileserver_id FROM fileserver_labels \
+         WHERE key = 'disk' AND value = 'hdd')";
+    let case = Fixture::parse(Path::new("x.toml"), text).unwrap().case.remove(0);
+    for server in engines() {
+        let tables = GoalTestDatabase::new(server.as_deref()).await;
+        let source = tables.source();
+        let mut scratch = FixtureDatabase::connect(&tables.url).await.unwrap();
+        let goal = goal(source.engine(), "replica", "", sql);
+        // The second run fails on a duplicate key unless the first run's labels were cleared.
+        for _ in 0..2 {
+            assert_eq!(fixture::run(&mut scratch, &source, &goal, &case).await.unwrap(), None);
+        }
+        drop(scratch);
+        tables.drop().await;
+    }
 }
 
 #[tokio::test]
@@ -193,6 +218,22 @@ async fn invalid_edit_keeps_previous_version_and_reports_location() {
         assert_eq!(library.get("x").unwrap().error, None);
         tables.drop().await;
     }
+}
+
+/// PostgreSQL evaluates constant expressions when it plans a query, but not when it prepares it.
+#[tokio::test]
+async fn query_that_cannot_be_planned_is_not_loaded() {
+    let Some(server) = engines().into_iter().flatten().next() else { return };
+    let tables = GoalTestDatabase::new(Some(&server)).await;
+    let dir = tempfile::tempdir().unwrap();
+    let sql = "SELECT name AS key FROM racks WHERE id > 1 / 0";
+    let text = goal(SqlEngine::Postgres, "key", "", sql).text;
+    std::fs::write(dir.path().join("x.sql"), &*text).unwrap();
+    let library = GoalLibrary::load(dir.path(), tables.source(), repairs()).await.unwrap();
+    assert_eq!(library.inactive(), ["x"]);
+    let error = library.get("x").unwrap().error.as_deref().unwrap();
+    assert!(error.contains("division by zero (22012)"), "{error}");
+    tables.drop().await;
 }
 
 /// On both engines, the error gives the location and the engine's own message.

@@ -68,15 +68,15 @@ async fn recipes_return_documented_subjects() {
         .skip(1)
         .filter(|block| !block.text.contains("-- database:"))
         .collect();
-    assert_eq!(recipes.len(), 20, "the page should have twenty recipes");
+    assert_eq!(recipes.len(), 19, "the page should have nineteen recipes");
     assert_eq!(
         PAGE.matches("\n### ").count(),
-        21,
+        20,
         "expected one heading per recipe and one for the example fleet"
     );
     let fleet = cases(&blocks("toml").last().unwrap().text).remove(0);
     let known = trued_planner::library::shipped().unwrap();
-    let known = known.by_name.iter().map(|(name, repair)| (name.clone(), repair.subject)).collect();
+    let known = known.subjects();
     let mut failed = Vec::new();
     for server in engines() {
         let tables = GoalTestDatabase::new(server.as_deref()).await;
@@ -108,7 +108,7 @@ fn recipes_cover_every_subject_kind() {
         );
     }
     assert!(
-        goals.iter().any(|goal| goal.recheck.is_some())
+        goals.iter().any(|goal| goal.batch.is_some())
             && goals.iter().any(|goal| goal.candidates_only)
     );
 }

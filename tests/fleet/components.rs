@@ -79,13 +79,14 @@ fn write_files(directory: &Path) {
     trued_planner::library::write_shipped(&directory.join("repairs")).expect("write repair files");
     for file in std::fs::read_dir(directory.join("repairs")).expect("repairs").flatten() {
         let text = std::fs::read_to_string(file.path()).expect("read repair file");
-        let quick = text.lines().map(|line| match line.split(' ').next() {
-            Some("first") => "first = \"2s\"",
-            Some("max") => "max = \"15s\"",
-            Some("stuck_after") => "stuck_after = 60",
-            _ => line,
-        });
-        std::fs::write(file.path(), quick.collect::<Vec<_>>().join("\n") + "\n").expect("written");
+        let replaced = ["first ", "max ", "stuck_after "];
+        let kept = text.lines().filter(|line| !replaced.iter().any(|key| line.starts_with(key)));
+        let mut text = kept.collect::<Vec<_>>().join("\n") + "\n";
+        if !text.contains("[retry]") {
+            text.push_str("[retry]\n");
+        }
+        let quick = "[retry]\nfirst = \"2s\"\nmax = \"15s\"\nstuck_after = 60";
+        std::fs::write(file.path(), text.replace("[retry]", quick)).expect("written");
     }
     let goals = directory.join("goals");
     std::fs::create_dir(&goals).expect("create directory");

@@ -444,7 +444,7 @@ fn inject_on_shared(fleet: &mut ChaosFleet, step: ScheduledFault) -> Option<Undo
 /// Makes a bad edit to a goal file.
 fn break_goal(fleet: &ChaosFleet, target: u64) -> Option<Undo> {
     let goals = fleet.directory.join("goals");
-    let name = ["replicas-match", "replicas-suffice", "replicas-verified", "writes-settle"]
+    let name = ["replicas-match", "replicas-suffice", "replicas-verified", "pushes-finish"]
         [index(target, 4)];
     let file = goals.join(format!("{name}.sql"));
     let original = std::fs::read_to_string(&file).ok()?;
@@ -457,11 +457,13 @@ fn break_goal(fleet: &ChaosFleet, target: u64) -> Option<Undo> {
                 original.lines().take_while(|line| line.starts_with("--")).collect();
             let header: Vec<&str> =
                 header.into_iter().filter(|line| !line.starts_with("-- recheck")).collect();
+            // The condition matches every row, which the no-condition lint cannot detect.
             let all = if original.contains("-- subject:    replica\n") {
                 "SELECT repository_id, fileserver_id, 500 AS priority, 'all' AS reason \
-                 FROM replicas;"
+                 FROM replicas WHERE repository_id > 0;"
             } else {
-                "SELECT id AS repository_id, 500 AS priority, 'all' AS reason FROM repositories;"
+                "SELECT id AS repository_id, 500 AS priority, 'all' AS reason FROM repositories \
+                 WHERE id > 0;"
             };
             std::fs::write(&file, format!("{}\n{all}\n", header.join("\n"))).ok()?;
         }

@@ -49,8 +49,8 @@ type ParamOverride = (&'static str, &'static str, &'static str, &'static str);
 /// Reverted afterwards so that the fleet can become idle.
 const MAINTENANCE_OVERRIDES: [ParamOverride; 3] = [
     ("replicas-scrubbed", "age", "30d", "30s"),
-    ("replicas-packed", "rest", "10m", "90s"),
-    ("replicas-not-excess", "patience", "1h", "30s"),
+    ("replicas-packed", "interval", "10m", "90s"),
+    ("replicas-not-excess", "grace", "1h", "30s"),
 ];
 /// Cleans up, within the run, partial replicas that became unnecessary when an older replica
 /// returned.

@@ -83,12 +83,13 @@ const HOSTILE_GOAL: &str = "-- goal: nasty\n-- summary: Nothing is <b>nasty</b>.
 /// A repair that prints a megabyte, then a forged log line, a script and a terminal escape.
 const NOISY_REPAIR: &str = "summary = \"Shouts.\"\nsubject = \"key\"\nexec = [\"/bin/sh\", \"-c\", '''\
     cat > /dev/null; head -c 1048576 /dev/zero | tr '\\0' m >&2; \
-    printf '\\nFORGED 2\\r<script>alert(3)</script>\\033[2J' >&2; exit 1''']\n\n[throttle]";
+    printf '\\nFORGED 2\\r<script>alert(3)</script>\\033[2J' >&2; exit 1''']\n";
 
 /// The goal for that repair. Its key is also hostile.
 const NOISY_GOAL: &str = "-- goal: loud\n-- summary: Nothing is <b>loud</b>.\n-- subject: key\n-- repair: shout\n\
     -- population: repositories\n\
-    SELECT '<img src=x onerror=alert(4)>' || char(27) || '[2J' || char(10) || 'FORGED 0' AS key\n";
+    SELECT '<img src=x onerror=alert(4)>' || char(27) || '[2J' || char(10) || 'FORGED 0' AS key\n\
+    WHERE 1 > 0\n";
 
 #[test]
 fn untrusted_text_is_escaped_in_all_outputs() {
@@ -149,10 +150,7 @@ fn untrusted_text_is_escaped_in_all_outputs() {
 /// Runs the noisy repair and returns its finding's ID.
 fn run_noisy_repair(up: &LocalFleet) -> String {
     let repairs = up.data().join("repairs");
-    let limits =
-        std::fs::read_to_string(repairs.join("verify.toml")).expect("read built-in repair");
-    let (_, limits) = limits.split_once("[throttle]").expect("missing [throttle]");
-    std::fs::write(repairs.join("shout.toml"), format!("{NOISY_REPAIR}{limits}")).expect("written");
+    std::fs::write(repairs.join("shout.toml"), NOISY_REPAIR).expect("written");
     std::fs::write(up.data().join("goals/loud.sql"), NOISY_GOAL).expect("written");
     let mut id = String::new();
     wait_until("the repair has run", secs(90), || {

@@ -104,7 +104,7 @@ impl PushLoop<'_> {
 pub fn shorten_resync_retries(fleet: &TestFleet) {
     let file = fleet.directory.join("repairs/resync.toml");
     let text = std::fs::read_to_string(&file).expect("read repair file");
-    let edited = text.replace("= \"10s\"", "= \"1s\"").replace("= \"1h\"", "= \"1s\"");
+    let edited = text.replace("= \"10s\"", "= \"1s\"\nmax = \"1s\"");
     assert_ne!(edited, text);
     std::fs::write(&file, edited).expect("written");
 }

@@ -35,6 +35,9 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("repo rename", "demo demo-2 --dry-run", 0),
     ("repo scrub", "demo --dry-run", 0),
     ("repo set-replicas", "demo 2 --dry-run", 0),
+    ("repo default-replicas", "", 0),
+    ("repo default-replicas", "2", 0),
+    ("repo label", "demo other tier=prod", 0),
     ("repo remove", "other --yes --reason x", 0),
     ("repo undelete", "other --reason x", 0),
     ("inventory verify", "", 0),
@@ -47,6 +50,11 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("token create", "ann --role viewer", 0),
     ("token list", "", 0),
     ("token revoke", "ann --reason x", 0),
+    ("fileserver label", "fs-1 fs-2 disk=hdd old=1", 0),
+    ("fileserver label", "fs-1 old- cold", 0),
+    ("fileserver label", "fs-1 a=b=c", 2),
+    ("fileserver weight", "fs-1 50", 0),
+    ("fileserver weight", "fs-1 1001", 2),
     ("fileserver list", "", 0),
     ("fileserver show", "fs-1", 0),
     ("fileserver add", "fs-9 --rack r --url http://127.0.0.1:1 --dry-run", 0),
@@ -102,9 +110,9 @@ const COMMANDS: &[(&str, &str, i32)] = &[
 const UNMET_GOAL: &str = "-- goal: always\n-- summary: No repository is named demo.\n-- subject: key\n\
      -- repair: nothing\n-- population: repositories\nSELECT name AS key, 'because' AS reason \
      FROM repositories WHERE name = 'demo'\n";
-/// The failing repair. Its limits are copied from a built-in one.
-const FAILING_REPAIR: &str =
-    "summary = \"Does nothing.\"\nsubject = \"key\"\nexec = [\"/bin/false\"]\n\n[throttle]";
+/// The failing repair.
+const FAILING_REPAIR: &str = "summary = \"Does nothing.\"\nsubject = \"key\"\nexec = [\"/bin/false\"]\n\
+     retry.first = \"1m\"\n";
 
 fn output_text(output: &Output) -> String {
     format!(
@@ -178,15 +186,11 @@ fn every_command_has_documented_json_and_exit_code() {
     let mut up = LocalFleet::start(&[]);
     let source = small(&up.sources(), "demo", 2);
     let (goals, repairs) = (up.data().join("goals"), up.data().join("repairs"));
-    let limits =
-        std::fs::read_to_string(repairs.join("verify.toml")).expect("read built-in repair");
-    let (_, limits) = limits.split_once("[throttle]").expect("missing [throttle]");
-    std::fs::write(repairs.join("nothing.toml"), format!("{FAILING_REPAIR}{limits}"))
-        .expect("written");
+    std::fs::write(repairs.join("nothing.toml"), FAILING_REPAIR).expect("written");
     std::fs::write(goals.join("always.sql"), UNMET_GOAL).expect("written");
     // Add a goal with a tripped circuit breaker and a slow repair.
     let slow = FAILING_REPAIR.replace("\"/bin/false\"", "\"/bin/sleep\", \"100\"");
-    std::fs::write(repairs.join("slow.toml"), format!("{slow}{limits}")).expect("written");
+    std::fs::write(repairs.join("slow.toml"), slow).expect("written");
     let flood = UNMET_GOAL
         .replace("always", "flood")
         .replace("nothing\n", "slow\n-- breaker: 0\n")
@@ -259,6 +263,21 @@ fn every_command_has_documented_json_and_exit_code() {
     assert!(checked > 35, "only {checked} responses were checked against the API schema");
     assert_escapes_only_on_terminal(&up);
     assert_other_formats_and_exit_codes(&up);
+    assert_policy_commands_took_effect(&up);
+}
+
+/// Checks the results of the `label`, `weight` and `default-replicas` entries in [`COMMANDS`].
+fn assert_policy_commands_took_effect(up: &LocalFleet) {
+    for (args, expected) in [
+        (&["fileserver", "list"][..], " 50 cold,disk=hdd fs-2 "),
+        (&["fileserver", "show", "fs-2"], "weight 100 labels disk=hdd,old=1 "),
+        (&["repo", "show", "other"], "labels tier=prod target 3 replicas"),
+        (&["repo", "create", "pair"], "target 2 replicas"),
+    ] {
+        let text = output_text(&piped(up, args));
+        let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
+        assert!(words.contains(expected), "trued {args:?}: {text}");
+    }
 }
 
 /// Opens an output on which every write fails, like a log on a full disk.

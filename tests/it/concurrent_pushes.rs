@@ -177,7 +177,7 @@ fn concurrent_first_pushes_create_one_repository() {
     let mut fleet = TestFleet::start(directory.path(), &engine.url, 3, SETTINGS);
     fleet.start_worker();
     let (strict, _) = fleet.add_router("rt-0", &[]);
-    fleet.environment.push(("TRUED_ROUTER__AUTO_CREATE_REPLICAS".to_owned(), "3".to_owned()));
+    fleet.environment.push(("TRUED_ROUTER__AUTO_CREATE".to_owned(), "true".to_owned()));
     let routers = ["rt-1", "rt-2"].map(|name| fleet.add_router(name, &[]).0);
     let work_dir = small(&directory.path().join("sources"), "thing", 2);
     let rejected =

@@ -3,6 +3,8 @@
 
 use crate::commands::assert_documented;
 use crate::router::{clone_url, git_client_ok};
+use crate::support::engine::TestDatabase;
+use crate::support::fleet::TestFleet;
 use crate::support::process::{Process, signal, trued};
 use crate::support::source::{heavy, small};
 use crate::support::up::{LocalFleet, ReplicaInfo, assert_healthy};
@@ -186,6 +188,38 @@ fn live_elsewhere(replicas: &[ReplicaInfo], excluded: &[&str]) -> usize {
                 && !excluded.contains(&replica.fileserver.as_str())
         })
         .count()
+}
+
+// The schedule is yearly, the processes share only the database, and no goal has its usual name.
+#[test]
+fn renamed_goals_drain_and_rereplicate_through_triggers_alone() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let goals = directory.path().join("renamed");
+    std::fs::create_dir(&goals).expect("create directory");
+    for (number, (file, text)) in trued_goals::builtin::FILES.iter().enumerate() {
+        let name = format!("goal-{number}");
+        let text = text.replace(file.trim_end_matches(".sql"), &name);
+        std::fs::write(goals.join(format!("{name}.sql")), text).expect("write goal file");
+    }
+    let settings =
+        format!("[goals]\nschedule = \"0 0 0 1 1 *\"\ndirectory = \"{}\"\n", goals.display());
+    let engine = TestDatabase::sqlite(directory.path());
+    let mut fleet = TestFleet::start(directory.path(), &engine.url, 4, &settings);
+    fleet.start_worker();
+    let source = small(directory.path(), "thing", 2);
+    fleet.run_ok(&["repo", "import", source.to_str().expect("text"), "--replicas", "1"]);
+
+    // The second additional replica needs an evaluation after the first.
+    fleet.run_ok(&["repo", "set-replicas", "thing", "3"]);
+    wait_until("three replicas are live", secs(60), || {
+        let live = live_elsewhere(&fleet.replicas("thing"), &[]);
+        if live == 3 { Ok(()) } else { Err(fleet.run_ok(&["why", "thing"])) }
+    });
+
+    let drained = fleet.replicas("thing").remove(0).fileserver;
+    fleet.run_ok(&["fileserver", "evacuate", &drained, "--watch", "--timeout", "90s"]);
+    let replicas = fleet.replicas("thing");
+    assert_eq!((replicas.len(), live_elsewhere(&replicas, &[&drained])), (3, 3), "{replicas:#?}");
 }
 
 // An impossible drain is rejected immediately, with the numbers, and changes nothing.

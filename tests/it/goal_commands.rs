@@ -118,10 +118,10 @@ fn low_severity_goal_can_be_run_paused_and_overridden() {
     });
     let history = up.json(&["goal", "history", "probe"]);
     assert_eq!(history["evaluations"][0]["findings"], 2);
-    let met = up.run(&["goal", "run", "copies-exist"]);
+    let met = up.run(&["goal", "run", "replicas-exist"]);
     let printed = String::from_utf8_lossy(&met.stderr);
     assert!(
-        printed.contains("copies-exist returned no violations in ") && met.stdout.is_empty(),
+        printed.contains("replicas-exist returned no violations in ") && met.stdout.is_empty(),
         "{met:?}"
     );
     let approved = up.run(&["goal", "approve", "probe"]);

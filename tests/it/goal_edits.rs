@@ -4,7 +4,7 @@ use crate::support::up::LocalFleet;
 use crate::support::{scaled_timeout, secs, wait_until};
 
 /// Invalid goals: label, content, expected error location and SQLSTATE.
-const INVALID_GOALS: [(&str, &str, &str, &str); 10] = [
+const INVALID_GOALS: [(&str, &str, &str, &str); 11] = [
     ("empty", "", "probe.sql:1:1: ", "42601"),
     ("half", "-- goal: probe\n-- summary: Some", "probe.sql:2:17: ", "42601"),
     ("half a line of the header", "-- goal: probe\n-- summ", "probe.sql:2:8: ", "42601"),
@@ -41,6 +41,13 @@ const INVALID_GOALS: [(&str, &str, &str, &str); 10] = [
          SELECT id AS repository_id FROM repositories; DELETE FROM replicas\n",
         "probe.sql:5:47: ",
         "42601",
+    ),
+    (
+        "no condition",
+        "-- goal: probe\n-- summary: Nothing.\n-- subject: repository\n-- repair: re-replicate\n--\n\
+         SELECT id AS repository_id FROM repositories\n",
+        "probe.sql:6:1: the query has no condition",
+        "F0000",
     ),
     (
         "sleep",

@@ -32,6 +32,7 @@ mod goal_files;
 mod heal;
 mod large;
 mod multi_process;
+mod policies;
 mod ports;
 mod postgres;
 mod pre_receive;

@@ -148,14 +148,14 @@ fn assert_recovered_by_evaluations(
     );
     // Evaluations find nothing until the push's lease expires.
     wait_until("an evaluation finds the in-doubt push", secs(60), || {
-        let output = fleet.run(&["goal", "evaluate", "writes-settle"]);
+        let output = fleet.run(&["goal", "evaluate", "pushes-finish"]);
         if output.status.code() == Some(3) { Ok(()) } else { Err(output_text(&output)) }
     });
     wait_until("the push is recovered", secs(60), || {
         let finished = history::attempts(database);
         let is_recovered = finished
             .iter()
-            .any(|attempt| attempt.repair == "settle" && attempt.outcome == "succeeded");
+            .any(|attempt| attempt.repair == "recover-push" && attempt.outcome == "succeeded");
         if is_recovered { Ok(()) } else { Err(format!("{finished:?}\n{}", fleet.logs())) }
     });
     // A second evaluation resyncs any replica that responded late. No third may be needed.

@@ -93,7 +93,7 @@ pub fn goals_with_immediate_trim(directory: &Path) -> PathBuf {
     trued_goals::builtin::write_builtin(&goals).expect("write goal files");
     let file = goals.join("replicas-not-excess.sql");
     let text = std::fs::read_to_string(&file).expect("read");
-    std::fs::write(file, text.replace("patience = 1h", "patience = 1s")).expect("written");
+    std::fs::write(file, text.replace("grace = 1h", "grace = 1s")).expect("written");
     goals
 }
 

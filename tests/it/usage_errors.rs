@@ -238,19 +238,24 @@ fn invalid_goal_override_is_reported() {
     assert_fails_with(
         &check(),
         2,
-        &["trued.toml:4", "goal.replicas-suffice.param.nonesuch", "keys: mode", "param.patience"],
+        &[
+            "trued.toml:4",
+            "goal.replicas-suffice.param.nonesuch",
+            "keys: mode",
+            "param.resync_timeout",
+        ],
     );
-    write("[goal.replicas-suffice]\nparam.patience = \"soon\"\n");
+    write("[goal.replicas-suffice]\nparam.resync_timeout = \"soon\"\n");
     assert_fails_with(
         &check(),
         2,
         &[
             "trued.toml:4",
-            "goal.replicas-suffice.param.patience",
+            "goal.replicas-suffice.param.resync_timeout",
             "\"soon\" does not match the type",
         ],
     );
-    write("[goal.replicas-suffice]\nparam.patience = \"7m\"\n");
+    write("[goal.replicas-suffice]\nparam.resync_timeout = \"7m\"\n");
     assert!(check().status.success(), "{:?}", check());
 
     write("[goal.replicas-sufice]\nmode = \"observe\"\n");

@@ -79,10 +79,14 @@ pub fn assert_no_duplicate_evaluations(url: &str, schedule: &str) {
         let times = Timetable { schedule: &schedule, goal, staggered: false };
         next - current < times.next(current).period / 2 && times.missed(current, next) == 0
     };
+    // Events cause additional evaluations by design.
+    let goals =
+        trued_goals::builtin::builtin_goals(trued_goals::SqlEngine::Postgres).expect("goals");
+    let has_triggers =
+        |name: &str| goals.iter().any(|goal| goal.name == name && !goal.triggers.is_empty());
     let duplicates: Vec<_> = rows
         .windows(2)
-        // Corruption triggers early evaluations of these two goals by design.
-        .filter(|pair| !["replicas-match", "replicas-verified"].contains(&pair[0].0.as_str()))
+        .filter(|pair| !has_triggers(&pair[0].0))
         .filter(|pair| pair[0].0 == pair[1].0 && same_slot(&pair[0].0, pair[0].1, pair[1].1))
         .collect();
     let gaps =

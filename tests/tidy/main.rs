@@ -32,6 +32,8 @@ fn tables(engine: &str) -> BTreeMap<String, Vec<String>> {
     for file in list(&[&format!("migrations/{engine}")], ".sql") {
         for table in file.text.split("\nCREATE TABLE ").skip(1) {
             let body = table.lines().skip(1).take_while(|line| !line.starts_with(')'));
+            // Deeper indentation continues a column definition.
+            let body = body.filter(|line| !line.starts_with("     "));
             let columns = body.map(first_word).filter(|word| word.starts_with(char::is_lowercase));
             tables.insert(first_word(table), columns.collect());
         }
@@ -100,6 +102,19 @@ fn shipped_goals_have_a_runbook() {
     let index = read("docs/goals/README.md");
     let pages = list(&["goals"], ".sql").into_iter().map(|goal| format!("{}.md", goal.stem()));
     assert_none(pages.filter(|page| !index.contains(&format!("]({page})"))));
+}
+
+// A renamed copy of a shipped goal must behave like the original.
+#[test]
+fn code_does_not_name_shipped_goals() {
+    let goals = list(&["goals"], ".sql");
+    let names_goal = |line: &str| goals.iter().any(|goal| line.contains(goal.stem()));
+    let mut files = production_sources();
+    files.retain(|file| {
+        !["src/goals/builtin.rs", "src/cli/args/examples.rs"].contains(&&*file.path)
+    });
+    files.extend(list(&["packaging/prometheus"], ".rules.yml"));
+    assert_none(files.iter().flat_map(|file| file.find(names_goal)));
 }
 
 #[test]

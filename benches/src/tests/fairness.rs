@@ -8,7 +8,6 @@ use trued_db::testing::postgres;
 use trued_db::with_pool;
 use trued_goals::builtin;
 use trued_goals::session::GoalEvaluator;
-use trued_goals::value::ParamValue;
 use trued_model::id::FileserverId;
 
 /// Makes all replicas due, with those on the first fileserver the most overdue.
@@ -37,12 +36,12 @@ async fn assert_fair(scratch: ScratchDatabase) {
         if !checked_goals.contains(&goal.name.as_str()) {
             continue;
         }
-        goal.params.insert("most".to_owned(), ParamValue::Integer(4));
+        goal.batch.as_mut().unwrap().size = 4;
         let (rows, _) = source.collect(&goal, 100).await.unwrap();
         let on: BTreeSet<FileserverId> =
             rows.iter().filter_map(|row| row.subject.fileserver()).collect();
         assert_eq!((rows.len(), on.len()), (4, 4), "{}", goal.name);
-        goal.params.insert("most".to_owned(), ParamValue::Integer(1_000));
+        goal.batch.as_mut().unwrap().size = 1_000;
         let (rows, _) = source.collect(&goal, 1_000).await.unwrap();
         assert_eq!(rows.len(), 120, "{}: all are due", goal.name);
     }
@@ -50,7 +49,7 @@ async fn assert_fair(scratch: ScratchDatabase) {
     with_pool!(db, p => sqlx::query(CAUGHT_UP).execute(p).await.map(drop)).unwrap();
     for mut goal in builtin::builtin_goals(source.engine()).unwrap() {
         if checked_goals.contains(&goal.name.as_str()) {
-            goal.params.insert("most".to_owned(), ParamValue::Integer(12));
+            goal.batch.as_mut().unwrap().size = 12;
             assert_eq!(source.collect(&goal, 100).await.unwrap().0.len(), 12, "{}", goal.name);
         }
     }

@@ -18,8 +18,14 @@ use trued_goals::builtin;
 use trued_goals::session::GoalEvaluator;
 
 /// Tables that grow with the fleet or over time.
-const LARGE_TABLES: [&str; 5] =
-    ["repositories", "replicas", "findings", "attempt_history", "finding_history"];
+const LARGE_TABLES: [&str; 6] = [
+    "repositories",
+    "repository_labels",
+    "replicas",
+    "findings",
+    "attempt_history",
+    "finding_history",
+];
 
 /// Label prefixes of statements that may do a full scan, with the reason.
 const FULL_SCAN_ALLOWLIST: &[(&str, &str)] = &[
@@ -27,11 +33,6 @@ const FULL_SCAN_ALLOWLIST: &[(&str, &str)] = &[
     ("synthetic_fleet::", "creates or monitors a benchmark fleet"),
     ("drains::blockers", "run on demand during a drain; reads the waiting findings"),
     ("goals::close", "closes the findings of removed goals, which may be all findings"),
-    (
-        "goal disks-balance",
-        "reads a window of the fullest fileservers, which is most of a small fleet, and the \
-         highest ID",
-    ),
     ("events::opened", "reads a limited number of the newest findings"),
     ("history::", "batches use a limit that the generic plan does not know"),
     ("report::backlog::by_fileserver", "counts the backlog"),
@@ -207,6 +208,8 @@ const SEED_HISTORY: &str = "UPDATE findings SET goal = 'g' || id % 40, opened_ev
            tries, ineffective)
     SELECT i, 'g' || i % 40, 'repository:' || i, i, 1 + i % 300, 1, '{}', now - i * 1000, now - i * 1000, 0, 0
       FROM generate_series(1, 34000) i, clock;
+    INSERT INTO repository_labels (repository_id, key, value)
+    SELECT id, 'team', 't' || id % 100 FROM repositories;
     VACUUM ANALYZE";
 
 /// Collects the large tables that a PostgreSQL plan scans fully.

@@ -66,7 +66,7 @@ async fn batched_recheck_matches_evaluation_for_builtin_goals() {
         for goal in builtin::builtin_goals(source.engine())
             .unwrap()
             .into_iter()
-            .filter(|goal| goal.repair.is_some())
+            .filter(|goal| goal.repair.is_some() && goal.has_recheck())
         {
             let ids = (1..=12).map(RepositoryId);
             let subjects: Vec<_> = match goal.subject {

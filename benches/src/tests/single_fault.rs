@@ -86,6 +86,11 @@ async fn builtin_goals_miss_no_violation_outside_candidates() {
                 "single-fault candidates where {condition}"
             );
         }
+        let differences = "SELECT count(*) FROM (SELECT * FROM candidate_redundancy EXCEPT \
+                           SELECT * FROM repository_redundancy) AS d";
+        let differences: i64 =
+            with_pool!(db, p => sqlx::query_scalar(differences).fetch_one(p).await).unwrap();
+        assert_eq!(differences, 0, "the two redundancy views should agree in every column");
         let mut goals = builtin::builtin_goals(source.engine()).unwrap();
         goals.retain(|goal| goal.candidates_only);
         let among_candidates = violations(&source, &goals).await;

@@ -1,9 +1,11 @@
 //! Mutes of health codes and unmet-goal warnings. A mute has an expiry and a reason. A muted code
 //! raises no alert but is still listed.
 
+use super::HealthInputs;
+use std::collections::BTreeMap;
 use trued_api_types::MutedCode;
 use trued_db::pauses::Pause;
-use trued_model::goal::{GoalState, GoalStatus};
+use trued_model::goal::{GoalHealthCode, GoalState};
 use trued_model::humanize::format_count;
 
 pub use trued_api_types::mutes::{UNMET, UNMUTABLE_CODES, goal, goal_mute_name, unmutable_code};
@@ -12,7 +14,7 @@ pub use trued_api_types::mutes::{UNMET, UNMUTABLE_CODES, goal, goal_mute_name, u
 #[must_use]
 pub fn find_mute(code: &str, pauses: &[Pause]) -> Option<MutedCode> {
     let mute = pauses.iter().find(|entry| entry.code() == Some(code))?;
-    let until = mute.until.filter(|_| unmutable_code(code).is_none())?;
+    let until = mute.until.filter(|_| !UNMUTABLE_CODES.contains(&code))?;
     Some(MutedCode {
         code: code.to_owned(),
         message: None,
@@ -23,17 +25,23 @@ pub fn find_mute(code: &str, pauses: &[Pause]) -> Option<MutedCode> {
     })
 }
 
-/// Whether the goal's unmet warning is muted.
+/// Whether the goal's unmet warning is muted. A mute may predate the goal's `health` header.
 #[must_use]
-pub fn is_goal_muted(goal: &str, pauses: &[Pause]) -> bool {
-    find_mute(&goal_mute_name(goal), pauses).is_some()
+pub fn is_goal_muted(
+    goal: &str,
+    pauses: &[Pause],
+    codes: &BTreeMap<String, GoalHealthCode>,
+) -> bool {
+    unmutable_code(codes.get(goal).copied()).is_none()
+        && find_mute(&goal_mute_name(goal), pauses).is_some()
 }
 
 /// Returns the muted goal warnings with their messages.
-pub(super) fn muted_goal_warnings(goals: &[GoalStatus], pauses: &[Pause]) -> Vec<MutedCode> {
+pub(super) fn muted_goal_warnings(inputs: &HealthInputs<'_>) -> Vec<MutedCode> {
+    let HealthInputs { goals, pauses, goal_codes, .. } = *inputs;
     let to_muted_code = |pause: &Pause| {
         let code = pause.code()?;
-        let name = goal(code)?;
+        let name = goal(code).filter(|name| is_goal_muted(name, pauses, goal_codes))?;
         let unmet =
             goals.iter().find(|entry| entry.goal == name && entry.state == GoalState::Unmet);
         let message = unmet.map(|entry| {

@@ -1,6 +1,13 @@
 //! Tests for the conditions and messages of each health code.
 
 use super::{BacklogCounts, report, *};
+use std::sync::LazyLock;
+
+/// The codes that the built-in goals declare.
+static BUILTIN_CODES: LazyLock<BTreeMap<String, GoalHealthCode>> = LazyLock::new(|| {
+    let goals = trued_goals::builtin::builtin_goals(trued_goals::SqlEngine::Sqlite).unwrap();
+    goals.into_iter().filter_map(|goal| Some((goal.name, goal.health?))).collect()
+});
 
 pub(crate) fn goal(name: &str, state: GoalState, findings: i64) -> GoalStatus {
     GoalStatus {
@@ -28,6 +35,7 @@ pub(crate) fn facts<'a>(
 ) -> HealthInputs<'a> {
     HealthInputs {
         goals,
+        goal_codes: &BUILTIN_CODES,
         backlog,
         fileservers: &[],
         drains: &[],
@@ -75,7 +83,7 @@ fn last_replica_is_error_and_stale_goal_is_warning() {
     let warn = report(&facts(&[stale], &empty_backlog, &[]));
     assert_eq!((warn.level.as_str(), warn.codes), ("HEALTH_WARN", vec!["GOAL_STALE".to_owned()]));
     let none_left =
-        report(&facts(&[goal("copies-exist", GoalState::Unmet, 2)], &empty_backlog, &[]));
+        report(&facts(&[goal("replicas-exist", GoalState::Unmet, 2)], &empty_backlog, &[]));
     assert_eq!(
         (none_left.level.as_str(), &none_left.codes[..]),
         ("HEALTH_ERR", &["NO_REPLICA".to_owned()][..])
@@ -84,7 +92,7 @@ fn last_replica_is_error_and_stale_goal_is_warning() {
     assert_eq!(health, "2 repositories have no healthy replica; no replica will be deleted");
     assert!(warn.details[0].hint.starts_with("timed out; trued goal show a"), "{:?}", warn.details);
     let last =
-        report(&facts(&[goal("last-copies-safe", GoalState::Unmet, 1)], &empty_backlog, &[]));
+        report(&facts(&[goal("last-replicas-safe", GoalState::Unmet, 1)], &empty_backlog, &[]));
     assert_eq!(last.level, "HEALTH_ERR");
 }
 
@@ -272,7 +280,7 @@ fn muted_codes_are_listed_and_last_replica_cannot_be_muted() {
         until,
         at: 1,
     };
-    let goals = [goal("last-copies-safe", GoalState::Met, 0)];
+    let goals = [goal("last-replicas-safe", GoalState::Met, 0)];
     let health = |pauses: &[Pause]| {
         report(&HealthInputs {
             invalid_overrides: &invalid_overrides,
@@ -293,7 +301,7 @@ fn muted_codes_are_listed_and_last_replica_cannot_be_muted() {
         ["OVERRIDE_INVALID"],
         "a mute needs an expiry"
     );
-    for (name, code) in [("last-copies-safe", "LAST_REPLICA"), ("copies-exist", "NO_REPLICA")] {
+    for (name, code) in [("last-replicas-safe", "LAST_REPLICA"), ("replicas-exist", "NO_REPLICA")] {
         let goals = [goal(name, GoalState::Unmet, 1)];
         let pauses = [mute(code, Some(9))];
         let unmuted =
@@ -316,7 +324,7 @@ fn muting_one_goal_does_not_mute_others() {
         until: Some(9),
         at: 1,
     };
-    let pauses = [mute("a"), mute("last-copies-safe")];
+    let pauses = [mute("a"), mute("last-replicas-safe")];
     let health = |goals: &[GoalStatus]| {
         report(&HealthInputs { pauses: &pauses, ..facts(goals, &empty_backlog, &[]) })
     };
@@ -329,7 +337,7 @@ fn muting_one_goal_does_not_mute_others() {
     for unmuted in [goal("b", GoalState::Unmet, 1), goal("a", GoalState::Unknown, 0)] {
         assert_eq!(health(&[unmuted]).level, "HEALTH_WARN");
     }
-    assert_eq!(health(&[goal("last-copies-safe", GoalState::Unmet, 1)]).level, "HEALTH_ERR");
+    assert_eq!(health(&[goal("last-replicas-safe", GoalState::Unmet, 1)]).level, "HEALTH_ERR");
 }
 
 #[test]
@@ -343,11 +351,28 @@ fn overdue_depends_on_goal_schedule() {
 }
 
 #[test]
+fn codes_follow_the_header_and_not_the_name() {
+    let none = BacklogCounts::default();
+    assert_eq!(BUILTIN_CODES.len(), GoalHealthCode::ALL.len());
+    for (original, code) in &*BUILTIN_CODES {
+        let goal_codes = &BTreeMap::from([("renamed".to_owned(), *code)]);
+        let details = |name: &str| {
+            let goals = [goal(name, GoalState::Unmet, 1)];
+            report(&HealthInputs { goal_codes, ..facts(&goals, &none, &[]) }).details
+        };
+        let raised = details("renamed").remove(0);
+        assert!(raised.code == code.as_str() && raised.hint.contains(" renamed"), "{raised:?}");
+        assert!(details(original).is_empty());
+    }
+}
+
+#[test]
 fn no_replica_hint_points_to_goal_run() {
     let none = BacklogCounts::default();
-    let health =
-        report(&facts(&[goal("copies-exist", GoalState::Unmet, 2)], &none, &[])).details.remove(0);
-    assert_eq!(health.hint, "run trued goal run copies-exist, then see the runbook");
+    let health = report(&facts(&[goal("replicas-exist", GoalState::Unmet, 2)], &none, &[]))
+        .details
+        .remove(0);
+    assert_eq!(health.hint, "run trued goal run replicas-exist, then see the runbook");
 }
 
 #[test]

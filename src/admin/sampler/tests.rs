@@ -106,14 +106,14 @@ async fn caches_slow_blocker_scans() {
     };
     cache_for(blocker_cache_ttl(Duration::from_secs(2)));
     assert_eq!(
-        sampler.blocking(db, FileserverId(1), 9).await.unwrap(),
+        sampler.blocking(db, FileserverId(1), &[], 9).await.unwrap(),
         std::slice::from_ref(&found)
     );
     assert!(
-        sampler.blocking(db, FileserverId(2), 9).await.unwrap().is_empty(),
+        sampler.blocking(db, FileserverId(2), &[], 9).await.unwrap().is_empty(),
         "the cache is per fileserver"
     );
     cache_for(blocker_cache_ttl(Duration::from_millis(2)));
-    assert!(sampler.blocking(db, FileserverId(1), 9).await.unwrap().is_empty());
+    assert!(sampler.blocking(db, FileserverId(1), &[], 9).await.unwrap().is_empty());
     assert_eq!(blocker_cache_ttl(Duration::from_secs(9)), MAX_BLOCKER_CACHE_TTL);
 }

@@ -7,7 +7,7 @@ use axum::extract::{Path, State};
 use trued_admin::{Admin, fileservers};
 use trued_api_types::{
     AddFileserverRequest, ChangeResponse, FileserverDetails, FileserverList, FleetMembership,
-    SetIntentRequest, SetUrlRequest,
+    SetIntentRequest, SetUrlRequest, SetWeightRequest,
 };
 
 /// `GET /api/v1/fileservers`
@@ -50,4 +50,14 @@ pub async fn set_intent(
     Json(request): Json<SetIntentRequest>,
 ) -> ApiResult<ChangeResponse> {
     Ok(Json(fileservers::set_intent(&admin, operator, name, request).await?))
+}
+
+/// `PUT /api/v1/fileservers/{name}/weight`
+pub async fn set_weight(
+    State(admin): State<Admin>,
+    Authenticated(operator): Authenticated,
+    Path(name): Path<String>,
+    Json(request): Json<SetWeightRequest>,
+) -> ApiResult<ChangeResponse> {
+    Ok(Json(fileservers::set_weight(&admin, operator, name, request).await?))
 }

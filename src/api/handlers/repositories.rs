@@ -7,7 +7,8 @@ use axum::extract::{Path, Query, State};
 use trued_admin::Admin;
 use trued_admin::repositories::{self, RepositoryQuery};
 use trued_api_types::{
-    ChangeResponse, RepositoryDetails, RepositoryList, ScrubRequest, SetReplicationFactorRequest,
+    ChangeResponse, DefaultReplicationFactor, RepositoryDetails, RepositoryList, ScrubRequest,
+    SetReplicationFactorRequest,
 };
 
 /// `GET /api/v1/repositories?after=&limit=&under_replicated=&removed=`
@@ -34,6 +35,22 @@ pub async fn set_replication_factor(
     Json(request): Json<SetReplicationFactorRequest>,
 ) -> ApiResult<ChangeResponse> {
     Ok(Json(repositories::set_replication_factor(&admin, operator, name, request).await?))
+}
+
+/// `GET /api/v1/default-replication-factor`
+pub async fn default_replication_factor(
+    State(admin): State<Admin>,
+) -> ApiResult<DefaultReplicationFactor> {
+    Ok(Json(repositories::default_replication_factor(&admin).await?))
+}
+
+/// `PUT /api/v1/default-replication-factor`
+pub async fn set_default_replication_factor(
+    State(admin): State<Admin>,
+    Authenticated(operator): Authenticated,
+    Json(request): Json<SetReplicationFactorRequest>,
+) -> ApiResult<ChangeResponse> {
+    Ok(Json(repositories::set_default_replication_factor(&admin, operator, request).await?))
 }
 
 /// `POST /api/v1/repositories/{name}/scrub`

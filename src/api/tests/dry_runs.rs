@@ -111,7 +111,7 @@ async fn diff_predicts_circuit_breakers() {
              lost or evacuating fileserver explains all but 2";
         assert_eq!(held(&all).await, json!([expected]));
         assert_eq!(
-            held(&all.replace("-- breaker:", "-- class: last-copies\n-- breaker:")).await,
+            held(&all.replace("-- breaker:", "-- class: last-replicas\n-- breaker:")).await,
             json!([])
         );
         let observation = BreakerObservation {
@@ -149,6 +149,37 @@ async fn diff_predicts_circuit_breakers() {
 }
 
 #[tokio::test]
+async fn diff_predicts_breaker_for_lowered_replication_only() {
+    for mut fixture in fixtures().await {
+        seed_fleet(&mut fixture).await;
+        let more = "INSERT INTO repositories (id, name, bytes, replication_factor, voter_count, \
+             version, checksum, checksum_key, created_at) \
+             WITH RECURSIVE n (i) AS (SELECT 101 UNION ALL SELECT i + 1 FROM n WHERE i < 220) \
+             SELECT i, 'r' || i, 1, 3, 3, 1, checksum, checksum_key, 1 FROM n, repositories \
+             WHERE name = 'a'";
+        let db = &fixture.api.admin.db;
+        trued_db::with_pool!(db, p => sqlx::query(more).execute(p).await.map(drop)).unwrap();
+        let held = async |breaker: &str, factor: u32| {
+            let text = format!(
+                "-- goal: copies-are-many\n-- summary: None.\n-- subject: repository\n\
+                 -- repair: set-replication\n{breaker}--\n\
+                 SELECT id AS repository_id, {factor} AS desired_replicas FROM repositories\n\
+                 WHERE replication_factor <> {factor} AND removed_at IS NULL\n"
+            );
+            let (_, diff) = fixture.send("POST", "/api/v1/goals/diff", Some(edited(&text))).await;
+            assert_eq!(diff["problem"], Value::Null, "{diff}");
+            diff["held"].clone()
+        };
+        assert_eq!(held("", 4).await, json!([]));
+        assert_eq!(held("-- breaker: 10\n", 4).await.as_array().unwrap().len(), 1);
+        let lowering = "held by circuit breaker removals:copies-are-many, until an operator \
+             approves, because it lowers more than 5 replication factors";
+        assert_eq!(held("-- breaker: none\n", 1).await, json!([lowering]));
+        fixture.scratch.close().await;
+    }
+}
+
+#[tokio::test]
 async fn diff_handles_observe_mode_and_invalid_edit() {
     for mut fixture in fixtures().await {
         seed_fleet(&mut fixture).await;
@@ -176,7 +207,7 @@ async fn diff_handles_observe_mode_and_invalid_edit() {
             json!({ "path": format!("edit/copies-are-many.{other}.sql"), "text": RUNNING_GOAL });
         let (_, diff) = fixture.send("POST", "/api/v1/goals/diff", Some(payload)).await;
         let expected = format!(
-            "edit/copies-are-many.{other}.sql: this file is for {other}, but this fleet runs"
+            "edit/copies-are-many.{other}.sql:1:1: this file is for {other}, but this fleet runs"
         );
         assert!(diff["problem"].as_str().unwrap().starts_with(&expected), "{diff}");
         fixture.scratch.close().await;

@@ -155,6 +155,24 @@ async fn mutes_unmet_goal_by_name() {
 }
 
 #[tokio::test]
+async fn warning_of_goal_with_unmutable_code_cannot_be_muted() {
+    for mut fixture in fixtures().await {
+        let text = "-- goal: kept\n-- summary: K.\n-- subject: repository\n-- health: NO_REPLICA\n\
+                    SELECT id AS repository_id FROM repositories WHERE replica_count = 0;\n";
+        let admin = &mut fixture.api.admin;
+        let goal =
+            Arc::new(Goal::parse(Path::new("kept.sql"), text, admin.source.engine()).unwrap());
+        goals::record_failure(&admin.db, "kept", 1, 1, "timed out").await.unwrap();
+        admin.hooks.goals = Arc::new(move || vec![super::dry_runs::entry(&goal)]);
+        let payload = json!({ "for_ms": 3_600_000, "reason": "known" });
+        let (_, body) =
+            fixture.send("POST", "/api/v1/health/GOAL_UNMET:kept/mute", Some(payload)).await;
+        assert_eq!(body["hint"], "see docs/runbook/NO_REPLICA.md", "{body}");
+        fixture.scratch.close().await;
+    }
+}
+
+#[tokio::test]
 async fn goal_name_takes_precedence_over_similar_code() {
     for fixture in fixtures().await {
         let declared = goals::GoalRegistration {

@@ -54,7 +54,7 @@ async fn merge_subjects(
         max_findings: 1_000,
         required_evaluations: 1,
         breaker: goal.circuit_breaker.limit().map(|bound| BreakerCheck { bound, population: None }),
-        removes_replicas: false,
+        step: None,
     };
     let row = |subject| Violation {
         subject,

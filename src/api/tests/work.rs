@@ -224,8 +224,7 @@ async fn drain_reports_retained_replicas() {
     let path = format!("/api/v1/imports/{}/finish", plan.id);
     fixture.send("POST", &path, Some(ApiFixture::receipts(&plan, &[1, 1, 1]))).await;
     trued_db::repositories::remove(&fixture.api.admin.db, plan.id).await.unwrap();
-    let why =
-        "1 replica of removed repositories, kept until the removals-finish retention period ends";
+    let why = "1 replica of removed repositories, kept until their retention period ends";
     let dry = json!({ "fileservers": ["fs-1"], "dry_run": true });
     let (_, dry) = fixture.send("POST", "/api/v1/drains", Some(dry)).await;
     let output = dry["message"].as_str().unwrap();

@@ -91,6 +91,8 @@ mod tests {
             reason: Some(hostile()),
             wait_reason: Some(hostile()),
             occupied_fileservers: None,
+            countable: None,
+            replication_factor: None,
             opened_at: 0,
             tries: 1,
             ineffective: 0,

@@ -40,7 +40,7 @@ pub async fn index(user: UiUser) -> PageResult {
     show(user, Path("README".to_owned())).await
 }
 
-/// `GET /help/{page}`: for example `runbook/GOAL_STALE` or `goals/replicas-match`.
+/// `GET /help/{page}`: for example `runbook/GOAL_STALE` or `goals/NAME`.
 ///
 /// # Errors
 /// Fails if the page does not exist.

@@ -207,6 +207,7 @@ mod tests {
             error: None,
             file_error: None,
             no_version: false,
+            health: None,
             paused: None,
         };
         let forecast = GoalForecast {

@@ -38,6 +38,8 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("repo scrub", "trued repo scrub team/site --wait --timeout 1h"),
     ("repo rename", "trued repo rename team/site team/www"),
     ("repo set-replicas", "trued repo set-replicas team/site 5 --reason 'high read traffic'"),
+    ("repo default-replicas", "trued repo default-replicas 4 --reason 'new durability policy'"),
+    ("repo label", "trued repo label team/site team/api tier=prod"),
     ("fileserver list", "trued fileserver list"),
     ("fileserver show", "trued fileserver show fs-07"),
     (
@@ -48,6 +50,8 @@ const EXAMPLES: &[(&str, &str)] = &[
         "fileserver set",
         "trued fileserver set fs-09 --url http://10.0.1.9:7100 --reason 'new address'",
     ),
+    ("fileserver label", "trued fileserver label fs-07 fs-08 disk=hdd old-key-"),
+    ("fileserver weight", "trued fileserver weight fs-07 50 --reason 'slow disk'"),
     ("fileserver serve", "trued fileserver serve fs-07 --reason 'disk replaced'"),
     ("fileserver quiesce", "trued fileserver quiesce fs-07 --wait --reason 'kernel upgrade'"),
     ("fileserver evacuate", "trued fileserver evacuate fs-07 --watch --reason 'end of life'"),

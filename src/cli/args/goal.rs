@@ -24,7 +24,8 @@ pub enum GoalSubcommand {
         name: String,
     },
     /// Check syntax, columns, query plan and lint rules of goal files on the real database engine.
-    /// Defaults to all goals in the directory. Exit code 1 if a check fails.
+    /// Defaults to all goals in the directory. Exit code 1 if a file is invalid; the controller
+    /// does not load such a file.
     Check {
         /// Goal names or files.
         #[arg(value_name = "NAME|FILE")]

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
-use trued_api_types::MAX_REPLICATION_FACTOR;
+use trued_api_types::{MAX_REPLICATION_FACTOR, MAX_WEIGHT};
 use trued_config::value;
 use trued_model::fleet::ObjectFormat;
 
@@ -87,9 +87,9 @@ pub enum RepoSubcommand {
     Create {
         /// Repository name.
         name: String,
-        /// Replication factor.
-        #[arg(long, default_value_t = 3, value_parser = parse_replication_factor, value_name = "N")]
-        replicas: u32,
+        /// Replication factor. Defaults to the value of `trued repo default-replicas`.
+        #[arg(long, value_parser = parse_replication_factor, value_name = "N")]
+        replicas: Option<u32>,
         /// Object hash algorithm: sha1 or sha256.
         #[arg(long, default_value = "sha1", value_name = "FORMAT")]
         object_format: ObjectFormat,
@@ -200,6 +200,36 @@ pub enum RepoSubcommand {
         #[command(flatten)]
         change: ChangeArgs,
     },
+    /// Show or change the replication factor of new repositories. Existing ones keep theirs.
+    DefaultReplicas {
+        /// New default replication factor. Omit it to show the current one.
+        #[arg(value_parser = parse_replication_factor)]
+        replicas: Option<u32>,
+        /// Reason and dry-run flags.
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+    /// Set or remove labels, which goals can select on.
+    Label(LabelArgs),
+}
+
+/// Arguments of `trued repo label` and `trued fileserver label`.
+#[derive(Debug, Args)]
+pub struct LabelArgs {
+    /// Name or ID.
+    pub name: String,
+    /// More names, then the labels: KEY=VALUE sets one and KEY- removes one. A bare KEY sets an
+    /// empty value if it is the last argument or follows another label. Either all objects are
+    /// changed or none.
+    #[arg(required = true, value_name = "NAME|LABEL")]
+    pub rest: Vec<String>,
+    /// Reason and dry-run flags.
+    #[command(flatten)]
+    pub change: ChangeArgs,
+}
+
+fn parse_weight(text: &str) -> Result<u32, String> {
+    value::count(text, 0, MAX_WEIGHT)
 }
 
 /// Parses a replication factor and checks its range before any request is sent.
@@ -221,9 +251,9 @@ pub struct ImportArgs {
     /// Prefix for each name.
     #[arg(long, default_value = "", hide_default_value = true)]
     pub prefix: String,
-    /// Replication factor.
-    #[arg(long, default_value_t = 3, value_parser = parse_replication_factor, value_name = "N")]
-    pub replicas: u32,
+    /// Replication factor. Defaults to the value of `trued repo default-replicas`.
+    #[arg(long, value_parser = parse_replication_factor, value_name = "N")]
+    pub replicas: Option<u32>,
     /// Reason and dry-run flags.
     #[command(flatten)]
     pub change: ChangeArgs,
@@ -279,6 +309,19 @@ pub enum FileserverSubcommand {
         /// API URL.
         #[arg(long, env = "TRUED_URL", value_name = "URL")]
         api: Option<String>,
+        /// Reason and dry-run flags.
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+    /// Set or remove labels, which goals can select on.
+    Label(LabelArgs),
+    /// Set how strongly a fileserver is preferred for new replicas. Its existing replicas stay.
+    Weight {
+        /// Fileserver name or ID.
+        name: String,
+        /// Weight from 0 to 1000. 100 is normal, and 0 means no new replicas.
+        #[arg(value_parser = parse_weight)]
+        percent: u32,
         /// Reason and dry-run flags.
         #[command(flatten)]
         change: ChangeArgs,

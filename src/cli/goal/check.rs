@@ -6,18 +6,14 @@ use super::super::client::ApiClient;
 use super::super::failure::{CliError, Exit};
 use super::super::{output, settings};
 use super::files;
-use anyhow::Context as _;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 use trued_api_types::{CheckGoalRequest, CheckGoalResponse, LintWarning};
 use trued_goals::builtin::FILES;
 use trued_goals::dry_run::check_response;
+use trued_goals::library;
 use trued_goals::lint::RULES;
-use trued_goals::{diagnostic, dry_run};
 use trued_server::{database, wiring};
-
-/// Maximum size of a goal file, in bytes.
-const MAX_FILE_BYTES: u64 = 1 << 18;
 
 /// Result of checking one goal file.
 #[derive(Serialize)]
@@ -30,8 +26,8 @@ struct GoalCheckOutcome {
     checked: CheckGoalResponse,
 }
 
-/// Checks goals by file or name, or all goals in the directory if none is given. Variants for other
-/// database engines are skipped with a note.
+/// Checks goals by file or name, or all goals in the directory if none is given. A file is skipped
+/// with a note if the fleet's engine uses another variant of its goal.
 ///
 /// # Errors
 /// Fails if a file cannot be read or the API is unreachable.
@@ -51,19 +47,19 @@ pub async fn run(
         .collect::<anyhow::Result<Vec<_>>>()?;
     let mut outcomes = Vec::new();
     for file in named.iter().chain(&directory_files) {
-        let text = read(file)?;
+        let text = read(file).await?;
         let checked = if let Some(url) = &database_url {
             check_on_database(global, url, file, &text).await?
         } else {
             let request = CheckGoalRequest { path: file.display().to_string(), text };
             ApiClient::new(global)?.post(&["goals", "check"], &request).await?
         };
-        if !files::applies_to_engine(file, &checked.engine) {
+        if files::is_superseded(file, &checked.engine) {
             eprintln!("note: skipped {}: {} uses another variant", file.display(), checked.engine);
             continue;
         }
         print_diagnostics(&checked);
-        let (builtin, valid) = (is_builtin(file), is_valid(&checked));
+        let (builtin, valid) = (is_builtin(file), checked.problem.is_none());
         if builtin && (!valid || !checked.warnings.is_empty()) {
             eprintln!("note: {} is a built-in goal", file.display());
         }
@@ -96,11 +92,6 @@ fn is_builtin(file: &Path) -> bool {
     file.file_name().is_some_and(|name| FILES.iter().any(|(builtin, _)| name == *builtin))
 }
 
-/// Whether the goal has no error and violates no blocking lint rule.
-pub fn is_valid(checked: &CheckGoalResponse) -> bool {
-    checked.problem.is_none() && !checked.warnings.iter().any(|warning| warning.fatal)
-}
-
 /// Prints the error and lint warnings to stderr.
 pub fn print_diagnostics(checked: &CheckGoalResponse) {
     checked.problem.iter().for_each(|problem| eprintln!("{problem}"));
@@ -111,9 +102,8 @@ pub fn print_diagnostics(checked: &CheckGoalResponse) {
 
 /// Formats a lint warning with its rationale and fix.
 pub fn format_warning(warning: &LintWarning) -> String {
-    let kind = if warning.fatal { "error" } else { "warning" };
     format!(
-        "{} ({kind}: {})\n  why: {}\n  fix: {}",
+        "{} (warning: {})\n  why: {}\n  fix: {}",
         warning.message, warning.id, warning.rationale, warning.fix
     )
 }
@@ -125,15 +115,15 @@ pub fn format_warning(warning: &LintWarning) -> String {
 pub fn list_rules(global: &GlobalArgs) -> anyhow::Result<Exit> {
     output::print_value(global.output, &serde_json::json!({ "rules": RULES }), || {
         let rows = RULES.iter().map(|rule| {
-            let ignored = if rule.safety { "no" } else { "yes" };
+            let level = if rule.safety { "error" } else { "warning" };
             vec![
                 rule.id.to_owned(),
-                ignored.to_owned(),
+                level.to_owned(),
                 rule.rationale.to_owned(),
                 rule.fix.to_owned(),
             ]
         });
-        output::table(&["RULE", "IGNORABLE", "RATIONALE", "FIX"], rows)
+        output::table(&["RULE", "LEVEL", "RATIONALE", "FIX"], rows)
     })?;
     Ok(Exit::Done)
 }
@@ -142,20 +132,10 @@ pub fn list_rules(global: &GlobalArgs) -> anyhow::Result<Exit> {
 ///
 /// # Errors
 /// Fails if the file cannot be read or is too large.
-pub fn read(file: &Path) -> anyhow::Result<String> {
+pub async fn read(file: &Path) -> anyhow::Result<String> {
     files::validate_path(file)?;
-    let size =
-        std::fs::metadata(file).with_context(|| format!("reading {}", file.display()))?.len();
-    if size > MAX_FILE_BYTES {
-        let message = format!(
-            "{} is {size} bytes; the limit for a goal file is {MAX_FILE_BYTES}",
-            file.display()
-        );
-        return Err(CliError::new(Exit::Failed, message).into());
-    }
-    let bytes = std::fs::read(file).with_context(|| format!("reading {}", file.display()))?;
-    diagnostic::utf8(file, bytes)
-        .map_err(|error| CliError::new(Exit::Failed, error.to_string()).into())
+    let text = library::read_text(file).await;
+    text.map_err(|error| CliError::new(Exit::Failed, error.to_string()).into())
 }
 
 async fn check_on_database(
@@ -169,13 +149,13 @@ async fn check_on_database(
     let source = wiring::goal_evaluator(&config, &db).await?;
     let repairs = settings::repairs(global)?;
     let repair_subjects = repairs.subjects();
-    let result = match dry_run::check(file, text, &source, &repair_subjects).await {
+    let result = match library::check(file, text, &source, &repair_subjects).await {
         Err(problem) if !problem.is_definition_error => {
             return Err(CliError::new(Exit::Unreachable, problem.message).into());
         }
         result => result.map_err(|problem| problem.message),
     };
-    Ok(check_response(source.engine(), result))
+    Ok(check_response(&source, result))
 }
 
 #[cfg(test)]

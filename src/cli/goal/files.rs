@@ -38,7 +38,7 @@ pub fn list(directory: &Path) -> anyhow::Result<Vec<PathBuf>> {
             _ => CliError::usage(format!("goals directory {}: {error}", directory.display())),
         })?
         .filter_map(|entry| Some(entry.ok()?.path()))
-        .filter(|path| path.is_file() && library::is_goal_file(path))
+        .filter(|path| !path.is_dir() && library::is_goal_file(path))
         .collect();
     all.sort();
     Ok(all)
@@ -52,6 +52,14 @@ pub fn applies_to_engine(path: &Path, engine: &str) -> bool {
         Some((name, None)) => !path.with_file_name(format!("{name}.{engine}.sql")).is_file(),
         None => false,
     }
+}
+
+/// Whether `engine` uses another file of the same goal instead of this one.
+pub fn is_superseded(path: &Path, engine: &str) -> bool {
+    let Some((name, _)) = stem(path) else { return false };
+    let usable = [format!("{name}.{engine}.sql"), format!("{name}.sql")];
+    !applies_to_engine(path, engine)
+        && usable.iter().any(|file| path.with_file_name(file).is_file())
 }
 
 fn missing_directory_error(directory: &Path) -> CliError {
@@ -239,6 +247,16 @@ mod tests {
             hint.starts_with("available goals: racks-differ, replicas-match; use --data DIR"),
             "{hint}"
         );
+    }
+
+    #[test]
+    fn variant_is_skipped_only_if_another_file_applies() {
+        let goals = goals();
+        let skipped = |file: &str, engine| is_superseded(&goals.path().join(file), engine);
+        assert!(skipped("replicas-match.sql", "postgres"));
+        assert!(skipped("replicas-match.postgres.sql", "sqlite"));
+        assert!(!skipped("replicas-match.sql", "sqlite"));
+        assert!(!skipped("alone.postgres.sql", "sqlite"), "the controller reports this file");
     }
 
     #[test]

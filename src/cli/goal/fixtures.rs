@@ -138,9 +138,9 @@ async fn run_fixtures(
             passed: diff.is_none(),
             diff,
         };
-        let text = check::read(path)?;
+        let text = check::read(path).await?;
         let goal = match library::check(path, &text, &source, &repairs).await {
-            Ok(goal) => goal,
+            Ok(checked) => checked.goal,
             Err(problem) => {
                 outcomes.push(outcome(None, Some(problem.message)));
                 continue;

@@ -46,7 +46,7 @@ pub async fn run(global: &GlobalArgs, name: &str, args: &NewGoalArgs) -> anyhow:
     let client = ApiClient::new(global)?;
     let checked: CheckGoalResponse = client.post(&["goals", "check"], &request).await?;
     check::print_diagnostics(&checked);
-    if !check::is_valid(&checked) {
+    if checked.problem.is_some() {
         eprintln!("nothing was written");
         return Ok(Exit::Failed);
     }

@@ -10,20 +10,19 @@ use trued_model::goal::GoalState;
 
 /// A goal whose violations are outside the candidate set.
 const OUT_OF_SCOPE_GOAL: &str = "\
--- goal: names-are-short
--- summary: Names are short.
+-- goal: four-replicas
+-- summary: Every repository has four replicas.
 -- subject: repository
 -- schedule: * * * * * *
 -- scope: candidates
 
-SELECT p.id AS repository_id FROM repositories p
- WHERE p.name <> 'x' AND p.id IN (SELECT repository_id FROM candidates)
+SELECT repository_id FROM repository_redundancy WHERE countable_count < 4
 ";
 
 on_each_engine! {
     async fn detects_violations_outside_goal_scope(scratch) {
         let mut fixture = setup(scratch, 3).await;
-        fixture.write_goal("names-are-short", OUT_OF_SCOPE_GOAL);
+        fixture.write_goal("four-replicas", OUT_OF_SCOPE_GOAL);
         fixture.repository("a/b", 3, 3).await;
         let settings = ControllerSettings {
             scan_batch_size: 1,
@@ -73,7 +72,7 @@ on_each_engine! {
         if fixture.db().engine() == Engine::Sqlite {
             return; // SQLite's write lock covers the whole database.
         }
-        fixture.write_goal("names-are-short", OUT_OF_SCOPE_GOAL);
+        fixture.write_goal("four-replicas", OUT_OF_SCOPE_GOAL);
         fixture.repository("a/b", 3, 3).await;
         fixture.execute("UPDATE counters SET value = 9 WHERE name = 'replicas'").await;
         // Hold a lock to simulate the slow recount of a large fleet.
@@ -84,7 +83,7 @@ on_each_engine! {
             .await;
         fixture
             .wait_until("the unmet goal", async |fixture| {
-                goal_state(fixture, "names-are-short").await == Some(GoalState::Unmet)
+                goal_state(fixture, "four-replicas").await == Some(GoalState::Unmet)
             })
             .await;
         slow.commit().await;

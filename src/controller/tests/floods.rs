@@ -17,6 +17,7 @@ const MATCH_ALL_GOAL: &str = "\
 -- subject: repository
 -- repair: re-replicate
 -- schedule: * * * * * *
+-- lint: ignore no-condition the circuit breaker must still apply
 
 SELECT p.id AS repository_id FROM repositories p WHERE true
 ";
@@ -51,7 +52,7 @@ const LOW_PRIORITY_GOAL: &str = "\
 -- goal: pushes-end
 -- summary: No push is left open.
 -- subject: repository
--- repair: settle
+-- repair: recover-push
 -- schedule: * * * * * *
 -- breaker: none
 
@@ -267,7 +268,7 @@ on_each_engine! {
                     .await
                     .unwrap()
                     .iter()
-                    .any(|attempt| attempt.repair == "settle")
+                    .any(|attempt| attempt.repair == "recover-push")
             })
             .await;
         assert!(fixture.query_i64(waits).await > 200, "the flood is still waiting");

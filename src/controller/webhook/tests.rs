@@ -151,7 +151,7 @@ async fn evaluate(db: &Database, count: i64) {
         stuck_after: 3,
         required_evaluations: 1,
         breaker: None,
-        removes_replicas: false,
+        step: None,
         max_findings: 100,
     };
     let row = |id| Violation {

@@ -10,6 +10,7 @@
 //! already reflect all rows, so the effect is that of a small `max-rows` for a few seconds.
 use sqlx::types::Json;
 use tokio::sync::OwnedSemaphorePermit;
+use trued_model::attempt::Step;
 use trued_model::circuit_breaker::BreakerThreshold;
 use trued_model::finding::{Deferral, Violation};
 use trued_model::goal::SubjectKind;
@@ -53,8 +54,8 @@ pub struct MergeParams {
     pub required_evaluations: u32,
     /// The goal's circuit breaker. With `None`, repairs start regardless of the number of findings.
     pub breaker: Option<BreakerCheck>,
-    /// Whether the repair removes replicas and is therefore also subject to the removal breaker.
-    pub removes_replicas: bool,
+    /// The repair's step, which determines the findings that each circuit breaker counts.
+    pub step: Option<Step>,
 }
 
 /// Threshold at which a goal's circuit breaker trips.

@@ -84,6 +84,7 @@ pub async fn look_up_finding(db: &Database, id: i64) -> Result<Option<FindingLoo
     let open: Option<RawBacklogRow> = on!(db, p => sqlx::query_as(
         "/* report::activity::open */
          SELECT n.id, n.goal, n.subject, r.name AS repository, f.name AS fileserver, n.repair, n.state, n.priority,
+                CAST(n.evidence AS TEXT) AS evidence,
                 n.reason, CAST(n.deferral AS TEXT) AS deferral, n.opened_at, n.tries, n.ineffective, n.next_at,
                 a.progress
            FROM findings n

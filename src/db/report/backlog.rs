@@ -206,6 +206,7 @@ pub async fn list(
     let rows: Vec<RawBacklogRow> = on!(db, p => sqlx::query_as(
         "/* report::backlog::list */
          SELECT n.id, n.goal, n.subject, r.name AS repository, f.name AS fileserver, n.repair, n.state, n.priority,
+                CAST(n.evidence AS TEXT) AS evidence,
                 n.reason, CAST(n.deferral AS TEXT) AS deferral, n.opened_at, n.tries, n.ineffective, n.next_at,
                 a.progress
            FROM findings n
@@ -241,6 +242,7 @@ pub(super) struct RawBacklogRow {
     state: String,
     priority: i32,
     reason: Option<String>,
+    evidence: String,
     deferral: Option<String>,
     opened_at: i64,
     tries: i32,
@@ -251,7 +253,11 @@ pub(super) struct RawBacklogRow {
 
 impl RawBacklogRow {
     pub(super) fn decode(self) -> Result<BacklogRow> {
+        let evidence: serde_json::Value = serde_json::from_str(&self.evidence).unwrap_or_default();
+        let count = |column: &str| u32::try_from(evidence.get(column)?.as_u64()?).ok();
         Ok(BacklogRow {
+            countable: count("countable"),
+            replication_factor: count("replication_factor"),
             id: self.id,
             state: parse_state(&self.state)?,
             occupied_fileservers: self.deferral.as_deref().and_then(|text| {

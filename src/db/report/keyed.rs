@@ -16,6 +16,7 @@ pub async fn open(db: &Database, subject: &str, limit: i64) -> Result<Vec<Backlo
     let rows: Vec<RawBacklogRow> = on!(db, p => sqlx::query_as(
         "/* report::keyed::open */
          SELECT n.id, n.goal, n.subject, CAST(NULL AS TEXT) AS repository, CAST(NULL AS TEXT) AS fileserver, n.repair,
+                CAST(n.evidence AS TEXT) AS evidence,
                 n.state, n.priority, n.reason, CAST(n.deferral AS TEXT) AS deferral, n.opened_at, n.tries, n.ineffective,
                 n.next_at, a.progress
            FROM findings n

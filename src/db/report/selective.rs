@@ -131,6 +131,7 @@ pub(super) async fn list(
     let sql = db.engine().sql(
         "/* report::selective::list, sqlite */
          SELECT n.id, n.goal, n.subject, r.name AS repository, f.name AS fileserver, n.repair, n.state, n.priority,
+                CAST(n.evidence AS TEXT) AS evidence,
                 n.reason, CAST(n.deferral AS TEXT) AS deferral, n.opened_at, n.tries, n.ineffective, n.next_at,
                 a.progress
            FROM (SELECT id FROM findings
@@ -145,6 +146,7 @@ pub(super) async fn list(
           WHERE n.id = s.id ORDER BY -n.priority, n.id",
         "/* report::selective::list, postgres */
          SELECT n.id, n.goal, n.subject, r.name AS repository, f.name AS fileserver, n.repair, n.state, n.priority,
+                CAST(n.evidence AS TEXT) AS evidence,
                 n.reason, CAST(n.deferral AS TEXT) AS deferral, n.opened_at, n.tries, n.ineffective, n.next_at,
                 a.progress
            FROM (SELECT id FROM findings

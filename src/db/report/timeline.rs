@@ -39,6 +39,7 @@ pub async fn open(db: &Database, subject: TimelineSubject, limit: i64) -> Result
         on!(db, p => sqlx::query_as(
             "/* report::timeline::open, of a repository */
              SELECT n.id, n.goal, n.subject, r.name AS repository, f.name AS fileserver, n.repair, n.state, n.priority,
+                    CAST(n.evidence AS TEXT) AS evidence,
                     n.reason, CAST(n.deferral AS TEXT) AS deferral, n.opened_at, n.tries, n.ineffective, n.next_at,
                     a.progress
                FROM findings n
@@ -57,6 +58,7 @@ pub async fn open(db: &Database, subject: TimelineSubject, limit: i64) -> Result
         on!(db, p => sqlx::query_as(
             "/* report::timeline::open, of a fileserver */
              SELECT n.id, n.goal, n.subject, r.name AS repository, f.name AS fileserver, n.repair, n.state, n.priority,
+                    CAST(n.evidence AS TEXT) AS evidence,
                     n.reason, CAST(n.deferral AS TEXT) AS deferral, n.opened_at, n.tries, n.ineffective, n.next_at,
                     a.progress
                FROM findings n

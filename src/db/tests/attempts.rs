@@ -28,6 +28,7 @@ fn plan(repository: RepositoryId, destination: FileserverId) -> Plan {
         bytes_per_second: 0,
         write_lock: false,
         path: None,
+        factor_change: None,
     }
 }
 

@@ -1,16 +1,16 @@
 //! Tests of fileservers, components, imports, the fleet row and schema versions.
 
 use super::{
-    component, evaluate, execute, fileservers, on_each_engine, query_i64, repository,
+    component, evaluate, execute, fileservers, next_tick, on_each_engine, query_i64, repository,
     repository_rows, test_checksum,
 };
 use crate::fleet::{FleetIdentity, ensure};
 use crate::repositories::{
-    abandon_import, any_new_under_replicated, by_ids, by_name, find_import, finish_import, page,
-    plan_import, replan_import, set_replication_factor,
+    abandon_import, by_ids, by_name, find_import, finish_import, page, plan_import, replan_import,
+    set_replication_factor,
 };
 use crate::scratch::ScratchDatabase;
-use crate::{Database, DatabaseError, Engine, SchemaState, audit, components, leases};
+use crate::{Database, DatabaseError, Engine, SchemaState, audit, components};
 use tokio::task::JoinSet;
 use trued_model::checksum::ChecksumKey;
 use trued_model::fleet::{Health, Intent, ObjectFormat};
@@ -258,24 +258,43 @@ on_each_engine! {
         rejection(replan_import(db, next.id, &on).await);
     }
 
-    async fn new_under_replicated_repository_is_reported_until_evaluated(db) {
+    async fn catalog_changes_raise_events(db) {
+        use trued_model::goal::GoalEvent::{
+            FileserverChanged, ReplicaAdded, ReplicationChanged, RepositoryChanged,
+        };
+        let probe = async |since| {
+            Vec::from_iter(crate::change_probes::events_since(db, since).await.unwrap())
+        };
         let on = fileservers(db, 3).await;
-        let under_replicated = || any_new_under_replicated(db, "g", 60_000);
         repository(db, "whole", 3, &on).await;
-        assert!(!under_replicated().await.unwrap(), "fully replicated");
+        assert_eq!(probe(0).await, [], "fully replicated");
         repository(db, "r", 3, &on[..2]).await;
-        assert!(under_replicated().await.unwrap(), "not evaluated yet");
-        assert!(leases::acquire(db, "goal:g", "c", 60_000).await.unwrap());
-        assert!(!under_replicated().await.unwrap(), "an evaluation is running");
-        leases::release(db, "goal:g", "c").await.unwrap();
-        assert!(under_replicated().await.unwrap(), "the evaluation ended without a result");
+        assert_eq!(probe(0).await, [ReplicationChanged]);
+        let since = db.now().await.unwrap();
+        next_tick(db).await;
+        for (action, events) in [
+            ("repo.plan-import", &[][..]),
+            ("repo.rename", &[RepositoryChanged]),
+            ("repo.set-replicas", &[RepositoryChanged, ReplicationChanged]),
+            ("fileserver.quiesce", &[FileserverChanged]),
+        ] {
+            let (actor, subject, detail) = ("ann", "r", serde_json::Value::Null);
+            let entry = crate::audit::AuditEvent { actor, action, subject, reason: None, detail };
+            crate::audit::append(db, &entry).await.unwrap();
+            assert_eq!(probe(since).await, events, "{action}");
+            execute(db, "UPDATE audit_log SET at = 0").await;
+        }
         execute(
             db,
-            "INSERT INTO goal_states (goal, state, evaluated_at) \
-                  SELECT 'g', 'unmet', max(created_at) + 1000 FROM repositories",
+            "INSERT INTO attempt_history (id, finding_id, goal, subject, repair, step, number, \
+             outcome, plan, destination_id, bytes, epoch, queued_at, finished_at, message) \
+             SELECT 1, 1, 'g', 'key:k', 'r', 'move', 1, 'succeeded', '{}', \
+             (SELECT max(id) FROM fileservers), 0, 1, 1, now, '' FROM clock",
         )
         .await;
-        assert!(!under_replicated().await.unwrap(), "evaluated since");
+        assert_eq!(probe(since).await, [ReplicaAdded]);
+        execute(db, "UPDATE attempt_history SET outcome = 'failed'").await;
+        assert_eq!(probe(since).await, []);
     }
 
     async fn concurrent_imports_get_one_id_per_name(db) {

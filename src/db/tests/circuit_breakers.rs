@@ -11,8 +11,9 @@ use crate::testing::statements::{Statement, statements};
 use crate::{circuit_breakers, goals};
 use sqlx::{Connection as _, Executor as _, Row as _, SqliteConnection};
 use trued_model::Timestamp;
+use trued_model::attempt::Step;
 use trued_model::circuit_breaker::{BreakerThreshold, RESET_AFTER_EVALUATIONS};
-use trued_model::finding::{Subject, Violation};
+use trued_model::finding::{DESIRED_REPLICAS, Subject, Violation};
 use trued_model::goal::SubjectKind;
 use trued_model::id::{FileserverId, RepositoryId};
 
@@ -32,7 +33,67 @@ fn replicas_on(fileservers: &[FileserverId]) -> Vec<Violation> {
     replicas.map(|replica| violation(replica, 100)).collect()
 }
 
+/// Violations that ask for a replication factor.
+fn factor_rows(ids: &[RepositoryId], factor: u32) -> Vec<Violation> {
+    let evidence = serde_json::Map::from_iter([(DESIRED_REPLICAS.to_owned(), factor.into())]);
+    let row = |id: &RepositoryId| Violation {
+        evidence: evidence.clone(),
+        ..violation(Subject::Repository(*id), 100)
+    };
+    ids.iter().map(row).collect()
+}
+
+/// Creates twelve repositories with three replicas each.
+async fn twelve_repositories(db: &crate::Database) -> Vec<RepositoryId> {
+    let (on, mut ids) = (fileservers(db, 3).await, Vec::new());
+    for number in 0..12 {
+        ids.push(repository(db, &format!("r{number}"), 3, &on).await.id);
+    }
+    ids
+}
+
 on_each_engine! {
+    async fn lowering_many_replication_factors_is_held_without_goal_breaker(db) {
+        let ids = twelve_repositories(db).await;
+        let held = "SELECT count(*) FROM findings WHERE held_by = 'removals:a'";
+        let step = Some(Step::SetReplication);
+        let setting = |at| MergeParams { step, ..merge_target("a", at) };
+        let lowering =
+            |count| [factor_rows(&ids[..count], 1), factor_rows(&ids[count..], 4)].concat();
+        merge(db, setting(next_tick(db).await), &lowering(5)).await;
+        assert_eq!(query_i64(db, held).await, 0, "raised factors do not count");
+        merge(db, setting(next_tick(db).await), &lowering(6)).await;
+        assert_eq!(query_i64(db, held).await, 12);
+        let names = ["removals:a".to_owned()];
+        circuit_breakers::approve(db, &names, "ann", "intended").await.unwrap();
+        merge(db, setting(next_tick(db).await), &lowering(12)).await;
+        assert!(circuit_breakers::all(db).await.unwrap().iter().all(|breaker| !breaker.tripped));
+
+        let few = |at| MergeParams { goal: "b".to_owned(), max_findings: 2, ..setting(at) };
+        let held = "SELECT count(*) FROM findings WHERE held_by = 'removals:b'";
+        merge(db, few(next_tick(db).await), &lowering(0)).await;
+        assert_eq!(query_i64(db, held).await, 0);
+        merge(db, few(next_tick(db).await), &lowering(12)).await;
+        assert_eq!(query_i64(db, held).await, 2, "rows beyond max-rows count too");
+    }
+
+    async fn raised_replication_factor_explains_missing_replicas(db) {
+        let ids = twelve_repositories(db).await;
+        let rows = repository_rows(ids.iter().map(|id| id.0));
+        let held = async |goal: &str, step| {
+            let (goal, step) = (goal.to_owned(), Some(step));
+            let name = format!("goal:{goal}");
+            merge(db, MergeParams { goal, step, ..with_breaker(next_tick(db).await) }, &rows).await;
+            circuit_breakers::all(db).await.unwrap().iter().any(|breaker| breaker.name == name)
+        };
+        assert!(held("before", Step::Replicate).await);
+        for id in &ids {
+            crate::repositories::set_replication_factor(db, *id, 4).await.unwrap();
+        }
+        assert!(!held("after", Step::Replicate).await);
+        assert!(held("other", Step::Exec).await, "it explains only new replicas");
+    }
+
     async fn flood_is_held_immediately_and_released_by_approval(db) {
         merge(db, with_breaker(next_tick(db).await), &repository_rows(1..=11)).await;
         assert_eq!(
@@ -223,7 +284,7 @@ on_each_engine! {
     }
 
     async fn mass_removal_is_held_without_goal_breaker(db) {
-        let removing = |at| MergeParams { removes_replicas: true, ..merge_target("a", at) };
+        let removing = |at| MergeParams { step: Some(Step::Remove), ..merge_target("a", at) };
         merge(db, removing(next_tick(db).await), &repository_rows(1..=50)).await;
         assert_eq!(query_i64(db, "SELECT count(*) FROM findings WHERE state = 'held'").await, 0);
         merge(db, removing(next_tick(db).await), &repository_rows(1..=51)).await;

@@ -62,6 +62,7 @@ async fn dispatcher(db: Database, destination: FileserverId, stop: CancellationT
                         bytes_per_second: 0,
                         write_lock: false,
                         path: None,
+                        factor_change: None,
                     };
                     (finding, plan)
                 })

@@ -144,7 +144,7 @@ on_each_engine! {
         let id = repository(db, "r", 3, &on[..3]).await.id;
         evaluate(db, "g", &repository_rows([id.0])).await;
         assert!(
-            drains::blockers(db, on[0], 9).await.unwrap().is_empty(),
+            drains::blockers(db, on[0], &[], 9).await.unwrap().is_empty(),
             "a ready finding is not a blocker"
         );
         execute(db, "UPDATE findings SET state = 'waiting', tries = 2").await;
@@ -158,14 +158,16 @@ on_each_engine! {
              SELECT 2, 'failed', 'the disk is full' UNION ALL SELECT 3, 'stale', 'a push came') n",
         )
         .await;
-        let found = drains::blockers(db, on[0], 9).await.unwrap();
+        let found = drains::blockers(db, on[0], &[], 9).await.unwrap();
         assert_eq!((found.len(), found[0].failure.as_deref()), (1, Some("the disk is full")));
         assert!(
-            drains::blockers(db, on[3], 9).await.unwrap().is_empty(),
+            drains::blockers(db, on[3], &[], 9).await.unwrap().is_empty(),
             "the repository has no replica there"
         );
+        execute(db, "UPDATE findings SET repair = 'spread'").await;
+        assert!(drains::blockers(db, on[0], &["relocate", "spread"], 9).await.unwrap().is_empty());
         execute(db, "DELETE FROM attempt_history").await;
-        let found = drains::blockers(db, on[0], 9).await.unwrap();
+        let found = drains::blockers(db, on[0], &[], 9).await.unwrap();
         assert_eq!(found[0].failure.as_deref(), Some(""), "the error message was pruned");
     }
 

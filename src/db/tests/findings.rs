@@ -5,7 +5,7 @@ use super::{
     violation,
 };
 use crate::findings::{self, FindingMerge};
-use crate::{Database, DatabaseError, goals};
+use crate::{Database, DatabaseError, change_probes, goals};
 use trued_model::finding::{Deferral, Finding, FindingState, PriorityClass, Subject};
 use trued_model::goal::GoalState;
 use trued_model::id::{FileserverId, FindingId, RepositoryId};
@@ -248,6 +248,34 @@ on_each_engine! {
         assert_eq!(returned(11).await, (3, FindingState::Stuck));
     }
 
+    async fn progress_seen_before_attempt_ends_is_credited(db) {
+        let rows = |countable: i64| {
+            let mut rows = repository_rows(1..=1);
+            rows[0].evidence.insert("countable".to_owned(), countable.into());
+            rows
+        };
+        evaluate(db, "a", &rows(1)).await;
+        execute(
+            db,
+            "INSERT INTO attempts (finding_id, goal, subject, repair, step, number, state, \
+             priority_class, priority, plan, queued_at) \
+             SELECT id, goal, subject, repair, 'replicate', 1, 'queued', 0, 1, '{}', 1 \
+             FROM findings",
+        )
+        .await;
+        evaluate(db, "a", &rows(2)).await;
+        let started_at = next_tick(db).await;
+        execute(db, "DELETE FROM attempts").await;
+        mark_repaired(db).await;
+        merge(db, merge_target("a", started_at), &rows(2)).await;
+        assert_eq!(change_probes::goals_with_repairs(db).await.unwrap(), ["a"]);
+        next_tick(db).await;
+        evaluate(db, "a", &rows(2)).await;
+        let finding = &findings::for_repository(db, RepositoryId(1)).await.unwrap()[0];
+        assert_eq!((finding.ineffective, finding.state), (0, FindingState::Ready));
+        assert!(change_probes::goals_with_repairs(db).await.unwrap().is_empty());
+    }
+
     async fn evaluation_ignores_repairs_finished_after_its_start(db) {
         let rows = repository_rows(1..=1);
         evaluate(db, "a", &rows).await;
@@ -324,14 +352,14 @@ on_each_engine! {
         evaluate(db, "flood", &flood).await;
         let now = db.now().await.unwrap();
         let recovery = findings::MergeParams {
-            repair: Some("settle".to_owned()),
+            repair: Some("recover-push".to_owned()),
             ..merge_target("calm", now)
         };
         merge(db, recovery, &repository_rows([7])).await;
         let classes = findings::ready_classes(db).await.unwrap();
         assert_eq!(
             classes,
-            ["re-replicate", "settle"].map(|repair| (PriorityClass::Common, repair.to_owned()))
+            ["re-replicate", "recover-push"].map(|repair| (PriorityClass::Common, repair.to_owned()))
         );
         let heads = findings::class_heads(db, &classes, 20, 5).await.unwrap();
         let calm = heads.iter().filter(|finding| finding.goal == "calm").count();

@@ -39,6 +39,7 @@ fn plan(repository: RepositoryId, destination: FileserverId, write_lock: bool) -
         bytes_per_second: 0,
         write_lock,
         path: None,
+        factor_change: None,
     }
 }
 

@@ -1,6 +1,8 @@
 //! Tests that pushes are serialized, fenced by an epoch, and closed exactly once.
 
-use super::{execute, fileservers, on_each_engine, query_i64, repository, test_checksum};
+use super::{
+    execute, fileservers, next_tick, on_each_engine, query_i64, repository, test_checksum,
+};
 use crate::history::{HistoryTable, prune};
 use crate::pushes::{self, Adoption, OpenOutcome, OpenPush, OpenPushRequest, PushHandle};
 use crate::replicas::{ReplicaMeasurement, WriteOutcome, record};
@@ -69,6 +71,17 @@ async fn version(db: &Database, id: RepositoryId) -> i64 {
 }
 
 on_each_engine! {
+    async fn raised_replication_factor_keeps_write_quorum(db) {
+        let on = fileservers(db, 4).await;
+        let id = repository(db, "r", 3, &on[..3]).await.id;
+        let raised = repositories::set_replication_factor(db, id, 4).await.unwrap();
+        assert_eq!((raised.replication_factor, raised.voter_count), (4, 3));
+        // Two of three replicas are a quorum. With four voters they would not be.
+        assert_eq!(opened(db, id, 1, &on[..2]).await.voter_count, 3);
+        let raised = repositories::set_replication_factor(db, id, 5).await.unwrap();
+        assert_eq!(raised.voter_count, 3, "an open push neither blocks a raise nor is affected");
+    }
+
     async fn push_opens_with_voters_and_commits_with_participants(db) {
         let on = fileservers(db, 3).await;
         let id = repository(db, "r", 3, &on).await.id;
@@ -227,31 +240,35 @@ on_each_engine! {
         assert!(!replica(db, before.id, on[2]).await.is_authoritative(&before));
     }
 
-    async fn probes_report_only_unseen_changes(db) {
-        use crate::{change_probes, inventory};
+    async fn probes_report_only_new_changes(db) {
+        use trued_model::goal::GoalEvent::{InventoryDrift, PushBurst, ReplicaStale};
         let on = fileservers(db, 3).await;
         let id = repository(db, "r", 3, &on).await.id;
         let probe = async |since| {
-            [
-                change_probes::any_replica_stale(db, since).await.unwrap(),
-                change_probes::any_replica_flagged(db, since).await.unwrap(),
-                change_probes::any_push_burst(db, since).await.unwrap(),
-            ]
+            Vec::from_iter(crate::change_probes::events_since(db, since).await.unwrap())
         };
-        let since = change_probes::unseen_since(db, "g", 60_000).await.unwrap();
-        assert_eq!(probe(since).await, [false; 3]);
-        for version in 1..=21 {
-            let open = opened(db, id, version, &on).await;
-            pushes::commit(db, closing(id, &open), &test_checksum(2), &on[..2], 0).await.unwrap();
-        }
-        inventory::request_verification(db, id, on[0]).await.unwrap();
-        assert_eq!(probe(since).await, [true; 3]);
-        assert!(!change_probes::any_repaired_under_load(db, "g", since).await.unwrap());
-        assert!(!change_probes::repaired_in_small_backlog(db, "g", since).await.unwrap());
-        let later = query_i64(db, "SELECT now FROM clock").await;
-        assert_eq!(probe(later).await, [false; 3]);
+        let push = async |versions: std::ops::RangeInclusive<i64>, reached: usize| {
+            let since = db.now().await.unwrap();
+            next_tick(db).await;
+            for version in versions {
+                let (open, sum) = (opened(db, id, version, &on).await, test_checksum(1));
+                pushes::commit(db, closing(id, &open), &sum, &on[..reached], 0).await.unwrap();
+            }
+            probe(since).await
+        };
+        assert_eq!(push(1..=20, 3).await, []);
+        assert_eq!(push(21..=21, 3).await, [PushBurst]);
+        assert_eq!(push(22..=39, 3).await, [], "the burst was reported");
+        assert_eq!(push(40..=40, 3).await, [PushBurst]);
+        assert_eq!(push(41..=41, 2).await, [ReplicaStale]);
+        let since = db.now().await.unwrap();
+        next_tick(db).await;
+        crate::inventory::request_verification(db, id, on[0]).await.unwrap();
+        assert_eq!(probe(since).await, [InventoryDrift]);
+        let later = db.now().await.unwrap();
+        assert_eq!(probe(later).await, []);
         execute(db, "UPDATE fileservers SET health_since = (SELECT now FROM clock) + 1").await;
-        assert_eq!(probe(later).await, [true, false, false], "the fileserver came back");
+        assert_eq!(probe(later).await, [ReplicaStale], "the fileserver came back");
     }
 
     async fn concurrent_opens_admit_one_push(db) {
@@ -418,27 +435,6 @@ on_each_engine! {
         );
         assert_eq!(replica(db, id, on[1]).await.checksum, Some(test_checksum(9)));
         assert!(pushes::blockers(db, id).await.unwrap().open_push.is_none());
-    }
-
-    async fn stale_replica_is_reported_until_evaluated(db) {
-        let on = fileservers(db, 3).await;
-        let id = repository(db, "r", 3, &on).await.id;
-        let open = opened(db, id, 1, &on).await;
-        assert!(
-            pushes::commit(db, closing(id, &open), &test_checksum(2), &on[..2], 0).await.unwrap()
-        );
-        let behind = || pushes::any_left_replica_stale(db, "g", 60_000);
-        assert!(behind().await.unwrap(), "not evaluated yet");
-        // The evaluation started between the push's timestamp and its commit.
-        execute(
-            db,
-            "INSERT INTO goal_states (goal, state, evaluated_at) \
-             SELECT 'g', 'met', closed_at + 20 FROM pushes",
-        )
-        .await;
-        assert!(behind().await.unwrap(), "the evaluation saw the replica as in sync");
-        execute(db, "UPDATE goal_states SET evaluated_at = evaluated_at + 1000").await;
-        assert!(!behind().await.unwrap(), "evaluated since");
     }
 
     async fn recent_pushes_are_counted_with_aborts(db) {

@@ -1,6 +1,7 @@
 //! The circuit breaker threshold in a goal's header.
 
 use crate::value::percentage;
+use trued_model::attempt::Step;
 use trued_model::circuit_breaker::BreakerThreshold;
 
 /// Describes the accepted syntax in error messages.
@@ -43,6 +44,13 @@ impl BreakerSetting {
             }
         }
         (count.is_some() || share.is_some()).then_some(Self::Above { count, share })
+    }
+
+    /// Returns the limit for a goal whose repair performs `step`. The default does not apply to
+    /// `set-replication`: raising a factor risks no data, and lowering has a stricter breaker.
+    #[must_use]
+    pub fn limit_for(self, step: Option<Step>) -> Option<BreakerThreshold> {
+        self.limit().filter(|_| step != Some(Step::SetReplication) || self != Self::DEFAULT)
     }
 
     /// Returns the limit, or `None` if the circuit breaker is disabled.

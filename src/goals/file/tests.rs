@@ -23,7 +23,7 @@ const VALID: &str = "-- goal:       replicas-verified
 -- severity:   high
 -- scope:      candidates
 -- database:   other
--- class:      last-copies
+-- class:      last-replicas
 --
 -- Prose: with a colon, and goals: too.
 SELECT repository_id, fileserver_id FROM replicas WHERE verified_at < :now - :age
@@ -298,4 +298,50 @@ fn summary_shows_effective_values() {
         goal.rendered_summary(),
         "Of 1536 MiB, 1536 MiB or 1 day; 3:4, a:size and :other stay."
     );
+}
+
+#[test]
+fn contradictory_header_keys_are_rejected() {
+    for (header, expected) in [
+        ("subject: repository\n-- kind: balance", "requires `subject: replica`"),
+        ("subject: replica\n-- kind: placement", "reads the view `placements`"),
+        ("subject: replica\n-- kind: balance\n-- batch: 1 order by a", "not available"),
+        ("subject: key\n-- batch: 1 shared by fileserver_id order by a", "`subject: replica`"),
+        ("subject: key\n-- param: goal = 1", "already in use"),
+    ] {
+        let text = format!("-- goal: x\n-- summary: X.\n-- {header}\nSELECT 1;");
+        let error = Goal::parse(Path::new("x.sql"), &text, SqlEngine::Sqlite).unwrap_err();
+        assert!(error.to_string().contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn triggers_and_health_are_parsed_and_checked() {
+    let parse = |header: &str| {
+        let text =
+            format!("-- goal: g\n-- summary: G.\n-- subject: repository\n{header}\nSELECT 1;\n");
+        Goal::parse(Path::new("g.sql"), &text, SqlEngine::Sqlite).map_err(|error| error.to_string())
+    };
+    let goal = parse("-- triggers: push-burst , repair-finished\n-- health: NO_REPLICA").unwrap();
+    assert_eq!(goal.triggers, [GoalEvent::PushBurst, GoalEvent::RepairFinished]);
+    assert_eq!(goal.health, Some(GoalHealthCode::NoReplica));
+    for (header, expected) in [
+        ("-- triggers: push-burst, replica-stal", "g.sql:4:26: key triggers: \"replica-stal\""),
+        ("-- triggers: push", "is not one of replica-stale, replica-added, "),
+        ("-- triggers:", "is not one of"),
+        ("-- triggers: push-burst\n-- for: 2", "`for: 2` cannot be combined with `triggers`"),
+        ("-- health: REDIS_DOWN", "is not one of NO_REPLICA, LAST_REPLICA, HEADROOM_LOW"),
+        ("-- health: HEADROOM_LOW", "requires `subject: fileserver`"),
+    ] {
+        let error = parse(header).unwrap_err();
+        assert!(error.contains(expected), "{header}: {error}");
+    }
+}
+
+#[test]
+fn placement_rule_cannot_depend_on_existing_replicas() {
+    let text = "-- goal: x\n-- summary: X.\n-- subject: replica\n-- kind: placement\n\
+                SELECT repository_id, fileserver_id FROM placements NATURAL JOIN replicas;";
+    let error = Goal::parse(Path::new("x.sql"), text, SqlEngine::Sqlite).unwrap_err();
+    assert!(error.to_string().contains("cannot read tables of replicas"), "{error}");
 }

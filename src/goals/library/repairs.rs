@@ -1,6 +1,9 @@
 //! Tracks the repairs that goals can name, whose files can also change at run time.
 
 use super::{GoalLibrary, RepairSubjects};
+use crate::contract::Column;
+use crate::session::GoalError;
+use crate::{Goal, sqlstate};
 use trued_model::goal::SubjectKind;
 
 impl GoalLibrary {
@@ -21,10 +24,29 @@ impl GoalLibrary {
     }
 }
 
+/// Checks that the query returns the column that the step of the goal's repair reads.
+pub(super) fn check_required_column(
+    goal: &Goal,
+    repairs: &RepairSubjects,
+    columns: &[Column],
+) -> Result<(), GoalError> {
+    let Some(repair) = &goal.repair else { return Ok(()) };
+    let required = repairs.get(repair).and_then(|signature| signature.step.required_column());
+    let Some(name) = required.filter(|name| columns.iter().all(|column| column.name != *name))
+    else {
+        return Ok(());
+    };
+    let message = format!("repair {repair} requires column \"{name}\"");
+    let hint = format!("add it to the SELECT list, for example `4 AS {name}`");
+    let at = goal.text.find("repair:").unwrap_or(0);
+    let message = goal.format_error(at, sqlstate::message(&message, sqlstate::COLUMN, &hint));
+    Err(GoalError { message, is_definition_error: true, timed_out: false })
+}
+
 /// Returns a hint that lists the repairs for a subject kind.
 pub(super) fn repair_hint(repairs: &RepairSubjects, subject: SubjectKind) -> String {
     let applicable =
-        repairs.iter().filter(|(_, takes)| **takes == subject).map(|(name, _)| name.as_str());
+        repairs.iter().filter(|(_, takes)| takes.subject == subject).map(|(name, _)| name.as_str());
     let applicable = applicable.collect::<Vec<_>>().join(", ");
     if applicable.is_empty() {
         "; no repair applies to it: remove the line".to_owned()
@@ -36,12 +58,14 @@ pub(super) fn repair_hint(repairs: &RepairSubjects, subject: SubjectKind) -> Str
 #[cfg(test)]
 mod tests {
     use super::*;
+    use trued_model::attempt::{RepairSignature, Step};
 
     #[test]
     fn hint_lists_repairs_for_subject() {
         let repairs = [("trim", SubjectKind::Replica), ("mend", SubjectKind::Repository)];
-        let repairs: RepairSubjects =
-            repairs.map(|(name, subject)| (name.to_owned(), subject)).into();
+        let repairs: RepairSubjects = repairs
+            .map(|(name, subject)| (name.to_owned(), RepairSignature { subject, step: Step::Exec }))
+            .into();
         assert_eq!(
             repair_hint(&repairs, SubjectKind::Repository),
             "; use one of mend, or remove the line"

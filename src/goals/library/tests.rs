@@ -1,10 +1,12 @@
 use super::*;
 use sqlx::{ConnectOptions as _, Connection as _, SqliteConnection};
+use trued_model::attempt::Step;
+use trued_model::goal::SubjectKind;
 
 mod restore;
 
 const VALID: &str = "-- goal: one\n-- summary: One.\n-- subject: repository\n-- repair: mend\n--\n\
-     SELECT id AS repository_id FROM racks\n";
+     SELECT id AS repository_id FROM racks WHERE id > 0\n";
 
 struct TestDir {
     dir: tempfile::TempDir,
@@ -17,7 +19,9 @@ async fn env() -> TestDir {
         .filename(dir.path().join("db"))
         .create_if_missing(true);
     let mut connection: SqliteConnection = options.connect().await.unwrap();
-    sqlx::query("CREATE TABLE racks (id BIGINT, name TEXT)")
+    sqlx::raw_sql(
+        "CREATE TABLE racks (id BIGINT, name TEXT); CREATE TABLE counters (name TEXT, value BIGINT)",
+    )
         .execute(&mut connection)
         .await
         .unwrap();
@@ -38,7 +42,9 @@ impl TestDir {
     }
 
     async fn load(&self) -> GoalLibrary {
-        let repairs = BTreeMap::from([("mend".to_owned(), SubjectKind::Repository)]);
+        let signature = |step| RepairSignature { subject: SubjectKind::Repository, step };
+        let repairs = [("mend", Step::Replicate), ("resize", Step::SetReplication)];
+        let repairs = repairs.map(|(name, step)| (name.to_owned(), signature(step))).into();
         GoalLibrary::load(&self.goals(), self.source.clone(), repairs).await.unwrap()
     }
 }
@@ -86,7 +92,10 @@ async fn engine_variant_overrides_common_file() {
     env.put("two.postgres.sql", "not for this engine");
     let library = env.load().await;
     assert_eq!(library.get("one").unwrap().running.as_ref().unwrap().summary, "Of SQLite.");
-    assert!(error(&library, "two").contains("there is no variant for sqlite"));
+    assert!(
+        error(&library, "two")
+            .contains("two.postgres.sql:1:1: this file is for postgres, but this")
+    );
 }
 
 #[tokio::test]
@@ -130,7 +139,7 @@ async fn rejects_unknown_or_mismatched_repair() {
 async fn truncated_file_does_not_replace_active_version() {
     let env = env().await;
     let cut = VALID.replace("--\nSELECT", "-- param: least = 2\n--\nSELECT");
-    let whole = format!("{cut} WHERE id > :least;\n");
+    let whole = format!("{cut} AND id > :least;\n");
     env.put("one.sql", &whole);
     let mut library = env.load().await;
     for truncated in [cut.clone(), cut.replace("One.", "Another.")] {
@@ -166,6 +175,54 @@ async fn last_valid_version_stays_active() {
     assert!(library.reload().await.unwrap());
     assert_eq!(library.get("one").unwrap().error, None);
     assert_eq!(library.get("one").unwrap().running.as_ref().unwrap().summary, "Better.");
+}
+
+#[tokio::test]
+async fn library_refuses_every_file_that_check_refuses() {
+    let env = env().await;
+    let path = env.goals().join("one.sql");
+    let edit = |from: &str, to: &str| VALID.replace(from, to);
+    let directive = |line: &str| edit("--\n", &format!("-- lint: {line}\n--\n"));
+    let refused = [
+        (edit(" WHERE id > 0", ""), "6:1: the query has no condition: "),
+        (edit("id > 0", "true"), "6:39: the condition is always true: "),
+        (edit(" WHERE id > 0", "").replace("--\n", "-- breaker: none\n--\n"), "no condition"),
+        (edit("id > 0", "id > 0 LIMIT 5"), "6:52: the goal ends in a LIMIT: "),
+        (directive("off"), "5:1: `lint: off` is not of the form"),
+        (directive("ignore large-scam nightly"), "5:1: unknown rule"),
+        (directive("ignore large-scan"), "5:1: `ignore large-scan` gives no reason"),
+        (edit("mend", "mned"), "4:4: unknown repair"),
+        (edit("id AS", "ident AS"), "6:8: no such column"),
+        ("-".repeat(MAX_FILE_BYTES + 1), "1:1: the file is longer than"),
+    ];
+    env.put("one.sql", VALID);
+    let mut library = env.load().await;
+    for (text, expected) in refused {
+        let refusal = check(&path, &text, &env.source, &library.repairs).await.unwrap_err();
+        assert!(refusal.is_definition_error && refusal.message.contains(expected), "{refusal}");
+        env.put("one.sql", &text);
+        assert!(library.reload().await.unwrap(), "{expected}");
+        assert_eq!(error(&library, "one"), refusal.message);
+        assert_eq!(&*library.get("one").unwrap().running.as_ref().unwrap().text, VALID);
+    }
+    let every_row = directive("ignore no-condition all are due").replace(" WHERE id > 0", "");
+    env.put("one.sql", &every_row);
+    library.reload().await.unwrap();
+    let entry = library.get("one").unwrap();
+    assert_eq!((&entry.error, &*entry.running.as_ref().unwrap().text), (&None, &*every_row));
+}
+
+/// A goal on an unavailable external database is activated before that database has checked it.
+#[tokio::test]
+async fn unsafe_goal_is_not_activated_during_outage() {
+    let mut env = env().await;
+    env.source = env.source.with_database("forge", "sqlite:/nowhere/forge.db").unwrap();
+    let external = VALID.replace("--\n", "-- database: forge\n--\n");
+    env.put("one.sql", &external);
+    env.put("two.sql", &external.replace("one", "two").replace(" WHERE id > 0", ""));
+    let library = env.load().await;
+    assert_eq!(library.inactive(), ["two"]);
+    assert!(error(&library, "two").contains("the query has no condition"));
 }
 
 /// Removing a goal closes its findings, so a mistake or partial edit must not remove it.
@@ -261,10 +318,10 @@ async fn binary_oversized_and_empty_files_are_errors() {
 #[tokio::test]
 async fn file_being_saved_is_not_loaded() {
     let env = env().await;
-    let whole = format!("{VALID} WHERE id < 7\n");
+    let whole = format!("{VALID} AND id < 7\n");
     env.put("one.sql", &whole);
     let mut library = env.load().await;
-    // The first half is a valid query by itself and would return everything.
+    // The first half is a valid query by itself and would return too much.
     env.put("one.sql", VALID);
     let saving = async {
         tokio::time::sleep(REREAD_DELAY / 2).await;
@@ -272,7 +329,7 @@ async fn file_being_saved_is_not_loaded() {
     };
     let ((), reloaded) = tokio::join!(saving, library.reload());
     reloaded.unwrap();
-    assert!(library.get("one").unwrap().running.as_ref().unwrap().sql.contains("WHERE id < 7"));
+    assert!(library.get("one").unwrap().running.as_ref().unwrap().sql.contains("AND id < 7"));
     library.reload().await.unwrap();
     assert_eq!(library.get("one").unwrap().running.as_ref().unwrap().summary, "Saved.");
 }
@@ -434,7 +491,7 @@ async fn only_unproven_version_is_rolled_back() {
     let first = digest(&library);
     assert!(!library.roll_back("one", &first, &reason), "there is no previous version");
 
-    env.put("one.sql", &VALID.replace("FROM racks", "FROM racks WHERE id > 1"));
+    env.put("one.sql", &VALID.replace("id > 0", "id > 1"));
     assert!(library.reload().await.unwrap());
     let second = digest(&library);
     assert!(!library.roll_back("one", &first, &reason), "that version is no longer active");
@@ -448,7 +505,7 @@ async fn only_unproven_version_is_rolled_back() {
     );
     assert!(!library.reload().await.unwrap(), "the rollback should last until the file changes");
 
-    env.put("one.sql", &VALID.replace("FROM racks", "FROM racks WHERE id > 2"));
+    env.put("one.sql", &VALID.replace("id > 0", "id > 2"));
     assert!(library.reload().await.unwrap());
     let third = digest(&library);
     library.mark_completed("one", &third);
@@ -457,4 +514,19 @@ async fn only_unproven_version_is_rolled_back() {
         "a proven version should not be rolled back"
     );
     assert_eq!((digest(&library), library.get("one").unwrap().error.as_deref()), (third, None));
+}
+
+#[tokio::test]
+async fn set_replication_requires_desired_replicas() {
+    let env = env().await;
+    let load_error = async |text: &str| {
+        env.put("one.sql", text);
+        let library = env.load().await;
+        library.entries().next().unwrap().error.clone()
+    };
+    let text = VALID.replace("mend", "resize");
+    let error = load_error(&text).await.unwrap();
+    assert!(error.contains("one.sql:4:"), "{error}");
+    assert!(error.contains("repair resize requires column \"desired_replicas\""), "{error}");
+    assert_eq!(load_error(&text.replace(" FROM", ", 4 AS desired_replicas FROM")).await, None);
 }

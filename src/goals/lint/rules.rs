@@ -5,7 +5,7 @@ use trued_model::published::PUBLISHED;
 
 use crate::diagnostic::{Diagnostic, did_you_mean};
 use crate::file::summary_params;
-use crate::file::{COUNTERS, Population};
+use crate::file::{COUNTERS, GoalKind, Population};
 use crate::session::plan::{QueryPlan, TableScan};
 use crate::token::{Token, TokenKind, tokenize};
 use crate::value::{Unit, humanize};
@@ -17,9 +17,24 @@ struct QueryTokens<'a> {
     all: Vec<(usize, Token)>,
 }
 
-/// Whether the query has no condition, or one that is always true.
-pub(super) fn returns_everything(goal: &Goal, engine: SqlEngine, end: usize) -> bool {
-    QueryTokens::new(&goal.text, end, engine).without_condition(end).is_some()
+/// Returns the safety rules that a goal violates, with their positions.
+pub(super) fn run_safety_rules(
+    goal: &Goal,
+    engine: SqlEngine,
+    end: usize,
+) -> Vec<(&'static str, Diagnostic)> {
+    let text = QueryTokens::new(&goal.text, end, engine);
+    let start = text.all.first().map_or(end, |(_, token)| token.start);
+    let no_condition = text.without_condition(start).filter(|_| repairs_its_rows(goal));
+    let limit_order = text.find_limit().filter(|_| text.find_top_level("order").is_none());
+    let found = [("no-condition", no_condition), ("limit-order", limit_order)];
+    found.into_iter().filter_map(|(id, at)| Some((id, at?))).collect()
+}
+
+/// Whether each row of the query starts a repair. The rows of a balance goal are disks, from which
+/// the planner derives the findings and their reasons.
+fn repairs_its_rows(goal: &Goal) -> bool {
+    goal.repair.is_some() && goal.kind != GoalKind::Balance
 }
 
 /// Returns every rule that a goal violates, with its position.
@@ -30,13 +45,11 @@ pub(super) fn run_rules(
     plan: Option<&QueryPlan>,
 ) -> Vec<(&'static str, Diagnostic)> {
     let text = QueryTokens::new(&goal.text, end, engine);
-    let repairs = goal.repair.is_some();
     let start = text.all.first().map_or(end, |(_, token)| token.start);
     let line = |key: &str| goal.text.find(key).unwrap_or(0);
-    let mut found = Vec::new();
+    let mut found = run_safety_rules(goal, engine, end);
     let mut add = |id, at: Option<Diagnostic>| found.extend(at.map(|at| (id, at)));
-    if repairs {
-        add("no-condition", text.without_condition(start));
+    if repairs_its_rows(goal) {
         let limit = text.find_limit().filter(|_| goal.recheck.is_none());
         // Fixing the `LIMIT` also fixes the scans that it causes.
         for scan in plan.filter(|_| limit.is_none()).map_or(&[][..], |plan| &plan.recheck_scans) {
@@ -50,12 +63,9 @@ pub(super) fn run_rules(
         let at = Diagnostic::new(line("repair:"), "the goal has a repair but no population");
         add("no-population", Some(at).filter(|_| goal.population.is_none()));
         let at = Diagnostic::new(start, "the query returns no reason");
-        add(
-            "no-reason",
-            Some(at).filter(|_| !goal.query.words.iter().any(|word| word == "reason")),
-        );
+        let has_reason = goal.reason.is_some() || goal.reads("reason");
+        add("no-reason", Some(at).filter(|_| !has_reason));
     }
-    add("limit-order", text.find_limit().filter(|_| text.find_top_level("order").is_none()));
     add("select-star", text.find_select_star());
     for name in goal.params.keys().filter(|name| !is_used(goal, name)) {
         let at = line(&format!("{name} ="));
@@ -80,7 +90,8 @@ pub(super) fn run_rules(
     add("union-distinct", text.find_union_distinct());
     add("summary-sentence", check_summary(goal, line("summary:")));
     // The join order with the candidates table depends on its size, and it may be empty here.
-    let joins_candidates = goal.query.words.iter().any(|word| word == "candidates");
+    let joins_candidates = goal.reads("candidates")
+        || (goal.candidates_only && CANDIDATE_VIEWS.iter().any(|view| goal.reads(view)));
     for scan in
         plan.filter(|_| !joins_candidates && !runs_rarely(goal)).map_or(&[][..], |plan| &plan.scans)
     {
@@ -103,6 +114,9 @@ pub(super) fn run_rules(
     }
     found
 }
+
+/// Views that read only candidates in a goal with `scope: candidates`.
+const CANDIDATE_VIEWS: [&str; 2] = ["repository_redundancy", "surplus_replicas"];
 
 /// Formats a scanned table with its row count, if known.
 fn describe_scan(scan: &TableScan) -> String {
@@ -321,6 +335,14 @@ const ENUM_COLUMNS: [(&str, &str, &[&str]); 12] = [
     ("repositories", "object_format", &["sha1", "sha256"]),
 ];
 
+/// Enumerated columns of the views for goals. A view may filter out some of its table's values.
+const VIEW_ENUM_COLUMNS: [(&str, &str, &[&str]); 4] = [
+    ("replica_details", "drift", &["missing", "changed"]),
+    ("replica_details", "state", &["creating", "live", "leaving", "removing"]),
+    ("surplus_replicas", "intent", &["serve", "quiesce", "evacuate", "retire"]),
+    ("surplus_replicas", "state", &["live", "leaving", "removing"]),
+];
+
 impl QueryTokens<'_> {
     /// Finds comparisons of an enumerated column with a value that it never has. The result is the
     /// same for every row, so the goal may always be met.
@@ -377,7 +399,7 @@ impl QueryTokens<'_> {
         let of = |(table, of, words): &(&'static str, &str, &'static [&'static str])| {
             (*of == name && PUBLISHED.contains(table) && reads(table)).then_some((*table, *words))
         };
-        ENUM_COLUMNS.iter().filter_map(of).collect()
+        ENUM_COLUMNS.iter().chain(&VIEW_ENUM_COLUMNS).filter_map(of).collect()
     }
 
     /// Returns the string tokens in a comparison that starts at `from`: `= 'a'`, `<> 'a'` or `IN

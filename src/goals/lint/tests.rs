@@ -7,10 +7,17 @@ const HEADER: &str = "-- goal: x\n-- summary: All is well.\n-- subject: reposito
 const VALID_QUERY: &str =
     "SELECT id AS repository_id, 'r' AS reason FROM repositories WHERE miscounted";
 
-fn warnings(extra: &str, sql: &str, plan: Option<&QueryPlan>) -> Vec<LintWarning> {
+fn parse(extra: &str, sql: &str) -> Goal {
     let text = format!("{HEADER}{extra}--\n{sql}\n");
-    let goal = Goal::parse(Path::new("goals/x.sql"), &text, SqlEngine::Sqlite).unwrap();
-    lint(&goal, SqlEngine::Sqlite, plan)
+    Goal::parse(Path::new("goals/x.sql"), &text, SqlEngine::Sqlite).unwrap()
+}
+
+fn warnings(extra: &str, sql: &str, plan: Option<&QueryPlan>) -> Vec<LintWarning> {
+    lint(&parse(extra, sql), SqlEngine::Sqlite, plan)
+}
+
+fn safety_error(extra: &str, sql: &str) -> Option<String> {
+    check_safety(&parse(extra, sql), SqlEngine::Sqlite).err().map(|error| error.to_string())
 }
 
 fn ids(extra: &str, sql: &str) -> Vec<String> {
@@ -30,33 +37,63 @@ fn valid_goal_has_no_warnings() {
 }
 
 #[test]
-fn unconditional_repair_goal_requires_approval() {
-    let threshold = |extra: &str, sql: &str| {
-        let text = format!("{HEADER}{extra}--\n{sql}\n");
-        guard_unconditional(
-            Goal::parse(Path::new("x.sql"), &text, SqlEngine::Sqlite).unwrap(),
-            SqlEngine::Sqlite,
-        )
-        .circuit_breaker
+fn repairing_every_row_needs_the_directive_that_the_error_names() {
+    let all = VALID_QUERY.replace(" WHERE miscounted", "");
+    let error = safety_error("", &all).unwrap();
+    assert!(error.starts_with("goals/x.sql:7:1: the query has no condition: "), "{error}");
+    let directive = format!("{}\n", error.split('`').nth(1).unwrap());
+    assert_eq!((safety_error(&directive, &all), ids(&directive, &all)), (None, vec![]));
+    assert_eq!(ids(&directive, VALID_QUERY), ["lint"], "the directive is unnecessary");
+}
+
+#[test]
+fn limit_rules_recommend_batch_header() {
+    let limited = format!("{VALID_QUERY} LIMIT 5");
+    let all = warnings("", &limited, None);
+    assert!(all.len() == 2 && all.iter().all(|one| one.fix.contains("`-- batch: ")), "{all:?}");
+    let batch = "-- batch: 5 order by repository_id\n";
+    assert_eq!((safety_error(batch, VALID_QUERY), ids(batch, VALID_QUERY)), (None, vec![]));
+}
+
+#[test]
+fn reason_header_replaces_reason_column() {
+    let sql = VALID_QUERY.replace(", 'r' AS reason", "");
+    assert_eq!(ids("-- reason: miscounted\n", &sql), Vec::<String>::new());
+}
+
+#[test]
+fn balance_goal_needs_no_condition_reason_or_population() {
+    let text = "-- goal: x\n-- summary: X.\n-- kind: balance\n-- subject: replica\n\
+        -- repair: rebalance\n--\n\
+        SELECT fileserver_id, utilization > 0.8 AS overfull FROM fileserver_usage\n";
+    let goal = Goal::parse(Path::new("x.sql"), text, SqlEngine::Sqlite).unwrap();
+    assert_eq!(check_safety(&goal, SqlEngine::Sqlite), Ok(()));
+    assert_eq!(lint(&goal, SqlEngine::Sqlite, None), []);
+}
+
+#[test]
+fn candidate_scope_exempts_only_candidate_views_from_large_scan() {
+    let count = |extra: &str, table: &str| {
+        let sql = format!("SELECT repository_id, 'r' AS reason FROM {table} WHERE bytes > 0");
+        warnings(extra, &sql, Some(&full_scan_plan())).len()
     };
-    let (all, none) = (
-        VALID_QUERY.replace("miscounted", "true"),
-        BreakerSetting::Above { count: Some(0), share: None },
-    );
-    assert_eq!((threshold("", &all), threshold("", VALID_QUERY)), (none, BreakerSetting::DEFAULT));
-    assert_eq!(
-        threshold("-- breaker: none\n", &all),
-        BreakerSetting::Never,
-        "an explicit setting should win"
-    );
-    let keys =
-        "-- goal: x\n-- summary: X.\n-- subject: key\n-- repair: mend\n--\nSELECT 'a' AS key\n";
-    let keys = Goal::parse(Path::new("x.sql"), keys, SqlEngine::Sqlite).unwrap();
-    assert_eq!(
-        guard_unconditional(keys, SqlEngine::Sqlite).circuit_breaker,
-        BreakerSetting::DEFAULT,
-        "goals about keys should be exempt"
-    );
+    let scope = "-- scope: candidates\n";
+    assert_eq!((count(scope, "repository_redundancy"), count(scope, "surplus_replicas")), (0, 0));
+    assert_eq!((count("", "repository_redundancy"), count(scope, "replica_details")), (1, 1));
+}
+
+#[test]
+fn enum_columns_of_views_are_checked() {
+    for (view, column, valid, invalid) in [
+        ("replica_details", "state", "creating", "alive"),
+        ("replica_details", "v.drift", "missing", "untracked"),
+        ("surplus_replicas", "v.state", "leaving", "creating"),
+        ("surplus_replicas", "intent", "evacuate", "drain"),
+    ] {
+        let sql = format!("SELECT repository_id, 'r' AS reason FROM {view} v WHERE {column}");
+        assert_eq!(ids("", &format!("{sql} = '{valid}'")), Vec::<String>::new(), "{sql}");
+        assert_eq!(ids("", &format!("{sql} = '{invalid}'")), ["enum-value"], "{sql}");
+    }
 }
 
 #[test]
@@ -88,6 +125,8 @@ fn each_example_triggers_only_its_rule() {
     ];
     for (id, extra, sql) in examples {
         assert_eq!(ids(&extra, &sql), [id], "{sql}");
+        let is_safety_rule = RULES.iter().any(|rule| rule.id == id && rule.safety);
+        assert_eq!(safety_error(&extra, &sql).is_some(), is_safety_rule, "{sql}");
     }
 }
 
@@ -101,7 +140,7 @@ fn warns_about_repair_keys_without_repair() {
             .map(|entry| entry.message)
             .collect::<Vec<_>>()
     };
-    for setting in ["breaker: 5", "mode: repair", "for: 3", "class: last-copies"] {
+    for setting in ["breaker: 5", "mode: repair", "for: 3", "class: last-replicas"] {
         let expected =
             format!("goals/x.sql:5:4: `{setting}` configures repairs, but this goal has none");
         assert_eq!(messages(&format!("-- {setting}\n")), [expected]);
@@ -169,7 +208,6 @@ fn large_scan_reports_position_and_rows() {
         warnings[0].message,
         "goals/x.sql:7:48: the query would scan all of repositories, 7 rows now"
     );
-    assert!(!warnings[0].fatal);
     assert!(
         warnings[0].fix.ends_with("`-- lint: ignore large-scan REASON`"),
         "{}",
@@ -258,15 +296,13 @@ fn ignore_directives_are_validated() {
     for (ignore, messages) in [
         ("-- lint: ignore select-star\n", "gives no reason"),
         ("-- lint: ignore select-sta because\n", "did you mean \"select-star\"?"),
-        ("-- lint: ignore no-condition because\n", "cannot be ignored"),
         ("-- lint: off\n", "is not of the form `lint: ignore ID reason`"),
     ] {
-        let warnings = warnings(ignore, &starred, None);
-        assert!(warnings[0].fatal && warnings[0].message.contains(messages), "{warnings:?}");
-        assert!(warnings[0].message.starts_with("goals/x.sql:6:1: "), "{warnings:?}");
+        let error = safety_error(ignore, &starred).unwrap();
+        assert!(error.starts_with("goals/x.sql:6:1: ") && error.contains(messages), "{error}");
     }
     let unused = warnings("-- lint: ignore select-star because\n", VALID_QUERY, None);
-    assert!(unused[0].message.contains("`ignore select-star` is unnecessary") && !unused[0].fatal);
+    assert!(unused[0].message.contains("`ignore select-star` is unnecessary"));
     let scan = "-- lint: ignore large-scan once a day\n";
     assert!(ids(scan, VALID_QUERY).is_empty(), "the ignore cannot be checked without a plan");
     assert!(warnings(scan, VALID_QUERY, Some(&full_scan_plan())).is_empty());
@@ -315,9 +351,7 @@ fn plan_warnings_match_full_lint() {
 }
 
 #[test]
-fn safety_rules_fail_check_and_rule_count_is_limited() {
-    let all = warnings("", "SELECT id AS repository_id, 'r' AS reason FROM repositories", None);
-    assert!(all[0].fatal);
+fn rules_are_few_and_explained() {
     assert!(RULES.len() <= 12);
     for rule in RULES {
         assert!(!rule.rationale.is_empty() && !rule.fix.is_empty());

@@ -37,6 +37,7 @@ pub struct GoalEvaluator {
     fleet: GoalDatabase,
     others: Arc<BTreeMap<String, GoalDatabase>>,
     pub(super) names: Option<Arc<dyn RepositoryResolver>>,
+    pub(super) placement_rules: Arc<[Arc<Goal>]>,
     note: Option<String>,
 }
 
@@ -96,6 +97,7 @@ impl GoalEvaluator {
             fleet: GoalDatabase::new(url, true)?,
             others: Arc::default(),
             names: None,
+            placement_rules: Arc::default(),
             note: None,
         })
     }
@@ -181,6 +183,13 @@ impl GoalEvaluator {
         let database = GoalDatabase::new(url, false)?;
         Arc::make_mut(&mut self.others).insert(name.to_owned(), database);
         Ok(self)
+    }
+
+    /// Sets the placement rules that the moves of balance goals must respect.
+    #[must_use]
+    pub fn with_placement_rules(mut self, rules: Vec<Arc<Goal>>) -> Self {
+        self.placement_rules = rules.into();
+        self
     }
 
     /// Sets the resolver for repository names.

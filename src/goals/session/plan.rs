@@ -54,7 +54,7 @@ pub(super) const fn population_query(goal: &Goal) -> Option<&GoalQuery> {
 /// Returns the recheck query and its values as a worker would run it, or `None` if the goal has no
 /// repair.
 pub(super) fn recheck_query(goal: &Goal) -> Result<Option<(String, Vec<ParamValue>)>, GoalError> {
-    if goal.repair.is_none() {
+    if goal.repair.is_none() || !goal.has_recheck() {
         return Ok(None);
     }
     Ok(Some((

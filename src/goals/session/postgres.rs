@@ -26,21 +26,23 @@ use sqlx::{
     Postgres, Row as _, Statement as _, TypeInfo as _, ValueRef as _,
 };
 use trued_model::finding::Subject;
+use trued_model::id::RepositoryId;
 use trued_model::{DurationMs, Timestamp};
 
 use super::evaluator::{AddressProvider, LoginProvider};
 use super::explain::{self, EngineError, KnownColumn};
+use super::statement::{Snapshot, Statement, Table};
 use super::{
-    CONNECT_TIMEOUT, EvaluationSummary, GoalError, RowBatcher, RowSink, bindings, dummy_subject,
-    dynamic_sql, invalid_population_error, numbered_placeholder, queries, recheck_text,
-    recheck_values, to_duration,
+    CONNECT_TIMEOUT, EvaluationSummary, ForbiddenPlacements, GoalError, RowBatcher, RowSink,
+    bindings, dummy_subject, dynamic_sql, evaluate_in_steps, invalid_population_error,
+    numbered_placeholder, placement, queries, recheck_text, recheck_values, to_duration,
 };
-use crate::Goal;
 use crate::contract::{Cells, Column, ColumnType};
 use crate::file::Population;
 use crate::sql::GoalQuery;
 use crate::sqlstate::{self, CANCELLED, LIMIT};
 use crate::value::ParamValue;
+use crate::{Goal, SqlEngine};
 
 pub mod batch_recheck;
 pub mod plan;
@@ -138,7 +140,7 @@ pub fn session_options(options: PgConnectOptions) -> PgConnectOptions {
 
 /// A failure inside a session: a finished goal error, or a SQL error that [`explain_error`] has yet
 /// to convert.
-enum SessionError {
+pub enum SessionError {
     Problem(GoalError),
     /// A SQL error and the length of the prefix before the goal's text, or `None` if another
     /// statement failed.
@@ -281,7 +283,9 @@ fn describe_column(column: &sqlx::postgres::PgColumn) -> Column {
 
 fn type_of(value: &ParamValue) -> PgTypeInfo {
     match value {
-        ParamValue::Integer(_) => <i64 as sqlx::Type<Postgres>>::type_info(),
+        ParamValue::Integer(_) | ParamValue::Version(_) => {
+            <i64 as sqlx::Type<Postgres>>::type_info()
+        }
         ParamValue::Fraction(_) => <f64 as sqlx::Type<Postgres>>::type_info(),
         ParamValue::Text(_) => <str as sqlx::Type<Postgres>>::type_info(),
     }
@@ -324,28 +328,98 @@ async fn stream_rows(
     let population = query_population(connection, goal, now).await?;
     set_limits(connection, goal.timeout).await?;
     tune_planner(connection, goal).await?;
-    let values = bindings(goal, &goal.query, now, Some(&dummy_subject(goal)))?;
-    let layout = RowLayout::of(connection, &goal.query.text, &values).await;
-    let layout = layout.map_err(|error| SessionError::Sql(error, Some(DESCRIBE_PREFIX.len())))?;
-    let (text, head) = layout.statement(&format!("goal.evaluate {}", goal.name), &goal.query.text);
-    let query = sqlx::query_with(dynamic_sql(text), arguments(&values)?).persistent(false);
     let mut batcher = RowBatcher::new(goal, rows);
-    let mut truncated = false;
-    {
-        let mut stream = query.fetch(connection);
-        let in_goal = |error| SessionError::Sql(error, Some(head));
-        while let Some(row) = stream.try_next().await.map_err(in_goal)? {
-            if batcher.is_full() {
-                truncated = true;
-                break;
-            }
-            let cells =
-                layout.cells(&row).map_err(|reason| row_error(goal, batcher.rows + 1, &reason))?;
-            batcher.push_row(cells).await?;
-        }
-    }
+    let truncated = match evaluate_in_steps(connection, now, &mut batcher).await? {
+        Some(truncated) => truncated,
+        None => stream_statement(connection, now, &mut batcher).await?,
+    };
     batcher.flush().await?;
     Ok(EvaluationSummary { now, rows: batcher.rows, truncated, population })
+}
+
+/// Streams the rows of a single-statement goal. Returns whether `rows` reached its limit.
+async fn stream_statement(
+    connection: &mut PgConnection,
+    now: Timestamp,
+    rows: &mut RowBatcher<'_>,
+) -> Result<bool, SessionError> {
+    let goal = rows.goal;
+    let statement = Statement::evaluation(goal, now, SqlEngine::Postgres)?;
+    let (layout, statement) = describe(connection, goal, &statement).await?;
+    let query = sqlx::query_with(dynamic_sql(statement.text), arguments(&statement.values)?);
+    let mut stream = query.persistent(false).fetch(connection);
+    let in_goal = |error| SessionError::Sql(error, statement.prefix_len);
+    while let Some(row) = stream.try_next().await.map_err(in_goal)? {
+        if rows.is_full() {
+            return Ok(true);
+        }
+        let cells = layout.cells(&row).map_err(|reason| row_error(goal, rows.rows + 1, &reason))?;
+        rows.push_row(cells).await?;
+    }
+    Ok(false)
+}
+
+/// Returns the layout of a statement's rows, and the statement that returns them in that layout.
+async fn describe(
+    connection: &mut PgConnection,
+    goal: &Goal,
+    statement: &Statement,
+) -> Result<(RowLayout, Statement), SessionError> {
+    let prefix_len = |added: usize| statement.prefix_len.map(|len| len + added);
+    let layout = RowLayout::of(connection, &statement.text, &statement.values).await;
+    let layout =
+        layout.map_err(|error| SessionError::Sql(error, prefix_len(DESCRIBE_PREFIX.len())))?;
+    let (text, head) = layout.statement(&format!("goal.evaluate {}", goal.name), &statement.text);
+    Ok((layout, Statement { text, values: statement.values.clone(), prefix_len: prefix_len(head) }))
+}
+
+impl Snapshot for PgConnection {
+    type Error = SessionError;
+
+    const ENGINE: SqlEngine = SqlEngine::Postgres;
+
+    async fn read(
+        &mut self,
+        goal: &Goal,
+        statement: &Statement,
+        limit: usize,
+    ) -> Result<Table, SessionError> {
+        let (layout, statement) = describe(self, goal, statement).await?;
+        let query = sqlx::query_with(dynamic_sql(statement.text), arguments(&statement.values)?);
+        let mut stream = query.persistent(false).fetch(self);
+        let mut table = Table::default();
+        while let Some(row) = stream.try_next().await?.filter(|_| table.len() < limit) {
+            let number = table.len() as u64 + 1;
+            table.push(layout.cells(&row).map_err(|reason| row_error(goal, number, &reason))?);
+        }
+        Ok(table)
+    }
+}
+
+/// Returns the fileservers that a placement rule forbids for each repository.
+pub async fn forbidden_placements(
+    connector: &PgConnector,
+    rule: &Goal,
+    repositories: &[RepositoryId],
+    timeout: DurationMs,
+    backend: &BackendHandle,
+) -> Result<ForbiddenPlacements, GoalError> {
+    let mut session = acquire(connector, timeout, backend).await?;
+    let connection = &mut session.connection;
+    let found = async {
+        tune_planner(connection, rule).await?;
+        let now = query_now(connection, connector.is_fleet).await?;
+        placement::forbidden(connection, rule, repositories, now).await
+    };
+    match found.await {
+        Ok(found) => {
+            release(connector, session, backend).await;
+            Ok(found)
+        }
+        Err(failed) => {
+            Err(explain_error(session.connection, rule, &rule.query, failed, timeout).await)
+        }
+    }
 }
 
 async fn query_now(
@@ -436,7 +510,7 @@ fn arguments(values: &[ParamValue]) -> Result<PgArguments, sqlx::Error> {
 fn add_argument(arguments: &mut PgArguments, value: &ParamValue) -> Result<(), sqlx::Error> {
     use sqlx::Arguments as _;
     match value {
-        ParamValue::Integer(number) => arguments.add(*number),
+        ParamValue::Integer(number) | ParamValue::Version(number) => arguments.add(*number),
         ParamValue::Fraction(number) => arguments.add(*number),
         ParamValue::Text(text) => arguments.add(text.as_str()),
     }

@@ -72,7 +72,7 @@ impl RecheckBatcher {
     /// Rechecks a subject as part of a batch. Returns `None` if the batch failed or the goal uses
     /// an external database, on which no session is kept open.
     pub async fn recheck_batched(&self, goal: &Arc<Goal>, subject: &Subject) -> Option<bool> {
-        if !goal.uses_fleet_database() || goal.is_by_name() {
+        if !goal.uses_fleet_database() || !goal.has_recheck() {
             return None;
         }
         let (sender, receiver) = oneshot::channel();

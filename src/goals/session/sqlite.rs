@@ -5,17 +5,18 @@
 //! [`crate::sql`] has therefore already checked that the text is a single `SELECT`.
 
 use super::explain::{self, EngineError, KnownColumn};
+use super::statement::{Snapshot, Statement, Table};
 use super::{
-    CONNECT_TIMEOUT, EvaluationSummary, GoalError, RowBatcher, RowSink, bindings, dummy_subject,
-    dynamic_sql, invalid_population_error, numbered_placeholder, queries, recheck_text,
-    recheck_values, to_duration,
+    CONNECT_TIMEOUT, EvaluationSummary, ForbiddenPlacements, GoalError, RowBatcher, RowSink,
+    bindings, dummy_subject, dynamic_sql, evaluate_in_steps, invalid_population_error,
+    numbered_placeholder, placement, queries, recheck_text, recheck_values, to_duration,
 };
-use crate::Goal;
 use crate::contract::{Cells, Column, ColumnType};
 use crate::file::Population;
 use crate::sql::GoalQuery;
 use crate::sqlstate;
 use crate::value::ParamValue;
+use crate::{Goal, SqlEngine};
 use futures::TryStreamExt as _;
 use serde_json::Value as Json;
 use sqlx::sqlite::{SqliteArguments, SqliteConnectOptions, SqliteRow};
@@ -27,6 +28,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use trued_model::finding::Subject;
+use trued_model::id::RepositoryId;
 use trued_model::published::PUBLISHED;
 use trued_model::{DurationMs, Timestamp};
 
@@ -53,6 +55,8 @@ pub struct SqliteConnector {
 
 impl SqliteConnector {
     pub fn new(options: SqliteConnectOptions, is_fleet: bool) -> Self {
+        // As on PostgreSQL. It also lets a prefix pattern use an index.
+        let options = if is_fleet { options.pragma("case_sensitive_like", "on") } else { options };
         Self { options: session_options(options), is_fleet }
     }
 }
@@ -197,7 +201,7 @@ pub async fn evaluate(
 
 /// A failure inside a session: a finished goal error, or a SQL error that [`explain_error`] has yet
 /// to convert.
-enum SessionError {
+pub enum SessionError {
     Problem(GoalError),
     Sql(sqlx::Error),
 }
@@ -228,23 +232,75 @@ async fn stream_rows(
     };
     let population = query_population(session, goal, now).await?;
     check_sandbox(session, goal, &goal.query, &goal.query.text).await?;
-    let arguments = arguments(&bindings(goal, &goal.query, now, Some(&dummy_subject(goal)))?)?;
     let mut batcher = RowBatcher::new(goal, rows);
-    let mut truncated = false;
-    {
-        let query =
-            sqlx::query_with(dynamic_sql(goal.query.text.clone()), arguments).persistent(false);
-        let mut stream = query.fetch(&mut session.connection);
-        while let Some(row) = stream.try_next().await? {
-            if batcher.is_full() {
-                truncated = true;
-                break;
-            }
-            batcher.push_row(decode_row(&row)?).await?;
-        }
-    }
+    let truncated = match evaluate_in_steps(session, now, &mut batcher).await? {
+        Some(truncated) => truncated,
+        None => stream_statement(session, now, &mut batcher).await?,
+    };
     batcher.flush().await?;
     Ok(EvaluationSummary { now, rows: batcher.rows, truncated, population })
+}
+
+/// Streams the rows of a single-statement goal. Returns whether `rows` reached its limit.
+async fn stream_statement(
+    session: &mut Session,
+    now: Timestamp,
+    rows: &mut RowBatcher<'_>,
+) -> Result<bool, SessionError> {
+    let statement = Statement::evaluation(rows.goal, now, SqlEngine::Sqlite)?;
+    let query = sqlx::query_with(dynamic_sql(statement.text), arguments(&statement.values)?);
+    let mut stream = query.persistent(false).fetch(&mut session.connection);
+    while let Some(row) = stream.try_next().await? {
+        if rows.is_full() {
+            return Ok(true);
+        }
+        rows.push_row(decode_row(&row)?).await?;
+    }
+    Ok(false)
+}
+
+impl Snapshot for Session {
+    type Error = SessionError;
+
+    const ENGINE: SqlEngine = SqlEngine::Sqlite;
+
+    async fn read(
+        &mut self,
+        _: &Goal,
+        statement: &Statement,
+        limit: usize,
+    ) -> Result<Table, SessionError> {
+        let query =
+            sqlx::query_with(dynamic_sql(statement.text.clone()), arguments(&statement.values)?);
+        let mut stream = query.persistent(false).fetch(&mut self.connection);
+        let mut table = Table::default();
+        while let Some(row) = stream.try_next().await?.filter(|_| table.len() < limit) {
+            table.push(decode_row(&row)?);
+        }
+        Ok(table)
+    }
+}
+
+/// Returns the fileservers that a placement rule forbids for each repository.
+pub async fn forbidden_placements(
+    connector: &SqliteConnector,
+    rule: &Goal,
+    repositories: &[RepositoryId],
+    timeout: DurationMs,
+) -> Result<ForbiddenPlacements, GoalError> {
+    let mut session = Session::open(connector, timeout).await?;
+    let found = async {
+        check_sandbox(&mut session, rule, &rule.query, &rule.query.text).await?;
+        let now = session.now().await?;
+        placement::forbidden(&mut session, rule, repositories, now).await
+    };
+    match found.await {
+        Ok(found) => Ok(found),
+        Err(SessionError::Problem(problem)) => Err(problem),
+        Err(SessionError::Sql(error)) => {
+            Err(explain_error(&mut session, rule, &rule.query, error, timeout).await)
+        }
+    }
 }
 
 async fn query_population(
@@ -318,7 +374,7 @@ fn arguments(values: &[ParamValue]) -> Result<SqliteArguments, sqlx::Error> {
     let mut arguments = SqliteArguments::default();
     for value in values {
         match value {
-            ParamValue::Integer(number) => arguments.add(*number),
+            ParamValue::Integer(number) | ParamValue::Version(number) => arguments.add(*number),
             ParamValue::Fraction(number) => arguments.add(*number),
             ParamValue::Text(text) => arguments.add(text.as_str()),
         }

@@ -1,22 +1,105 @@
 use super::*;
 use proptest::prelude::*;
 
-const VALID_FILE: &str = include_str!("../../../repairs/re-replicate.toml");
+const VALID_FILE: &str = r#"# A file that sets every key.
+# The tests edit it and expect these line numbers.
+summary = "Create one more replica."
+subject = "repository"
+step    = "replicate"
+
+[throttle]
+in_flight         = 400
+per_fileserver    = 4
+per_rack          = 40
+starts_per_minute = 6000
+bytes_per_second  = "100MiB"
+
+[deadline]
+base    = "3m"
+per_gib = "4m"
+
+[retry]
+first       = "30s"
+max         = "1h"
+lock_after  = 5
+stuck_after = 9
+"#;
+
+/// Parses a file that has a summary and the given keys.
+fn parse_keys(keys: &str) -> Result<Repair, RepairFileError> {
+    Repair::parse("mine", "f", &format!("summary = \"Mine.\"\n{keys}"))
+}
 
 fn parse_error(from: &str, to: &str) -> String {
-    assert!(VALID_FILE.contains(from), "the shipped file no longer contains {from:?}");
+    assert!(VALID_FILE.contains(from), "the file does not contain {from:?}");
     let text = VALID_FILE.replacen(from, to, 1);
     Repair::parse("re-replicate", "repairs/re-replicate.toml", &text).unwrap_err().to_string()
 }
 
 #[test]
-fn parses_shipped_file() {
+fn parses_every_key() {
     let repair = Repair::parse("re-replicate", "f", VALID_FILE).unwrap();
     assert_eq!(repair.step, Step::Replicate);
     assert_eq!(repair.throttle.in_flight, 400);
     assert_eq!(repair.throttle.bytes_per_second, 100 << 20);
-    assert_eq!(repair.deadline, ProgressDeadline { base_ms: 120_000, per_gib_ms: 120_000 });
+    assert_eq!(repair.deadline, ProgressDeadline { base_ms: 180_000, per_gib_ms: 240_000 });
     assert_eq!(repair.retry.max_ms, 3_600_000);
+    assert_eq!((repair.retry.lock_after, repair.retry.stuck_after), (5, 9));
+}
+
+#[test]
+fn omitted_keys_have_the_documented_defaults() {
+    let page = include_str!("../../../docs/reference/repair-files.md");
+    let documented: Vec<String> = page
+        .lines()
+        .map(|line| line.split('|').map(|cell| cell.trim_matches([' ', '`'])).collect::<Vec<_>>())
+        .filter(|cells| cells.len() == 6)
+        .filter(|cells| {
+            ["throttle.", "deadline.", "retry."].iter().any(|t| cells[1].starts_with(t))
+        })
+        .map(|cells| format!("{} = {}", cells[1], cells[3]))
+        .collect();
+    assert_eq!(documented.len(), 11, "{documented:?}");
+    let explicit = parse_keys(&format!("step = \"move\"\n{}", documented.join("\n"))).unwrap();
+    let minimal = parse_keys("step = \"move\"").unwrap();
+    assert_eq!(minimal.subject, SubjectKind::Replica);
+    assert_eq!(Repair { text: minimal.text.clone(), ..explicit }, minimal);
+}
+
+#[test]
+fn distinct_rack_is_only_for_replicate() {
+    assert!(!parse_keys("step = \"replicate\"").unwrap().distinct_rack);
+    assert!(parse_keys("step = \"replicate\"\ndistinct_rack = true").unwrap().distinct_rack);
+    assert_eq!(
+        parse_keys("step = \"move\"\ndistinct_rack = true").unwrap_err().to_string(),
+        "f:3: distinct_rack: applies only to step replicate, not to move"
+    );
+}
+
+#[test]
+fn partial_table_keeps_other_defaults() {
+    let repair = parse_keys("step = \"verify\"\n[throttle]\nper_rack = 7\n[deadline]").unwrap();
+    assert_eq!(repair.throttle, Throttle { per_rack: 7, ..Throttle::default() });
+    assert_eq!(repair.deadline, ProgressDeadline::default());
+}
+
+#[test]
+fn program_needs_subject_and_is_stuck_before_it_blocks_pushes() {
+    let error = parse_keys("exec = [\"/bin/true\"]").unwrap_err();
+    assert!(error.message.starts_with("missing subject"), "{error}");
+    let retry = parse_keys("exec = [\"/bin/true\"]\nsubject = \"repository\"").unwrap().retry;
+    assert!(retry.lock_after > retry.stuck_after);
+}
+
+#[test]
+fn omitted_backoff_bound_gives_way() {
+    let bounds = |key: &str| {
+        let retry = parse_keys(&format!("step = \"verify\"\nretry.{key}")).unwrap().retry;
+        (retry.first_ms, retry.max_ms)
+    };
+    assert_eq!(bounds("first = \"2h\""), (7_200_000, 7_200_000));
+    assert_eq!(bounds("max = \"5s\""), (5_000, 5_000));
+    assert_eq!(bounds("max = \"5m\""), (30_000, 300_000));
 }
 
 #[test]
@@ -26,7 +109,6 @@ fn errors_name_line_key_and_allowed_values() {
         parse_error("in_flight         = 400", "in_flight = 100001"),
         parse_error("in_flight         = 400", "in_flight = \"400\""),
         parse_error("in_flight         = 400", "in_fligth = 400"),
-        parse_error("per_rack          = 40", ""),
         parse_error("\"replicate\"", "\"replicat\""),
         parse_error("\"repository\"", "\"replica\""),
         parse_error("\"100MiB\"", "\"100mb\""),
@@ -41,8 +123,7 @@ fn errors_name_line_key_and_allowed_values() {
     repairs/re-replicate.toml:8: in_flight: 100001 must be between 1 and 100000
     repairs/re-replicate.toml:8: in_flight: invalid type: string "400", expected i64
     repairs/re-replicate.toml:8: unknown field `in_fligth`, expected one of `in_flight`, `per_fileserver`, `per_rack`, `starts_per_minute`, `bytes_per_second`; did you mean in_flight?
-    repairs/re-replicate.toml:7: missing field `per_rack`
-    repairs/re-replicate.toml:5: step: step "replicat" is not one of: resync, replicate, move, verify, scrub, repack, resume, remove, purge, settle, exec; did you mean replicate?
+    repairs/re-replicate.toml:5: step: step "replicat" is not one of: resync, replicate, move, verify, scrub, repack, resume, remove, purge, recover-push, set-replication, exec; did you mean replicate?
     repairs/re-replicate.toml:4: subject: step replicate applies to a repository, not to a replica
     repairs/re-replicate.toml:12: bytes_per_second: "100mb" is not a size such as 0, 512MiB, 10GiB
     repairs/re-replicate.toml:12: bytes_per_second: "1B" is neither "0" (unlimited) nor within 64KiB to 1TiB

@@ -65,7 +65,7 @@ mod tests {
     fn never_loads_exec_repair_from_database() {
         let directory = tempfile::tempdir().unwrap();
         let program =
-            |path: &str| TRIM.replace("step    = \"remove\"", &format!("exec = [\"{path}\"]"));
+            |path: &str| format!("summary = \"Tell.\"\nsubject = \"key\"\nexec = [\"{path}\"]");
         std::fs::write(directory.path().join("tell.toml"), program("/own/tell")).unwrap();
         let local = load(directory.path()).unwrap();
         assert!(local.texts().is_empty(), "exec repairs must not be stored");

@@ -77,7 +77,9 @@ fn waits_for_limit_instead_of_sharing_rack() {
         }
     }
     let fleet = fleet(3, 5);
-    let result = choose_destination_with_load(&fleet, &repository(1, &[1, 2]), 10, false, &Full, 1);
+    let view = repository(1, &[1, 2]);
+    let request = PlacementRequest::additional_replica(&fleet, &view, 10, Restrictions::default());
+    let result = choose_with_load(&fleet, &request, &Full, 1);
     assert_eq!(result, Err(Deferral::FileserverAtLimit { fileserver: "fs-03".into(), limit: 1 }));
 }
 

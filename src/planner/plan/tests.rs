@@ -10,6 +10,12 @@ use crate::testing::{
 };
 use crate::view::FleetView;
 
+mod rules;
+
+fn spread() -> Repair {
+    crate::library::shipped().unwrap().get("spread").unwrap().clone()
+}
+
 fn fileserver_mut(fleet: &mut FleetView, id: i64) -> &mut Fileserver {
     fleet.fileservers.get_mut(&FileserverId(id)).unwrap()
 }
@@ -201,13 +207,12 @@ fn abandons_unfinished_copy_in_occupied_rack() {
 }
 
 #[test]
-fn rack_diversity_goal_requires_new_rack() {
+fn distinct_rack_requires_new_rack() {
     let fleet = fleet_with(2, 6, repository(1, &[1, 2, 3]));
-    let mut finding = under_replicated(1, 1);
+    let finding = under_replicated(1, 1);
     assert!(plan(&finding, &repair(Step::Replicate), &fleet, 1).is_ok());
-    finding.goal = "racks-differ".to_owned();
     assert_eq!(
-        plan(&finding, &repair(Step::Replicate), &fleet, 1).unwrap_err().to_string(),
+        plan(&finding, &spread(), &fleet, 1).unwrap_err().to_string(),
         "no fileserver is eligible for the replica: 3 already storing the repository, 3 in a rack \
          that has a replica"
     );
@@ -320,7 +325,7 @@ fn prefers_new_rack_over_retaining_leaving_replica() {
     let mut view = repository(1, &[1, 2, 4]);
     view.replicas[2].state = ReplicaState::Leaving;
     let mut fleet = fleet_with(3, 6, view);
-    let mut finding = under_replicated(1, 1);
+    let finding = under_replicated(1, 1);
     let planned = |fleet: &FleetView, finding: &Finding| {
         plan(finding, &repair(Step::Replicate), fleet, 1).map(|plan| plan.destination_id.unwrap().0)
     };
@@ -330,8 +335,7 @@ fn prefers_new_rack_over_retaining_leaving_replica() {
             (1_000, 0);
     }
     assert_eq!(planned(&fleet, &finding), Ok(4), "as good as fileserver 5, and needs no copy");
-    finding.goal = "racks-differ".to_owned();
-    assert!(planned(&fleet, &finding).is_err(), "the goal requires a new rack");
+    assert!(plan(&finding, &spread(), &fleet, 1).is_err(), "the repair requires a new rack");
 }
 
 /// Builds four racks, each with fileservers n and n + 4. The repository is on 1, 2 and 3.
@@ -341,9 +345,9 @@ fn eight_fileservers() -> FleetView {
     fleet
 }
 
-fn move_from_first(below: Option<i64>) -> Finding {
+fn move_from_first(below: Option<u32>) -> Finding {
     let mut finding = replica_finding(1, Step::Move, 1, 1);
-    finding.evidence.extend(below.map(|below| (FILL_BELOW.to_owned(), below.into())));
+    finding.hints.utilization_limit = below;
     finding
 }
 
@@ -393,8 +397,7 @@ fn move_never_reduces_rack_diversity() {
     // rack.
     assert_eq!(destinations(&two_racks, &move_from_first(None)), [4, 5, 6, 7, 8]);
     // The only replica in rack 2 must stay in rack 2.
-    let mut from_second = replica_finding(1, Step::Move, 1, 2);
-    from_second.evidence = move_from_first(None).evidence;
+    let from_second = replica_finding(1, Step::Move, 1, 2);
     assert_eq!(destinations(&two_racks, &from_second), [4, 6, 8]);
 }
 
@@ -409,6 +412,19 @@ fn uses_hinted_destination_or_explains_why_not() {
     assert_eq!(
         deferral,
         "no fileserver is eligible for the replica: 1 in a rack that has a replica"
+    );
+}
+
+#[test]
+fn moves_only_to_listed_destinations() {
+    let mut finding = move_from_first(None);
+    finding.hints.destination_ids = [5, 6, 8].map(FileserverId).into();
+    assert_eq!(destinations(&eight_fileservers(), &finding), [5, 8]);
+    finding.hints.destination_ids = vec![FileserverId(6)];
+    assert_eq!(
+        plan(&finding, &repair(Step::Move), &eight_fileservers(), 1).unwrap_err().to_string(),
+        "no fileserver is eligible for the replica: 3 already storing the repository, 4 not among \
+         the goal's destinations, 1 in a rack that has a replica"
     );
 }
 

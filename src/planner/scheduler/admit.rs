@@ -99,9 +99,11 @@ pub const fn recheck_delay(deferral: &Deferral) -> Option<DurationMs> {
         Deferral::FileserverDown { .. }
         | Deferral::QuorumAtRisk
         | Deferral::ReplicaNeeded { .. } => Some(10_000),
-        Deferral::NoSource | Deferral::NoDestination { .. } | Deferral::CoolingDown { .. } => {
-            Some(15_000)
-        }
+        Deferral::NoSource
+        | Deferral::NoDestination { .. }
+        | Deferral::TooFewFileservers { .. }
+        | Deferral::RuleUnavailable { .. }
+        | Deferral::CoolingDown { .. } => Some(15_000),
         Deferral::NotEnoughSpace { .. }
         | Deferral::Paused { .. }
         | Deferral::BreakerTripped { .. }

@@ -4,6 +4,11 @@
 //! reveals the problem. A flapping fileserver produces the same sequence. Only removals are
 //! therefore blocked: that leaves a surplus replica, whereas blocking an addition would leave too
 //! few.
+//!
+//! Changes of the replication factor form a sequence of their own: lower, raise, lower. Only the
+//! lowering is blocked, for the same reason.
+
+use trued_model::attempt::FactorChange;
 
 /// How a repair changes a repository's replica count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,6 +29,16 @@ impl ChangeDirection {
             "remove" => Some(Self::Removes),
             _ => None,
         }
+    }
+
+    /// Returns the direction in which a change of the replication factor moves the replica count.
+    #[must_use]
+    pub fn of_factor(change: FactorChange) -> Option<Self> {
+        (change.to != change.from).then_some(if change.lowers() {
+            Self::Removes
+        } else {
+            Self::Adds
+        })
     }
 }
 
@@ -46,6 +61,15 @@ pub fn reverted_by<'a>(goal: &str, history: &'a [ReplicaCountChange]) -> Option<
     (repeats && reverted).then_some(second.goal.as_str())
 }
 
+/// Returns the goal that reverted the lowering that `goal` is about to repeat. Takes the changes of
+/// the repository's replication factor, oldest first. Several goals may have raised it in steps.
+#[must_use]
+pub fn raised_again_by<'a>(goal: &str, history: &'a [ReplicaCountChange]) -> Option<&'a str> {
+    let lowered =
+        history.iter().rposition(|change| change.direction == ChangeDirection::Removes)?;
+    reverted_by(goal, history.get(lowered..lowered + 2)?)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -61,6 +85,15 @@ mod tests {
         assert_eq!(reverted_by("excess", &history), Some("suffice"));
         assert_eq!(reverted_by("racks", &history), None, "another goal removes for its own reason");
         assert_eq!(reverted_by("excess", &history[..1]), None, "nothing has been removed yet");
+    }
+
+    #[test]
+    fn detects_lowering_that_several_goals_reverted() {
+        let history = [change("two", Removes), change("three", Adds), change("four", Adds)];
+        assert_eq!(raised_again_by("two", &history), Some("three"));
+        assert_eq!(raised_again_by("one", &history), None);
+        assert_eq!(raised_again_by("two", &history[..1]), None);
+        assert_eq!(raised_again_by("two", &history[1..]), None);
     }
 
     #[test]

@@ -21,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 use trued_db::pushes;
 use trued_model::fleet::Repository;
+use trued_model::goal::GoalEvent;
 use trued_model::push::{RejectReason, quorum};
 use trued_model::wire::push::{RefCommand, RefName};
 use trued_runtime::body::{ByteStream, drain, drain_up_to};
@@ -611,7 +612,7 @@ fn build_result(
     let (outcome, refs, message) = match commit_outcome {
         CommitOutcome::Committed { needs_resync, .. } => {
             if needs_resync {
-                coordinator.reconcile_trigger.evaluate(Some("replicas-match"));
+                coordinator.reconcile_trigger.raise(GoalEvent::ReplicaStale);
             }
             ("committed", validated, None)
         }

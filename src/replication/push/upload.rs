@@ -22,6 +22,7 @@ use tracing::Instrument as _;
 use trued_db::inventory;
 use trued_db::pushes::PushReplica;
 use trued_model::fleet::quorum;
+use trued_model::goal::GoalEvent;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::wire::RpcErrorCode;
 use trued_model::wire::push::{IngestRequest, IngestResult, RefCommand, RefName};
@@ -448,7 +449,7 @@ fn flag_for_verification(
                 tracing::warn!(error, fileserver.id = %replica, "cannot flag a replica with missing objects for verification");
             }
         }
-        shared.reconcile_trigger.evaluate(Some("replicas-verified"));
+        shared.reconcile_trigger.raise(GoalEvent::InventoryDrift);
     });
 }
 

@@ -19,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 use trued_db::pushes::{
     self, BlockingPush, OpenOutcome, OpenPush, OpenPushRequest, WriteLock, barrier,
 };
+use trued_model::goal::GoalEvent;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::push::{
     CommandDecision, CommandRules, PushDecisions, RejectReason, checksum_after, decide,
@@ -309,7 +310,7 @@ async fn wait_for_previous(
     let outcome = coordinator.recover_push(id, None).await?;
     // Replicas that recovery did not reach are now out of sync.
     if outcome == RecoveryOutcome::Committed {
-        coordinator.reconcile_trigger.evaluate(Some("replicas-match"));
+        coordinator.reconcile_trigger.raise(GoalEvent::ReplicaStale);
         if let Some((route_cache, repository)) = coordinator.route_cache.get().zip(repository) {
             route_cache.invalidate(&repository.name);
         }

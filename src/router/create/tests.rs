@@ -57,7 +57,7 @@ fn creator(db: &Database) -> RepositoryCreator {
     RepositoryCreator {
         database: db.clone(),
         agents: coordinator(db.clone()).agents,
-        replication_factor: 3,
+        enabled: true,
         max_utilization: 90,
         rng: Arc::new(Rng::new(1)),
     }
@@ -92,6 +92,22 @@ async fn replans_when_planned_fileservers_are_offline() {
     execute(db, "UPDATE fileservers SET health = 'offline'").await;
     let none = creator.create("a/d", "p").await.unwrap_err().to_string();
     assert_eq!(none, "0 of 3 replicas can be created, 2 required: try again");
+}
+
+#[tokio::test]
+async fn follows_the_default_replication_factor_without_a_restart() {
+    let scratch = ScratchDatabase::sqlite().await.unwrap();
+    let (db, mut running) = (scratch.database(), JoinSet::new());
+    let url = agent(&mut running).await;
+    for number in 1..=4 {
+        fileserver(db, number, &url).await;
+    }
+    execute(db, "UPDATE fileservers SET capacity = 1000000000, disk_free = 1000000000").await;
+    let creator = creator(db);
+    creator.create("a", "p").await.unwrap();
+    fleet_settings::set_default_replication_factor(db, 4).await.unwrap();
+    creator.create("b", "p").await.unwrap();
+    assert_eq!([holders(db, "a").await.len(), holders(db, "b").await.len()], [3, 4]);
 }
 
 #[tokio::test]

@@ -64,6 +64,10 @@ async fn change_fileservers(checker: &mut AuditChecker) {
     checker.change("POST", "/fileservers", "", new).await;
     let payload = json!({ "url": "http://127.0.0.1:2", "reason": REASON });
     checker.change("PUT", "/fileservers/{name}/url", "fs-9", payload).await;
+    let payload = json!({ "weight": 50, "reason": REASON });
+    checker.change("PUT", "/fileservers/{name}/weight", "fs-9", payload).await;
+    let payload = json!({ "names": ["fs-9"], "set": { "disk": "hdd" }, "reason": REASON });
+    checker.change("POST", "/labels/fileservers", "", payload).await;
     let payload = json!({ "intent": "quiesce", "reason": REASON });
     checker.change("PUT", "/fileservers/{name}/intent", "fs-9", payload).await;
     let payload = json!({ "fileservers": ["fs-9"], "lease_ms": 60_000, "reason": REASON });
@@ -91,18 +95,20 @@ async fn change_fileservers(checker: &mut AuditChecker) {
 }
 
 async fn change_repositories(checker: &mut AuditChecker) {
-    let goal = trued_db::scrubs::GOAL.into();
-    let declared = GoalRegistration {
-        goal,
-        digest: Some("1".into()),
-        definition: None,
-        file_error: None,
-        rolled_back_digest: None,
-    };
-    goals::register(&checker.fixture.api.admin.db, &[declared]).await.unwrap();
+    let text = "-- goal: checked\n-- summary: C.\n-- subject: replica\n-- repair: scrub\n\
+                SELECT repository_id, fileserver_id FROM replicas WHERE scrubbed_at = 0;\n";
+    let admin = &mut checker.fixture.api.admin;
+    let goal = trued_goals::Goal::parse("checked.sql".as_ref(), text, admin.source.engine());
+    let mut entries = (admin.hooks.goals)();
+    entries.push(dry_runs::entry(&std::sync::Arc::new(goal.unwrap())));
+    admin.hooks.goals = std::sync::Arc::new(move || entries.clone());
     checker.change("POST", "/repositories/{name}/scrub", "a", json!({ "reason": REASON })).await;
     let payload = json!({ "replication_factor": 3, "reason": REASON });
     checker.change("PUT", "/repositories/{name}/replication-factor", "a", payload).await;
+    let payload = json!({ "replication_factor": 4, "reason": REASON });
+    checker.change("PUT", "/default-replication-factor", "", payload).await;
+    let payload = json!({ "names": ["a"], "set": { "tier": "prod" }, "reason": REASON });
+    checker.change("POST", "/labels/repositories", "", payload).await;
     let payload = json!({ "name": "another", "reason": REASON });
     checker.change("PUT", "/repositories/{name}/name", "a", payload).await;
     let payload = json!({ "branch": "main", "reason": REASON });
@@ -200,6 +206,7 @@ async fn change_backlog(checker: &mut AuditChecker) {
         bytes_per_second: 0,
         write_lock: false,
         path: None,
+        factor_change: None,
     };
     let attempt = attempts::admit(db, &[(finding, plan)]).await.unwrap()[0].0.to_string();
     checker.change("POST", "/attempts/{id}/cancel", &attempt, json!({ "reason": REASON })).await;

@@ -51,6 +51,7 @@ async fn merge(
     let closed = close(tx, params, count, now).await?;
     // Must run before the old evidence is overwritten.
     credit_progress(tx, params, now).await?;
+    postpone_progress(tx, params).await?;
     let changed = update_changed(tx, params).await?;
     record_ineffective(tx, params, now).await?;
     promote_confirmed(tx, params, sequence).await?;
@@ -199,6 +200,29 @@ async fn credit_progress(tx: &mut Tx, params: &MergeParams, now: Timestamp) -> R
     within!(tx, c => sqlx::query(sql).bind(&params.goal).bind(params.started_at).bind(now).bind(&params.repair)
         .persistent(false).execute(c).await.map(drop))
     .sql_context("checking repaired findings for progress")
+}
+
+/// Keeps the old evidence of a finding that gained replicas or racks if its attempt had not ended
+/// when the evaluation began. The next evaluation would otherwise see no increase and count the
+/// attempt as ineffective.
+async fn postpone_progress(tx: &mut Tx, params: &MergeParams) -> Result<()> {
+    let sql = tx.engine().sql(
+        "/* findings::postpone_progress, sqlite */ UPDATE incoming AS i SET evidence = f.evidence \
+         FROM findings f WHERE f.id IN (SELECT finding_id FROM attempts WHERE goal = $1 UNION ALL \
+         SELECT id FROM findings WHERE goal = $1 AND repaired_at IS NOT NULL \
+         AND repaired_at >= $2) AND i.subject = f.subject \
+         AND (i.evidence->>'countable' > f.evidence->>'countable' \
+         OR i.evidence->>'racks' > f.evidence->>'racks')",
+        "/* findings::postpone_progress, postgres */ UPDATE incoming AS i \
+         SET evidence = f.evidence FROM findings f WHERE f.id = ANY (ARRAY(SELECT finding_id \
+         FROM attempts WHERE goal = $1 UNION ALL SELECT id FROM findings WHERE goal = $1 \
+         AND repaired_at IS NOT NULL AND repaired_at >= $2)) AND i.subject = f.subject \
+         AND (i.evidence->'countable' > f.evidence->'countable' \
+         OR i.evidence->'racks' > f.evidence->'racks')",
+    );
+    within!(tx, c => sqlx::query(sql).bind(&params.goal).bind(params.started_at)
+        .persistent(false).execute(c).await.map(drop))
+    .sql_context("checking running repairs for progress")
 }
 
 /// Counts an ineffective attempt for each finding that was repaired before the evaluation's data

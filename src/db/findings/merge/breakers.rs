@@ -6,6 +6,7 @@ use crate::values::Ids;
 use crate::{Result, SqlContext, circuit_breakers};
 use sqlx::types::Json;
 use trued_model::Timestamp;
+use trued_model::attempt::Step;
 use trued_model::circuit_breaker::{self, BreakerObservation};
 use trued_model::goal::SubjectKind;
 
@@ -29,9 +30,12 @@ pub(super) async fn check(
     )
     .await?;
     let name = circuit_breaker::name_for_removals(&params.goal);
-    let trip_reason = removal_trip_reason(tx, params, returned).await?;
-    let removal_breaker =
-        update_breaker(tx, &name, trip_reason, params.removes_replicas, now).await?;
+    let (trip_reason, applies) = match params.step {
+        Some(Step::Remove) => (removal_trip_reason(tx, returned).await?, true),
+        Some(Step::SetReplication) => (lowering_trip_reason(tx, returned).await?, true),
+        _ => (None, false),
+    };
+    let removal_breaker = update_breaker(tx, &name, trip_reason, applies, now).await?;
     tripped = tripped.or(removal_breaker);
     if let Some(name) = &tripped {
         hold(tx, params, name).await?;
@@ -92,7 +96,10 @@ async fn goal_trip_reason(
     }
     let explaining_fileservers = explaining_fileservers(tx).await?;
     let recovering_fileserver = recovering_fileserver(tx).await?;
-    let unexplained = count_unexplained(tx, &explaining_fileservers, recovering_fileserver).await?;
+    let adds_replicas = params.step == Some(Step::Replicate);
+    let unexplained =
+        count_unexplained(tx, &explaining_fileservers, recovering_fileserver, adds_replicas)
+            .await?;
     Ok((unexplained > limit).then(|| {
         format!(
             "{unexplained} unexplained findings among {population} subjects exceed the limit of \
@@ -148,42 +155,44 @@ async fn recovering_fileserver(tx: &mut Tx) -> Result<Option<i64>> {
     .sql_context("finding the fileserver that is catching up")
 }
 
+/// Counts the findings that no fileserver explains. If the repair adds replicas, a raised
+/// replication factor also explains a finding. The voter count stays below a raised factor until
+/// the new replicas exist, whereas losing a replica never lowers it.
 async fn count_unexplained(
     tx: &mut Tx,
     explaining_fileservers: &Ids,
     recovering_fileserver: Option<i64>,
+    adds_replicas: bool,
 ) -> Result<i64> {
     let sql = tx.engine().sql(
         "/* findings::count_unexplained, sqlite */ SELECT count(*) FROM incoming i \
          WHERE NOT COALESCE(i.fileserver_id IN (SELECT value FROM json_each($1)), FALSE) \
-         AND NOT (i.fileserver_id IS NULL AND EXISTS (SELECT 1 FROM replicas r \
+         AND CASE WHEN i.fileserver_id IS NULL AND EXISTS (SELECT 1 FROM replicas r \
          WHERE r.repository_id = i.repository_id AND +r.fileserver_id IN (SELECT value \
-         FROM json_each($1)))) AND NOT EXISTS (SELECT 1 FROM replicas r \
+         FROM json_each($1))) THEN FALSE WHEN $3 THEN (SELECT p.voter_count < \
+         p.replication_factor FROM repositories p WHERE p.id = i.repository_id) IS NOT TRUE \
+         ELSE TRUE END AND NOT EXISTS (SELECT 1 FROM replicas r \
          WHERE r.repository_id = i.repository_id AND r.fileserver_id = $2 AND NOT r.in_sync \
          AND r.state <> 'creating' AND COALESCE(i.fileserver_id, $2) = $2)",
         "/* findings::count_unexplained, postgres */ SELECT count(*) FROM incoming i \
-         WHERE NOT COALESCE(i.fileserver_id = ANY($1), FALSE) AND NOT (i.fileserver_id IS NULL \
-         AND EXISTS (SELECT 1 FROM replicas r WHERE r.repository_id = i.repository_id \
-         AND r.fileserver_id = ANY($1))) AND NOT EXISTS (SELECT 1 FROM replicas r \
+         WHERE NOT COALESCE(i.fileserver_id = ANY($1), FALSE) \
+         AND CASE WHEN i.fileserver_id IS NULL AND EXISTS (SELECT 1 FROM replicas r \
+         WHERE r.repository_id = i.repository_id AND r.fileserver_id = ANY($1)) THEN FALSE \
+         WHEN $3 THEN (SELECT p.voter_count < p.replication_factor FROM repositories p \
+         WHERE p.id = i.repository_id) IS NOT TRUE ELSE TRUE END \
+         AND NOT EXISTS (SELECT 1 FROM replicas r \
          WHERE r.repository_id = i.repository_id AND r.fileserver_id = $2 AND NOT r.in_sync \
          AND r.state <> 'creating' AND COALESCE(i.fileserver_id, $2) = $2)",
     );
-    within!(tx, c => sqlx::query_scalar(sql).bind(explaining_fileservers).bind(recovering_fileserver).persistent(false)
-        .fetch_one(c).await)
+    within!(tx, c => sqlx::query_scalar(sql).bind(explaining_fileservers)
+        .bind(recovering_fileserver).bind(adds_replicas).persistent(false).fetch_one(c).await)
     .sql_context("counting unexplained findings")
 }
 
 /// Returns the reason to trip the removal breaker, if too many removals are not explained by an
 /// evacuation or a repository removal. Replicas that are already leaving are explained, because
 /// rate-limited repairs replaced them.
-async fn removal_trip_reason(
-    tx: &mut Tx,
-    params: &MergeParams,
-    returned: i64,
-) -> Result<Option<String>> {
-    if !params.removes_replicas {
-        return Ok(None);
-    }
+async fn removal_trip_reason(tx: &mut Tx, returned: i64) -> Result<Option<String>> {
     let limit = circuit_breaker::max_removals(counter_value(tx, "replicas").await?);
     if returned <= limit {
         return Ok(None);
@@ -200,6 +209,28 @@ async fn removal_trip_reason(
     .sql_context("counting unexplained removals")?;
     Ok((unexplained > limit)
         .then(|| format!("{unexplained} unexplained removals exceed the limit of {limit}")))
+}
+
+/// Returns the reason to trip the removal breaker, if too many findings lower a replication factor.
+async fn lowering_trip_reason(tx: &mut Tx, returned: i64) -> Result<Option<String>> {
+    let limit = circuit_breaker::max_lowered(counter_value(tx, "repositories").await?);
+    if returned <= limit {
+        return Ok(None);
+    }
+    // A subquery looks up each repository. A join would read them all, because a merge disables
+    // nested loops.
+    let (stored, lowered): (i64, i64) = within!(tx, c => sqlx::query_as(
+        "/* findings::count_lowered */ SELECT count(*), count(CASE \
+         WHEN CAST(i.evidence->>'desired_replicas' AS BIGINT) < (SELECT p.replication_factor \
+         FROM repositories p WHERE p.id = i.repository_id) THEN 1 END) FROM incoming i",
+    )
+    .persistent(false).fetch_one(c).await)
+    .sql_context("counting lowered replication factors")?;
+    // Rows beyond `max-rows` were discarded. If they did not count, a goal could lower every
+    // repository a few at a time.
+    let lowered = if lowered > 0 { lowered + (returned - stored) } else { 0 };
+    Ok((lowered > limit)
+        .then(|| format!("{lowered} lowered replication factors exceed the limit of {limit}")))
 }
 
 /// Holds the findings that could start. Running attempts continue.

@@ -32,6 +32,16 @@ async fn restart_with_invalid_file_restores_stored_version() {
 }
 
 #[tokio::test]
+async fn restart_with_only_other_engines_variant_restores_stored_version() {
+    let env = env().await;
+    env.put("one.postgres.sql", VALID);
+    let mut library = env.load().await;
+    library.restore(&BTreeMap::from([("one".to_owned(), VALID.to_owned())])).await;
+    assert_eq!(library.running().count(), 1);
+    assert!(error(&library, "one").contains("this file is for postgres"));
+}
+
+#[tokio::test]
 async fn restore_is_repeated_after_database_outage() {
     let env = env().await;
     env.put("one.sql", "nonsense");

@@ -5,12 +5,13 @@ use super::{
     BackendHandle, PgConnector, SessionError, arguments, bindings, close, dummy_subject,
     dynamic_sql, explain_error, open, tune_planner,
 };
-use crate::Goal;
 use crate::session::plan::{
     LARGE_ROW_COUNT, LARGE_TABLES, QueryPlan, population_query, recheck_query, table_scans,
 };
+use crate::session::statement::Statement;
 use crate::session::{CHECK_TIMEOUT, GoalError};
 use crate::value::ParamValue;
+use crate::{Goal, SqlEngine};
 use serde_json::Value as Json;
 use sqlx::PgConnection;
 
@@ -38,15 +39,16 @@ pub async fn plan(
 
 async fn read_plan(connection: &mut PgConnection, goal: &Goal) -> Result<QueryPlan, SessionError> {
     tune_planner(connection, goal).await?;
-    let values = bindings(goal, &goal.query, 0, Some(&dummy_subject(goal)))?;
+    let Statement { text: query, values, prefix_len } =
+        Statement::evaluation(goal, 0, SqlEngine::Postgres)?;
     let head = "EXPLAIN ";
-    let text = dynamic_sql(format!("{head}{}", goal.query.text));
+    let text = dynamic_sql(format!("{head}{query}"));
     let lines = sqlx::query_scalar_with(text, arguments(&values)?).persistent(false);
     let lines: Vec<String> = lines
         .fetch_all(&mut *connection)
         .await
-        .map_err(|error| SessionError::Sql(error, Some(head.len())))?;
-    let actual = explain_json(connection, &goal.query.text, &values).await?;
+        .map_err(|error| SessionError::Sql(error, prefix_len.map(|len| len + head.len())))?;
+    let actual = explain_json(connection, &query, &values).await?;
     let cost = actual["Total Cost"].as_f64();
     if !goal.uses_fleet_database() {
         return Ok(QueryPlan { lines, cost, ..QueryPlan::default() });
@@ -54,7 +56,7 @@ async fn read_plan(connection: &mut PgConnection, goal: &Goal) -> Result<QueryPl
     sqlx::query("/* goal.grown */ SET LOCAL enable_seqscan = off")
         .execute(&mut *connection)
         .await?;
-    let grown = explain_json(connection, &goal.query.text, &values).await?;
+    let grown = explain_json(connection, &query, &values).await?;
     let text =
         "/* goal.partial */ SELECT c.relname::text FROM pg_index i JOIN pg_class c ON c.oid = i.indexrelid
                  WHERE i.indpred IS NOT NULL";

@@ -5,10 +5,11 @@ use super::{
     Session, SessionError, SqliteConnector, arguments, bindings, dummy_subject, dynamic_sql,
     explain_error,
 };
-use crate::Goal;
 use crate::session::plan::{LARGE_TABLES, QueryPlan, population_query, recheck_query, table_scans};
+use crate::session::statement::Statement;
 use crate::session::{CHECK_TIMEOUT, GoalError};
 use crate::value::ParamValue;
+use crate::{Goal, SqlEngine};
 use sqlx::Row as _;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,8 +25,8 @@ pub async fn plan(connector: &SqliteConnector, goal: &Goal) -> Result<QueryPlan,
 }
 
 async fn read_plan(session: &mut Session, goal: &Goal) -> Result<QueryPlan, SessionError> {
-    let values = bindings(goal, &goal.query, 0, Some(&dummy_subject(goal)))?;
-    let text = dynamic_sql(format!("EXPLAIN QUERY PLAN {}", goal.query.text));
+    let Statement { text: query, values, .. } = Statement::evaluation(goal, 0, SqlEngine::Sqlite)?;
+    let text = dynamic_sql(format!("EXPLAIN QUERY PLAN {query}"));
     let rows = sqlx::query_with(text, arguments(&values)?).persistent(false);
     let rows = rows.fetch_all(&mut session.connection).await?;
     let mut depths = BTreeMap::from([(0, 0)]);
@@ -39,7 +40,7 @@ async fn read_plan(session: &mut Session, goal: &Goal) -> Result<QueryPlan, Sess
     if !goal.uses_fleet_database() {
         return Ok(QueryPlan { lines, ..QueryPlan::default() });
     }
-    let tables = full_scans(session, &goal.query.text, &values).await?;
+    let tables = full_scans(session, &query, &values).await?;
     let by_population = match population_query(goal) {
         Some(query) => {
             let values = bindings(goal, query, 0, Some(&dummy_subject(goal)))?;

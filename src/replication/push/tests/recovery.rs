@@ -156,14 +156,14 @@ on_each_engine! {
         let fleet = fleet(scratch, 3).await;
         let (coordinator, id) = (&fleet.coordinator, fleet.repository.id);
         let shipped = library::shipped().unwrap();
-        let repair = shipped.get("settle").unwrap();
+        let repair = shipped.get("recover-push").unwrap();
         let deadline = Duration::from_millis(
             repair.deadline.for_bytes(fleet.current_repository().await.bytes).try_into().unwrap(),
         );
         assert_eq!(coordinator.recovery_timeouts(id).await.unwrap().stall, Some(deadline));
         // Controllers store the operator's repair file in the database.
-        let text = repair.text.replace("\"2m\"", "\"7m\"");
-        repairs::store(fleet.db(), &[("settle".to_owned(), text)].into()).await.unwrap();
+        let text = repair.text.replace("[deadline]", "[deadline]\nbase = \"7m\"");
+        repairs::store(fleet.db(), &[("recover-push".to_owned(), text)].into()).await.unwrap();
         assert_eq!(
             coordinator.recovery_timeouts(id).await.unwrap().stall,
             Some(deadline + Duration::from_mins(5))

@@ -1,0 +1,264 @@
+//! Applies the recipes in `docs/how-to/set-a-policy.md` to running fleets. Each must pass
+//! `goal check` without warnings, reach its end state, and then cause no further repairs.
+
+use crate::support::engine::{TestDatabase, postgres_server};
+use crate::support::fleet::TestFleet;
+use crate::support::source::heavy;
+use crate::support::{secs, wait_until_with_diagnostics};
+use std::path::{Path, PathBuf};
+use trued_db::{Database, with_pool};
+
+const PAGE: &str = include_str!("../../docs/how-to/set-a-policy.md");
+
+/// Returns the code blocks of one language in the section whose heading starts with `heading`.
+fn blocks(heading: &str, language: &str) -> Vec<&'static str> {
+    let section = PAGE.split("\n## ").find(|section| section.starts_with(heading)).expect(heading);
+    let blocks = section.split("```").skip(1).step_by(2);
+    blocks.filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n')).collect()
+}
+
+/// Splits a `trued` command line into its arguments. Only the last one may be quoted.
+fn arguments(line: &str) -> Vec<&str> {
+    let mut parts = line.strip_prefix("trued ").expect(line).split('"');
+    parts.next().unwrap().split_whitespace().chain(parts.next()).collect()
+}
+
+/// A fleet with a private goals directory and direct access to its database.
+struct PolicyFleet {
+    fleet: TestFleet,
+    goals: PathBuf,
+    db: Database,
+    runtime: tokio::runtime::Runtime,
+}
+
+impl PolicyFleet {
+    /// Starts one fileserver in each of `racks`, and a worker.
+    fn start(directory: &Path, url: &str, racks: &[usize], capacity: &str) -> Self {
+        let goals = directory.join("goals");
+        trued_goals::builtin::write_builtin(&goals).unwrap();
+        let settings = format!(
+            "[goals]\ndirectory = \"{}\"\npoll_interval = \"1s\"\n[heartbeat]\ninterval = \"1s\"\n",
+            goals.display()
+        );
+        let mut fleet = TestFleet::start(directory, url, 0, &settings);
+        for (n, rack) in (1..).zip(racks) {
+            fleet.add_agent_in(n, *rack, capacity.to_owned());
+        }
+        fleet.start_worker();
+        fleet.wait_until_countable();
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let db = runtime.block_on(Database::open(url)).unwrap();
+        Self { fleet, goals, db, runtime }
+    }
+
+    /// Imports a repository of about `bytes` under each name.
+    fn import(&self, bytes: usize, names: &[&str]) {
+        let source = heavy(&self.fleet.directory, &format!("source-{bytes}"), bytes);
+        for name in names {
+            self.fleet.run_ok(&["repo", "import", source.to_str().unwrap(), "--name", name]);
+        }
+    }
+
+    /// Returns the first column of each row, which must be text.
+    fn query(&self, text: &'static str) -> Vec<String> {
+        let rows = async { with_pool!(self.db, p => sqlx::query_scalar(text).fetch_all(p).await) };
+        self.runtime.block_on(rows).unwrap()
+    }
+
+    /// Returns the repair of every attempt that was ever queued.
+    fn attempts(&self) -> Vec<String> {
+        self.query(
+            "SELECT repair FROM attempts UNION ALL SELECT repair FROM attempt_history ORDER BY 1",
+        )
+    }
+
+    fn wait_until(&self, what: &str, mut check: impl FnMut() -> bool) {
+        let check = || check().then_some(()).ok_or_else(|| "no".to_owned());
+        wait_until_with_diagnostics(what, secs(90), check, || {
+            self.fleet.run_unchecked(&["backlog"]) + &self.fleet.logs()
+        });
+    }
+
+    /// Checks a goal, saves it and waits until the controller has evaluated that version.
+    fn install(&self, text: &str) {
+        let name = text.lines().next().unwrap().strip_prefix("-- goal:").unwrap().trim();
+        let draft = self.fleet.directory.join(format!("{name}.sql"));
+        std::fs::write(&draft, text).unwrap();
+        let check = self.fleet.run(&["goal", "check", draft.to_str().unwrap()]);
+        let warnings = String::from_utf8_lossy(&check.stderr);
+        assert!(check.status.success() && warnings.is_empty(), "{name}: {warnings}");
+        let versions = || {
+            let all = self.query(
+                "SELECT goal || ' ' || completed_digest FROM goal_states \
+                                   WHERE completed_digest IS NOT NULL",
+            );
+            all.into_iter().find(|version| version.starts_with(&format!("{name} ")))
+        };
+        let before = versions();
+        std::fs::rename(draft, self.goals.join(format!("{name}.sql"))).unwrap();
+        self.wait_until("the goal is evaluated", || versions() != before);
+    }
+
+    /// Applies a section's diff to a goal. Returns the previous text.
+    fn edit(&self, name: &str, heading: &str) -> String {
+        let side = |sign| {
+            let lines = blocks(heading, "diff")[0].split_inclusive('\n');
+            lines.filter_map(|line| line.strip_prefix(sign)).collect::<String>()
+        };
+        let text = std::fs::read_to_string(self.goals.join(format!("{name}.sql"))).unwrap();
+        assert_eq!(text.matches(&side('-')).count(), 1, "the diff does not apply to {name}");
+        self.install(&text.replace(&side('-'), &side('+')));
+        text
+    }
+
+    /// Runs a section's commands and then installs its goal, if it has any.
+    fn follow(&self, heading: &str) {
+        for line in blocks(heading, "sh").into_iter().flat_map(str::lines) {
+            self.fleet.run_ok(&arguments(line));
+        }
+        for text in blocks(heading, "sql") {
+            self.install(text);
+        }
+    }
+
+    /// Evaluates the named goals, or all goals, so that the test need not wait for their schedules.
+    /// Returns whether they are met.
+    fn evaluate(&self, goals: &[String]) -> bool {
+        let names = goals.iter().map(String::as_str);
+        let command: Vec<_> = ["goal", "evaluate"].into_iter().chain(names).collect();
+        self.fleet.run(&command).status.success()
+    }
+
+    /// Waits until all goals are met. Then asserts that the goals which have run repairs stay met
+    /// and that no attempt starts.
+    fn converge(&self) {
+        let mut attempts = Vec::new();
+        self.wait_until("all goals are met", || {
+            attempts = self.attempts();
+            // Evaluating every goal is slow, so that waits until the fleet appears settled.
+            let unmet = self.query("SELECT goal FROM goal_states WHERE state <> 'met'");
+            let busy = "SELECT state FROM findings WHERE state IN ('ready', 'running')
+                        UNION ALL SELECT state FROM replicas WHERE state <> 'live'";
+            self.query(busy).is_empty()
+                && self.evaluate(&unmet)
+                && unmet.is_empty()
+                && self.attempts() == attempts
+        });
+        let active = self.query("SELECT DISTINCT goal FROM attempt_history");
+        for _ in 0..3 {
+            assert!(self.evaluate(&active), "{}", self.fleet.run_unchecked(&["backlog"]));
+        }
+        assert_eq!(self.attempts(), attempts);
+    }
+
+    /// Runs one example of an impossible policy. `trued why` must print the documented text, and no
+    /// attempt may start.
+    fn assert_impossible(&self, example: usize) {
+        let (set, why) = blocks("Diagnose", "sh")[example].trim().split_once('\n').unwrap();
+        let (documented, attempts) = (blocks("Diagnose", "text")[example].trim(), self.attempts());
+        self.fleet.run_ok(&arguments(set));
+        self.wait_until(documented, || self.fleet.run_ok(&arguments(why)).contains(documented));
+        assert!(!self.evaluate(&[]));
+        assert_eq!(self.attempts(), attempts);
+    }
+
+    /// Returns `NAME FACTOR REPLICAS` for each repository, counting only healthy replicas.
+    fn replication(&self) -> Vec<String> {
+        self.query(
+            "SELECT repository || ' ' || replication_factor || ' ' || healthy_count
+               FROM repository_redundancy ORDER BY repository_id",
+        )
+    }
+
+    /// Returns the repository of each scrub that `prod-scrubbed` started.
+    fn scrubs(&self) -> Vec<String> {
+        self.query(
+            "SELECT p.name FROM attempt_history h JOIN repositories p ON p.id = h.repository_id
+              WHERE h.goal = 'prod-scrubbed' AND h.outcome = 'succeeded' ORDER BY p.id",
+        )
+    }
+
+    /// Returns the racks that rebalancing has moved or is moving replicas to.
+    fn rebalanced_into(&self) -> Vec<String> {
+        self.query(
+            "SELECT DISTINCT rack FROM fileserver_usage WHERE fileserver_id IN (
+               SELECT destination_id FROM attempts WHERE repair = 'rebalance' UNION ALL
+               SELECT destination_id FROM attempt_history WHERE repair = 'rebalance') ORDER BY 1",
+        )
+    }
+}
+
+#[test]
+fn replication_and_scrub_recipes_converge() {
+    let directory = tempfile::tempdir().unwrap();
+    let database = postgres_server().map_or_else(
+        || TestDatabase::sqlite(directory.path()),
+        |server| TestDatabase::postgres(&server, "policies"),
+    );
+    let test = PolicyFleet::start(directory.path(), &database.url, &[1, 2, 3, 4], "100GiB");
+    test.import(100, &["prod/api", "team/site"]);
+    test.import(512 << 10, &["large"]);
+
+    // Two days is overdue for the recipe, but not for the built-in goal.
+    test.query("UPDATE replicas SET scrubbed_at = state_since - 2 * 86400000");
+    test.follow("Scrub production");
+    test.converge();
+    assert_eq!(test.scrubs(), ["prod/api"; 3]);
+    test.follow("Select repositories by label");
+    test.edit("prod-scrubbed", "Select repositories by label");
+    let scrubs = [["prod/api"; 3], ["team/site"; 3]].concat();
+    test.wait_until("the labelled repository is scrubbed", || test.scrubs() == scrubs);
+
+    test.follow("Keep four replicas of large");
+    test.fleet.run_ok(&arguments("trued goal set large-have-four --param size=400KiB --reason x"));
+    test.converge();
+    assert_eq!(test.replication(), ["prod/api 3 3", "team/site 3 3", "large 4 4"]);
+
+    test.follow("Keep four replicas of everything");
+    test.fleet.run_ok(&["repo", "create", "new"]);
+    test.converge();
+    let all_four = ["prod/api 4 4", "team/site 4 4", "large 4 4", "new 4 4"];
+    assert_eq!(test.replication(), all_four);
+    let raised = test.attempts().into_iter().filter(|repair| repair == "set-replication");
+    assert_eq!(raised.count(), 3, "the new repository should not need the goal");
+
+    test.assert_impossible(1);
+    assert_eq!(test.replication(), all_four);
+    assert_eq!(test.scrubs(), scrubs);
+    // The other test runs on SQLite, so load its placement rule on this engine too.
+    test.install(blocks("Keep archives", "sql")[0]);
+}
+
+#[test]
+fn placement_recipes_converge() {
+    let directory = tempfile::tempdir().unwrap();
+    let database = TestDatabase::sqlite(directory.path());
+    let mut test = PolicyFleet::start(directory.path(), &database.url, &[1, 2, 4], "16MiB");
+    test.import(1 << 20, &["a", "b", "c", "d", "e", "f"]);
+    test.import(100, &["archive/2019"]);
+
+    let shipped = test.edit("disks-balance", "Never rebalance");
+    test.fleet.add_agent_in(4, 5, "16MiB".to_owned());
+    test.fleet.add_agent_in(5, 3, "16MiB".to_owned());
+    test.fleet.wait_until_countable();
+    test.converge();
+    assert_eq!(test.rebalanced_into(), ["rack-5"]);
+
+    // fs-5 is still empty, so the existing archive has to move.
+    test.follow("Keep archives");
+    test.fleet.run_ok(&["repo", "create", "archive/new"]);
+    test.converge();
+    let archives =
+        "SELECT fileserver FROM replica_details JOIN fileserver_usage USING (fileserver_id)
+                     WHERE repository LIKE 'archive/%' ORDER BY repository_id, fileserver";
+    assert_eq!(test.query(archives), ["fs-3", "fs-4", "fs-5"].repeat(2));
+    assert_eq!(test.rebalanced_into(), ["rack-5"]);
+
+    test.assert_impossible(0);
+
+    // Only the edit kept rebalancing away from that disk.
+    test.install(&shipped);
+    test.wait_until("a replica moves into the rack", || {
+        test.rebalanced_into() == ["rack-3", "rack-5"]
+    });
+}
