@@ -247,10 +247,12 @@ async fn repair_blockers(
     admin: &Admin,
     id: FileserverId,
 ) -> Result<(Vec<DrainBlocker>, Option<String>), AdminError> {
-    // A drain needs new replicas, not better placed ones.
+    // A drain needs replacement replicas, not better placed or additional ones.
     let repairs = admin.limits.repairs.snapshot();
-    let relocations = repairs.by_name.values().filter(|repair| repair.is_relocation());
-    let ignored: Vec<&str> = relocations.map(|repair| repair.name.as_str()).collect();
+    let unrelated = repairs.by_name.values().filter(|repair| {
+        repair.is_relocation() || repair.step == trued_model::attempt::Step::SetReplication
+    });
+    let ignored: Vec<&str> = unrelated.map(|repair| repair.name.as_str()).collect();
     let found = admin.sampler.blocking(&admin.db, id, &ignored, MAX_FINDINGS_SCANNED).await?;
     let bottleneck =
         forecasts::bottleneck_limit(found.iter().filter_map(|finding| finding.deferral.as_ref()));

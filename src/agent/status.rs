@@ -72,7 +72,9 @@ impl StatusMonitor {
             root: store.layout.root().display().to_string(),
             capacity: totals.capacity,
             whole_disk: totals.whole_disk,
-            disk_used: totals.used,
+            // The controller assumes that a report includes every removal before it. A sampled
+            // value would make a disk that was just relieved look overfull again.
+            disk_used: if totals.whole_disk { totals.used } else { store.inventory.used() },
             disk_free: totals.free,
             load: latest.load,
             processes: store.git.running(),

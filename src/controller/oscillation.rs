@@ -1,24 +1,24 @@
 //! Detects goals that undo each other, using a repository's history when a replica is about to be
-//! removed again or its replication factor is about to be lowered again. That repair is held for
-//! operator review. New replicas and higher factors are never held.
+//! removed or moved again, or its replication factor is about to be lowered again. That repair is
+//! held for operator review. New replicas and higher factors are never held.
 
 use super::ControllerContext;
 use std::collections::BTreeMap;
 use trued_db::findings;
-use trued_model::attempt::{FactorChange, Plan};
+use trued_model::attempt::{FactorChange, Plan, Step};
 use trued_model::finding::Finding;
 use trued_model::fleet::ReplicaState;
 use trued_model::id::RepositoryId;
 use trued_model::{DurationMs, Timestamp};
 use trued_planner::scheduler::oscillation::{
-    ChangeDirection, ReplicaCountChange, raised_again_by, reverted_by,
+    ChangeDirection, ReplicaCountChange, moved_back_by, raised_again_by, reverted_by,
 };
 use trued_planner::view::FleetView;
 
 /// Period of replica changes that is searched for an oscillation.
 const HISTORY_WINDOW: DurationMs = 24 * 3_600_000;
 
-/// Holds removals that another goal would undo, and returns the remaining plans.
+/// Holds removals and moves that another goal would undo, and returns the remaining plans.
 pub(super) async fn hold_oscillating(
     shared: &ControllerContext,
     admitted: Vec<(Finding, Plan)>,
@@ -26,31 +26,39 @@ pub(super) async fn hold_oscillating(
     now: Timestamp,
 ) -> trued_db::Result<Vec<(Finding, Plan)>> {
     let ids: Vec<RepositoryId> =
-        admitted.iter().filter_map(|(_, plan)| removal_target(plan, fleet)).collect();
+        admitted.iter().filter_map(|(_, plan)| checked_repository(plan, fleet)).collect();
     if ids.is_empty() {
         return Ok(admitted);
     }
     let db = &shared.database;
-    let mut moves: BTreeMap<RepositoryId, Vec<ReplicaCountChange>> = BTreeMap::new();
+    let mut counts: BTreeMap<RepositoryId, Vec<ReplicaCountChange>> = BTreeMap::new();
     // Kept apart, because other goals add and remove replicas between two changes of the factor.
     let mut factors: BTreeMap<RepositoryId, Vec<ReplicaCountChange>> = BTreeMap::new();
+    let mut moves: BTreeMap<RepositoryId, Vec<String>> = BTreeMap::new();
     for (repository, goal, step, factor_change) in
         findings::recent_replica_changes(db, &ids, now - HISTORY_WINDOW).await?
     {
+        if step == Step::Move.as_str() {
+            moves.entry(repository).or_default().push(goal);
+            continue;
+        }
         let (history, direction) = match factor_change {
             Some(change) => (&mut factors, ChangeDirection::of_factor(change)),
-            None => (&mut moves, ChangeDirection::of(&step)),
+            None => (&mut counts, ChangeDirection::of(&step)),
         };
         let Some(direction) = direction else { continue };
         history.entry(repository).or_default().push(ReplicaCountChange { goal, direction });
     }
     let mut allowed = Vec::with_capacity(admitted.len());
     for (finding, plan) in admitted {
-        let undone = removal_target(&plan, fleet).and_then(|id| {
-            let other = if plan.factor_change.is_some() {
+        let undone = checked_repository(&plan, fleet).and_then(|id| {
+            let other = if plan.step == Step::Move {
+                let factor = fleet.repositories.get(&id)?.repository.replication_factor;
+                moved_back_by(&finding.goal, factor, moves.get(&id)?)
+            } else if plan.factor_change.is_some() {
                 raised_again_by(&finding.goal, factors.get(&id)?)
             } else {
-                reverted_by(&finding.goal, moves.get(&id)?)
+                reverted_by(&finding.goal, counts.get(&id)?)
             };
             Some((id, other?))
         });
@@ -70,9 +78,10 @@ pub(super) async fn hold_oscillating(
     Ok(allowed)
 }
 
-/// Returns the repository of a plan that removes a countable replica or lowers the replication
-/// factor. Removing a moved or evacuated replica changes no count, so no goal will undo it.
-fn removal_target(plan: &Plan, fleet: &FleetView) -> Option<RepositoryId> {
+/// Returns the repository of a plan that moves a replica, removes a countable one or lowers the
+/// replication factor. Removing a moved or evacuated replica changes no count, so no goal will undo
+/// it.
+fn checked_repository(plan: &Plan, fleet: &FleetView) -> Option<RepositoryId> {
     let repository = plan.repository_id?;
     let is_countable = |id| {
         let replica = fleet.repositories.get(&repository).and_then(|view| view.replica_on(id));
@@ -81,7 +90,8 @@ fn removal_target(plan: &Plan, fleet: &FleetView) -> Option<RepositoryId> {
     };
     let removes = ChangeDirection::of(plan.step.as_str()) == Some(ChangeDirection::Removes)
         && plan.destination_id.is_some_and(is_countable);
-    (removes || plan.factor_change.is_some_and(FactorChange::lowers)).then_some(repository)
+    let lowers = plan.factor_change.is_some_and(FactorChange::lowers);
+    (removes || lowers || plan.step == Step::Move).then_some(repository)
 }
 
 #[cfg(test)]
@@ -100,7 +110,7 @@ mod tests {
             fleet.repositories.insert(RepositoryId(1), view);
             fleet.fileservers.get_mut(&FileserverId(4)).unwrap().counts_for_replication = counts;
             let finding = replica_finding(1, Step::Remove, 1, 4);
-            removal_target(&plan(&finding, &repair(Step::Remove), &fleet, 1).unwrap(), &fleet)
+            checked_repository(&plan(&finding, &repair(Step::Remove), &fleet, 1).unwrap(), &fleet)
         };
         assert_eq!(target(ReplicaState::Live, true), Some(RepositoryId(1)));
         assert_eq!(target(ReplicaState::Leaving, true), None);

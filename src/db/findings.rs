@@ -405,9 +405,9 @@ async fn try_release(db: &Database, goals: &[String], limit: i64) -> Result<u64>
     Ok(released)
 }
 
-/// Returns `(repository, goal, step, factor change)` for successful replica additions, removals and
-/// replication factor changes on these repositories, oldest first. Includes only attempts after
-/// `since` and after the last operator retry.
+/// Returns `(repository, goal, step, factor change)` for successful replica additions, removals,
+/// moves and replication factor changes on these repositories, oldest first. Includes only attempts
+/// after `since` and after the last operator retry.
 ///
 /// # Errors
 /// Fails on a database error.
@@ -422,7 +422,7 @@ pub async fn recent_replica_changes(
          h.plan->'factor_change' \
          FROM attempt_history h WHERE h.repository_id IN (SELECT value FROM json_each($1)) \
          AND h.finished_at > $2 AND h.outcome = 'succeeded' \
-         AND h.step IN ('replicate', 'remove', 'set-replication') \
+         AND h.step IN ('replicate', 'remove', 'move', 'set-replication') \
          AND h.finished_at > COALESCE((SELECT max(f.retried_at) FROM findings f \
          WHERE f.repository_id = h.repository_id), 0) ORDER BY h.finished_at, h.id",
         // Forces a lookup per repository regardless of statistics: one day of history may have
@@ -433,7 +433,7 @@ pub async fn recent_replica_changes(
          SELECT h.id, h.repository_id, h.goal, h.step, h.plan, h.finished_at \
          FROM attempt_history h \
          WHERE h.repository_id = r.id AND h.finished_at > $2 AND h.outcome = 'succeeded' \
-         AND h.step IN ('replicate', 'remove', 'set-replication') \
+         AND h.step IN ('replicate', 'remove', 'move', 'set-replication') \
          AND h.finished_at > COALESCE((SELECT max(f.retried_at) FROM findings f \
          WHERE f.repository_id = r.id), 0) OFFSET 0) h ORDER BY h.finished_at, h.id",
     );

@@ -17,12 +17,12 @@ use std::time::Duration;
 use futures::stream::{self, StreamExt as _};
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use trued_model::attempt::RepairSignature;
+use trued_model::attempt::{RepairSignature, Step};
 use trued_model::goal::GoalStatus;
 
 use super::SqlEngine;
 use super::diagnostic::{GoalFileError, utf8, whole_file_error};
-use super::file::{Goal, MAX_FILE_BYTES, stem, too_long_error};
+use super::file::{Goal, GoalKind, MAX_FILE_BYTES, stem, too_long_error};
 use super::lint;
 use super::overrides::{self, GoalOverride};
 use super::session::plan::QueryPlan;
@@ -474,6 +474,19 @@ fn check_repair(goal: &Goal, repairs: &RepairSubjects) -> Result<(), GoalError> 
             goal.subject,
             repairs::repair_hint(repairs, goal.subject)
         )),
+        Some(RepairSignature { step: Step::Move, .. })
+            if goal.kind == GoalKind::Plain && goal.reads("placements") =>
+        {
+            reject(format!(
+                "repair {repair} could move a replica to another fileserver that this goal \
+                 rejects; add `-- kind: placement`"
+            ))
+        }
+        Some(RepairSignature { step, .. })
+            if goal.kind != GoalKind::Plain && !matches!(step, Step::Move | Step::Exec) =>
+        {
+            reject(format!("this kind of goal moves replicas, but repair {repair} does not"))
+        }
         Some(_) => Ok(()),
     }
 }

@@ -211,9 +211,10 @@ fn renamed_goals_drain_and_rereplicate_through_triggers_alone() {
 
     // The second additional replica needs an evaluation after the first.
     fleet.run_ok(&["repo", "set-replicas", "thing", "3"]);
-    wait_until("three replicas are live", secs(60), || {
+    wait_until("three replicas are live and their finding is closed", secs(60), || {
         let live = live_elsewhere(&fleet.replicas("thing"), &[]);
-        if live == 3 { Ok(()) } else { Err(fleet.run_ok(&["why", "thing"])) }
+        let closed = fleet.json(&["backlog"])["findings"].as_array().is_some_and(Vec::is_empty);
+        if live == 3 && closed { Ok(()) } else { Err(fleet.run_ok(&["why", "thing"])) }
     });
 
     let drained = fleet.replicas("thing").remove(0).fileserver;

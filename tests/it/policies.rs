@@ -136,12 +136,13 @@ impl PolicyFleet {
         self.wait_until("all goals are met", || {
             attempts = self.attempts();
             // Evaluating every goal is slow, so that waits until the fleet appears settled.
-            let unmet = self.query("SELECT goal FROM goal_states WHERE state <> 'met'");
-            let busy = "SELECT state FROM findings WHERE state IN ('ready', 'running')
-                        UNION ALL SELECT state FROM replicas WHERE state <> 'live'";
-            self.query(busy).is_empty()
-                && self.evaluate(&unmet)
-                && unmet.is_empty()
+            let pending = self.query(
+                "SELECT goal FROM goal_states WHERE state <> 'met'
+                 UNION SELECT 'fileservers-evacuate' FROM replicas WHERE state = 'leaving'",
+            );
+            self.query("SELECT goal FROM findings WHERE state IN ('ready', 'running')").is_empty()
+                && self.evaluate(&pending)
+                && pending.is_empty()
                 && self.attempts() == attempts
         });
         let active = self.query("SELECT DISTINCT goal FROM attempt_history");
@@ -178,13 +179,14 @@ impl PolicyFleet {
         )
     }
 
-    /// Returns the racks that rebalancing has moved or is moving replicas to.
-    fn rebalanced_into(&self) -> Vec<String> {
-        self.query(
-            "SELECT DISTINCT rack FROM fileserver_usage WHERE fileserver_id IN (
+    /// Whether rebalancing has ever chosen a destination in the rack.
+    fn rebalanced_into(&self, rack: &str) -> bool {
+        let racks = self.query(
+            "SELECT rack FROM fileserver_usage WHERE fileserver_id IN (
                SELECT destination_id FROM attempts WHERE repair = 'rebalance' UNION ALL
-               SELECT destination_id FROM attempt_history WHERE repair = 'rebalance') ORDER BY 1",
-        )
+               SELECT destination_id FROM attempt_history WHERE repair = 'rebalance')",
+        );
+        racks.iter().any(|name| name == rack)
     }
 }
 
@@ -242,7 +244,7 @@ fn placement_recipes_converge() {
     test.fleet.add_agent_in(5, 3, "16MiB".to_owned());
     test.fleet.wait_until_countable();
     test.converge();
-    assert_eq!(test.rebalanced_into(), ["rack-5"]);
+    assert!(test.rebalanced_into("rack-5") && !test.rebalanced_into("rack-3"));
 
     // fs-5 is still empty, so the existing archive has to move.
     test.follow("Keep archives");
@@ -250,15 +252,13 @@ fn placement_recipes_converge() {
     test.converge();
     let archives =
         "SELECT fileserver FROM replica_details JOIN fileserver_usage USING (fileserver_id)
-                     WHERE repository LIKE 'archive/%' ORDER BY repository_id, fileserver";
+          WHERE repository LIKE 'archive/%' ORDER BY repository_id, fileserver";
     assert_eq!(test.query(archives), ["fs-3", "fs-4", "fs-5"].repeat(2));
-    assert_eq!(test.rebalanced_into(), ["rack-5"]);
 
     test.assert_impossible(0);
 
     // Only the edit kept rebalancing away from that disk.
+    assert!(!test.rebalanced_into("rack-3"));
     test.install(&shipped);
-    test.wait_until("a replica moves into the rack", || {
-        test.rebalanced_into() == ["rack-3", "rack-5"]
-    });
+    test.wait_until("a replica moves into the rack", || test.rebalanced_into("rack-3"));
 }

@@ -119,6 +119,19 @@ async fn status_reports_identity_capacity_and_start_id() {
     agent.stop().await;
 }
 
+#[tokio::test]
+async fn disk_usage_follows_the_inventory_without_delay() {
+    let root = tempfile::tempdir().unwrap();
+    let agent = start(AgentOptions { capacity: Some(1 << 30), ..options(root.path()) }).await;
+    create_repository(&RootLayout::new(root.path()).repository(ID));
+    wait_for(async || {
+        agent.inventory().await.entries.iter().find(|entry| entry.bytes > 0).map(drop)
+    })
+    .await;
+    assert!(agent.status().await.disk_used > 0);
+    agent.stop().await;
+}
+
 async fn start_error(options: AgentOptions) -> AgentError {
     let never = CancellationToken::new();
     run(options, never, |_| panic!("the agent must not start")).await.unwrap_err()

@@ -43,6 +43,12 @@ async fn wait_for_reason(fixture: &ControllerFixture, id: RepositoryId, text: &s
     fixture.wait_until(text, is_shown).await;
 }
 
+const INSERT_THREE_MOVES: &str = "\
+INSERT INTO attempt_history (id, finding_id, goal, subject, repository_id, repair, step, number,
+                             outcome, plan, bytes, epoch, queued_at, finished_at, message)
+SELECT 1000 + f.id, 0, 'archive-on-hdd', '', p.id, 'relocate', 'move', 1, 'succeeded', '{}', 0, 0,
+       now, now, '' FROM repositories p, fileservers f, clock WHERE f.id <= 3";
+
 on_each_engine! {
     async fn moves_and_new_replicas_go_to_the_allowed_fileserver(scratch) {
         let mut fixture = setup(scratch, 8).await;
@@ -58,6 +64,18 @@ on_each_engine! {
         for id in incomplete {
             assert_eq!(attempt_on(&fixture, id).await, ("re-replicate".to_owned(), 7));
         }
+        stop.cancel();
+    }
+
+    async fn goal_that_keeps_moving_a_repository_gets_stuck(scratch) {
+        let mut fixture = setup(scratch, 4).await;
+        fixture.repository("archive/a", 1, 1).await;
+        fixture.execute(INSERT_THREE_MOVES).await;
+        write_rule(&fixture, "fileserver = 'fs-1'");
+        let stop = fixture.run(fast_settings()).await;
+        let stuck = "SELECT count(*) FROM findings WHERE state = 'stuck'";
+        fixture.wait_until("the hold", async |fixture| fixture.query_i64(stuck).await == 1).await;
+        assert!(attempts::live(fixture.db()).await.unwrap().is_empty());
         stop.cancel();
     }
 

@@ -77,6 +77,22 @@ on_each_engine! {
         assert_eq!(query_i64(db, held).await, 2, "rows beyond max-rows count too");
     }
 
+    async fn lowering_in_small_batches_is_held(db) {
+        let ids = twelve_repositories(db).await;
+        execute(db, "INSERT INTO attempt_history (id, finding_id, goal, subject, repair, step, \
+            number, outcome, plan, bytes, epoch, queued_at, finished_at, message) \
+            SELECT p.id, 0, 'a', '', 'r', 'set-replication', 1, 'succeeded', \
+            '{\"factor_change\": {\"from\": 3, \"to\": 1}}', 0, 0, now, now, '' \
+            FROM repositories p, clock ORDER BY p.id LIMIT 4").await;
+        let held = "SELECT count(*) FROM findings WHERE held_by = 'removals:a'";
+        let step = Some(Step::SetReplication);
+        for (count, expected) in [(1, 0), (2, 2)] {
+            let params = MergeParams { step, ..merge_target("a", next_tick(db).await) };
+            merge(db, params, &factor_rows(&ids[..count], 1)).await;
+            assert_eq!(query_i64(db, held).await, expected);
+        }
+    }
+
     async fn raised_replication_factor_explains_missing_replicas(db) {
         let ids = twelve_repositories(db).await;
         let rows = repository_rows(ids.iter().map(|id| id.0));

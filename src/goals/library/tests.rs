@@ -530,3 +530,19 @@ async fn set_replication_requires_desired_replicas() {
     assert!(error.contains("repair resize requires column \"desired_replicas\""), "{error}");
     assert_eq!(load_error(&text.replace(" FROM", ", 4 AS desired_replicas FROM")).await, None);
 }
+
+#[test]
+fn kind_and_repair_must_agree_on_moves() {
+    let check = |kind: &str, step| {
+        let text = format!(
+            "-- goal: x\n-- summary: X.\n-- subject: replica\n-- kind: {kind}\n-- repair: r\n\
+             SELECT repository_id, fileserver_id FROM placements WHERE rack = 'a';"
+        );
+        let goal = Goal::parse(Path::new("x.sql"), &text, SqlEngine::Sqlite).unwrap();
+        let signature = RepairSignature { subject: SubjectKind::Replica, step };
+        check_repair(&goal, &[("r".to_owned(), signature)].into()).map_err(|error| error.message)
+    };
+    assert_eq!((check("placement", Step::Move), check("plain", Step::Scrub)), (Ok(()), Ok(())));
+    assert!(check("plain", Step::Move).unwrap_err().contains("add `-- kind: placement`"));
+    assert!(check("placement", Step::Remove).unwrap_err().contains("repair r does not"));
+}

@@ -7,6 +7,9 @@
 //!
 //! Changes of the replication factor form a sequence of their own: lower, raise, lower. Only the
 //! lowering is blocked, for the same reason.
+//!
+//! Moves leave the count unchanged. They are blocked once a goal has moved each of a repository's
+//! replicas several times.
 
 use trued_model::attempt::FactorChange;
 
@@ -70,6 +73,24 @@ pub fn raised_again_by<'a>(goal: &str, history: &'a [ReplicaCountChange]) -> Opt
     reverted_by(goal, history.get(lowered..lowered + 2)?)
 }
 
+/// Moves per replica after which a goal is assumed to be moving a repository in circles.
+const MAX_MOVES_PER_REPLICA: usize = 3;
+
+/// Returns the goal that keeps reverting the moves of `goal`: the last other goal that moved the
+/// repository, or else `goal` itself. Takes the goals of the repository's moves, oldest first.
+#[must_use]
+pub fn moved_back_by<'a>(
+    goal: &str,
+    replication_factor: u32,
+    history: &'a [String],
+) -> Option<&'a str> {
+    let own_moves = history.iter().filter(|mover| *mover == goal).count();
+    if own_moves < MAX_MOVES_PER_REPLICA * replication_factor as usize {
+        return None;
+    }
+    history.iter().rfind(|mover| *mover != goal).or(history.last()).map(String::as_str)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -94,6 +115,15 @@ mod tests {
         assert_eq!(raised_again_by("one", &history), None);
         assert_eq!(raised_again_by("two", &history[..1]), None);
         assert_eq!(raised_again_by("two", &history[1..]), None);
+    }
+
+    #[test]
+    fn detects_endless_moves() {
+        let history = ["a", "b", "a", "a"].map(str::to_owned);
+        assert_eq!(moved_back_by("a", 1, &history), Some("b"));
+        assert_eq!(moved_back_by("a", 2, &history), None, "each replica may move several times");
+        assert_eq!(moved_back_by("b", 1, &history), None);
+        assert_eq!(moved_back_by("a", 1, &vec!["a".to_owned(); 3]), Some("a"));
     }
 
     #[test]

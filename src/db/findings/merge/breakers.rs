@@ -5,10 +5,10 @@ use crate::transaction::{Tx, within};
 use crate::values::Ids;
 use crate::{Result, SqlContext, circuit_breakers};
 use sqlx::types::Json;
-use trued_model::Timestamp;
 use trued_model::attempt::Step;
 use trued_model::circuit_breaker::{self, BreakerObservation};
 use trued_model::goal::SubjectKind;
+use trued_model::{DurationMs, Timestamp};
 
 /// Checks both breakers and returns the name of a tripped one.
 pub(super) async fn check(
@@ -32,7 +32,9 @@ pub(super) async fn check(
     let name = circuit_breaker::name_for_removals(&params.goal);
     let (trip_reason, applies) = match params.step {
         Some(Step::Remove) => (removal_trip_reason(tx, returned).await?, true),
-        Some(Step::SetReplication) => (lowering_trip_reason(tx, returned).await?, true),
+        Some(Step::SetReplication) => {
+            (lowering_trip_reason(tx, params, returned, now).await?, true)
+        }
         _ => (None, false),
     };
     let removal_breaker = update_breaker(tx, &name, trip_reason, applies, now).await?;
@@ -211,12 +213,21 @@ async fn removal_trip_reason(tx: &mut Tx, returned: i64) -> Result<Option<String
         .then(|| format!("{unexplained} unexplained removals exceed the limit of {limit}")))
 }
 
-/// Returns the reason to trip the removal breaker, if too many findings lower a replication factor.
-async fn lowering_trip_reason(tx: &mut Tx, returned: i64) -> Result<Option<String>> {
-    let limit = circuit_breaker::max_lowered(counter_value(tx, "repositories").await?);
-    if returned <= limit {
+/// Period in which the factors that a goal has already lowered count towards its limit. Otherwise
+/// small batches could lower every repository within minutes.
+const LOWERING_WINDOW: DurationMs = 3_600_000;
+
+/// Returns the reason to trip the removal breaker, if a goal lowers too many replication factors.
+async fn lowering_trip_reason(
+    tx: &mut Tx,
+    params: &MergeParams,
+    returned: i64,
+    now: Timestamp,
+) -> Result<Option<String>> {
+    if returned == 0 {
         return Ok(None);
     }
+    let limit = circuit_breaker::max_lowered(counter_value(tx, "repositories").await?);
     // A subquery looks up each repository. A join would read them all, because a merge disables
     // nested loops.
     let (stored, lowered): (i64, i64) = within!(tx, c => sqlx::query_as(
@@ -226,9 +237,19 @@ async fn lowering_trip_reason(tx: &mut Tx, returned: i64) -> Result<Option<Strin
     )
     .persistent(false).fetch_one(c).await)
     .sql_context("counting lowered replication factors")?;
-    // Rows beyond `max-rows` were discarded. If they did not count, a goal could lower every
-    // repository a few at a time.
-    let lowered = if lowered > 0 { lowered + (returned - stored) } else { 0 };
+    if lowered == 0 {
+        return Ok(None);
+    }
+    let recent: i64 = within!(tx, c => sqlx::query_scalar(
+        "/* findings::recently_lowered */ SELECT count(*) FROM attempt_history \
+         WHERE finished_at > $2 AND finished_at <= $3 AND goal = $1 AND outcome = 'succeeded' \
+         AND step = 'set-replication' AND CAST(plan->'factor_change'->>'to' AS BIGINT) < \
+         CAST(plan->'factor_change'->>'from' AS BIGINT)",
+    )
+    .bind(&params.goal).bind(now - LOWERING_WINDOW).bind(now).fetch_one(c).await)
+    .sql_context("counting recently lowered replication factors")?;
+    // Rows beyond `max-rows` were discarded, so they are assumed to lower a factor too.
+    let lowered = recent + lowered + (returned - stored);
     Ok((lowered > limit)
         .then(|| format!("{lowered} lowered replication factors exceed the limit of {limit}")))
 }
