@@ -3,10 +3,11 @@
 //! A grant must be unexpired, signed by a trusted component whose role permits the action, and
 //! issued for this fleet, fileserver and repository. Epochs are checked separately, in
 //! [`super::fencing`]. Errors name the mismatch but never include the grant.
+//!
+//! Nothing extends a grant. A transfer that outlasts its grant fails, and the next attempt resumes
+//! it with a new one.
 
 use super::trusted_keys::TrustedKeys;
-use parking_lot::Mutex;
-use std::collections::HashMap;
 use trued_model::Timestamp;
 use trued_model::grant::{Action, Grant};
 use trued_model::id::RepositoryId;
@@ -14,8 +15,6 @@ use trued_model::wire::{RpcError, RpcErrorCode};
 
 /// Exceeds the length of any legitimate grant. Limits the cost of verification.
 const MAX_GRANT_LEN: usize = 8 * 1024;
-/// Maximum number of tracked pins. The pin that expires first is evicted.
-const MAX_PINS: usize = 10_000;
 
 /// Verifies grants.
 #[derive(Debug)]
@@ -23,9 +22,6 @@ pub(super) struct Authorizer {
     fleet: String,
     fileserver: String,
     trusted_keys: TrustedKeys,
-    /// Expiry time of each pin, keyed by the digest of the grant that created it. A long transfer
-    /// that started in time may keep reading its pinned files after the grant expires.
-    pins: Mutex<HashMap<[u8; 32], Timestamp>>,
 }
 
 /// A verified grant and its encoded form, which is forwarded to the source of a transfer.
@@ -37,7 +33,7 @@ pub(super) struct VerifiedGrant {
 
 impl Authorizer {
     pub(super) fn new(fleet: String, fileserver: String, trusted_keys: TrustedKeys) -> Self {
-        Self { fleet, fileserver, trusted_keys, pins: Mutex::default() }
+        Self { fleet, fileserver, trusted_keys }
     }
 
     /// Returns the trusted components.
@@ -79,7 +75,7 @@ impl Authorizer {
         if grant.repository != repository {
             return Err(forbidden("the grant is for another repository"));
         }
-        if grant.expires_at < now && !self.is_pinned(text, action, now) {
+        if grant.expires_at < now {
             return Err(forbidden("the grant has expired"));
         }
         Ok(VerifiedGrant { grant, text: text.to_owned() })
@@ -113,38 +109,6 @@ impl Authorizer {
             )));
         }
         Ok(())
-    }
-
-    /// Records that a pin was created with this grant.
-    pub(super) fn record_pin(&self, text: &str, until: Timestamp, now: Timestamp) {
-        let mut pins = self.pins.lock();
-        pins.retain(|_, until| *until >= now);
-        if pins.len() >= MAX_PINS
-            && let Some(first) =
-                pins.iter().min_by_key(|(_, until)| **until).map(|(grant, _)| *grant)
-        {
-            pins.remove(&first);
-        }
-        pins.insert(*blake3::hash(text.as_bytes()).as_bytes(), until);
-    }
-
-    /// Extends the pin created with this grant. Does nothing if there is no such pin or it has
-    /// expired.
-    pub(super) fn renew_pin(&self, text: &str, until: Timestamp, now: Timestamp) {
-        let mut pins = self.pins.lock();
-        let end = pins.get_mut(blake3::hash(text.as_bytes()).as_bytes());
-        if let Some(end) = end.filter(|end| **end >= now) {
-            *end = until;
-        }
-    }
-
-    fn is_pinned(&self, text: &str, action: Action, now: Timestamp) -> bool {
-        action == Action::Read
-            && self
-                .pins
-                .lock()
-                .get(blake3::hash(text.as_bytes()).as_bytes())
-                .is_some_and(|until| *until >= now)
     }
 }
 
@@ -281,22 +245,5 @@ mod tests {
         );
         assert!(authorizer.check(None, Action::Read, Some(RepositoryId(7)), NOW).is_err());
         assert!(authorizer.check(Some("x"), Action::Read, Some(RepositoryId(7)), NOW).is_err());
-    }
-
-    #[test]
-    fn pin_permits_reads_after_grant_expiry() {
-        let (_directory, authorizer) = authorizer();
-        let mut grant = valid_grant(Role::Worker, Action::Repair);
-        grant.source = Some(Endpoint { name: "alpha".into(), url: String::new() });
-        let text = grant.sign(&key(&grant.component));
-        authorizer.record_pin(&text, NOW + 500, NOW);
-        let read = |action, now| authorizer.check(Some(&text), action, Some(RepositoryId(7)), now);
-        read(Action::Read, NOW + 400).unwrap();
-        read(Action::Repair, NOW + 400).unwrap_err();
-        read(Action::Read, NOW + 501).unwrap_err();
-        authorizer.renew_pin(&text, NOW + 900, NOW + 400);
-        read(Action::Read, NOW + 900).unwrap();
-        authorizer.renew_pin(&text, NOW + 2_000, NOW + 901);
-        read(Action::Read, NOW + 901).unwrap_err();
     }
 }

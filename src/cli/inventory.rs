@@ -6,7 +6,10 @@
 use trued_admin::inventory::InventoryContext;
 use trued_admin::inventory::rebuild::{self, InventoryImportReport, MAX_LISTED_CONFLICTS};
 use trued_admin::inventory::verify::{self, InventoryVerifyReport, MAX_LISTED_DIFFERENCES};
+use trued_config::Config;
 use trued_config::value::mask_url;
+use trued_db::Database;
+use trued_db::goals_role::{self, RoleStatus};
 use trued_model::grant::{Credentials, Role};
 use trued_server::{credentials, database};
 
@@ -23,7 +26,8 @@ pub async fn run(global: &GlobalArgs, command: InventoryCommand) -> anyhow::Resu
     match command.verb {
         InventorySubcommand::Verify { sources: args } => {
             let controller = controller_credentials(global, &args)?;
-            let db = database::open_existing(&database_url(global, &args)?).await?;
+            let (url, _) = database_settings(global, &args)?;
+            let db = database::open_existing(&url).await?;
             let context = InventoryContext::new(db, controller, false).await?;
             let report = verify::run(&context, &args.fileservers).await?;
             output::print_value(global.output, &report, || render_verify(&report))?;
@@ -32,8 +36,10 @@ pub async fn run(global: &GlobalArgs, command: InventoryCommand) -> anyhow::Resu
         }
         InventorySubcommand::Import { sources: args, key_from, dry_run } => {
             let controller = controller_credentials(global, &args)?;
-            let db = database::open(&database_url(global, &args)?).await?;
-            let context = InventoryContext::new(db, controller.clone(), true).await?;
+            let (url, config) = database_settings(global, &args)?;
+            let db = database::open(&url).await?;
+            let context = InventoryContext::new(db.clone(), controller.clone(), true).await?;
+            create_missing_goals_role(&db, &config).await?;
             let checksum_key = match key_from {
                 Some(path) => credentials::read(&path, Role::Agent)?.checksum_key,
                 None => controller.checksum_key,
@@ -46,6 +52,21 @@ pub async fn run(global: &GlobalArgs, command: InventoryCommand) -> anyhow::Resu
     }
 }
 
+/// Creates the goals role unless the database has one. An import, even a dry run or a failed one,
+/// leaves a schema that components accept, and they would run goals as the main role.
+async fn create_missing_goals_role(db: &Database, config: &Config) -> anyhow::Result<()> {
+    if goals_role::credentials(db).await?.is_none()
+        && let RoleStatus::Unavailable { reason } = database::ensure_goals_role(db, config).await?
+    {
+        tracing::warn!(
+            reason,
+            "goals will run read-only as the main role; run `trued migrate` as a role that can \
+             create roles, or set database.goals_url"
+        );
+    }
+    Ok(())
+}
+
 fn controller_credentials(
     global: &GlobalArgs,
     args: &InventoryArgs,
@@ -54,16 +75,20 @@ fn controller_credentials(
     credentials::read(&path, Role::Controller)
 }
 
-fn database_url(global: &GlobalArgs, args: &InventoryArgs) -> anyhow::Result<String> {
+/// Returns the database URL and the configuration.
+fn database_settings(
+    global: &GlobalArgs,
+    args: &InventoryArgs,
+) -> anyhow::Result<(String, Config)> {
     let flags = [("--database-url", "database.url", args.database_url.clone())];
     let (_, config) = settings::with_flags(global, &flags)?;
     let default_file = global.data.join("trued.db");
     let url = match (config.database_url.is_empty(), args.credentials.is_none()) {
         (true, true) => format!("sqlite:{}", default_file.display()),
-        _ => database::require_url(config.database_url)?,
+        _ => database::require_url(config.database_url.clone())?,
     };
     tracing::debug!(url = mask_url(&url), "using database");
-    Ok(url)
+    Ok((url, config))
 }
 
 fn render_verify(report: &InventoryVerifyReport) -> String {

@@ -36,6 +36,7 @@ const EXTERNAL_ACCESS: DenyReason = reason(
 );
 const DYNAMIC_SQL: DenyReason =
     reason("it runs text as SQL, which cannot be checked", "write that query inline");
+const INDIRECT_CALL: DenyReason = reason("PostgreSQL runs its type name as a function", "use CAST");
 const SERVER: DenyReason = reason(
     "it acts on the server or other sessions, and goals may only read tables",
     "use the tables in docs/reference/schema.md",
@@ -50,7 +51,7 @@ pub const CLOCK_DEFAULTS: [&str; 6] =
     ["date", "time", "datetime", "julianday", "unixepoch", "strftime"];
 
 /// Denied function names, grouped by reason.
-const DENIED_NAMES: [(DenyReason, &[&str]); 6] = [
+const DENIED_NAMES: [(DenyReason, &[&str]); 7] = [
     (
         CLOCK,
         &[
@@ -76,6 +77,7 @@ const DENIED_NAMES: [(DenyReason, &[&str]); 6] = [
         &["readfile", "writefile", "edit", "load_extension", "fts3_tokenizer", "fsdir", "lsmode"],
     ),
     (DYNAMIC_SQL, &["ts_stat", "ts_rewrite"]),
+    (INDIRECT_CALL, &["treat"]),
 ];
 
 /// Denied name prefixes and their reasons, in matching order.
@@ -96,6 +98,10 @@ const DENIED_PREFIXES: [(&str, DenyReason); 12] = [
 
 /// Harmless functions that are exempt from the prefix rules.
 const ALLOWED: [&str; 4] = ["pg_typeof", "pg_column_size", "pg_size_pretty", "pg_size_bytes"];
+
+/// Denied names that are also common column names. As PostgreSQL functions of one argument, they
+/// do not exist or only read the clock.
+pub const COLUMN_NAMES: [&str; 6] = ["now", "age", "changes", "edit", "random", "uuid"];
 
 /// Whether a name is internal to the engine and exposes its files or settings.
 #[must_use]

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use trued_db::goals_role::{self, RoleStatus};
 use trued_db::scratch::ScratchDatabase;
 use trued_goals::library;
-use trued_goals::session::GoalEvaluator;
+use trued_goals::session::{GoalEvaluator, RecheckBatcher};
 use trued_goals::{Goal, SqlEngine};
 
 const SECRET: [u8; 32] = [9; 32];
@@ -321,6 +321,55 @@ async fn sqlite_session_blocks_attacks_without_validation() {
     let version: i64 =
         sqlx::query_scalar("PRAGMA user_version").fetch_one(&mut observer).await.unwrap();
     assert_eq!((racks, version, file.exists()), (1, 0, false));
+}
+
+#[tokio::test]
+async fn sqlite_rejects_queries_that_build_huge_values() {
+    let scratch = ScratchDatabase::sqlite().await.unwrap();
+    let source = GoalEvaluator::new(scratch.url()).unwrap();
+    // SQLite does not require the RECURSIVE keyword.
+    let recursive = |step: &str, order: &str| {
+        format!(
+            "WITH r (n, s) AS (SELECT 1, 'a' || 'b' UNION ALL SELECT n + 1, {step} FROM r \
+             WHERE n < 3 {order}) SELECT hex(s) || n AS key FROM r"
+        )
+    };
+    for sql in [
+        "SELECT hex(zeroblob(300000000)) AS key".to_owned(),
+        "SELECT printf('%300000000s', 'a') AS key".to_owned(),
+        "SELECT \"FORMAT\"('%.*c', 300000000, 'a') AS key".to_owned(),
+        recursive("s || s", ""),
+        recursive("s || s", "ORDER BY 1"),
+        recursive("hex(s)", ""),
+        recursive("(SELECT group_concat(name, s) FROM racks)", ""),
+    ] {
+        let message = validate_as_file(&source, &sql).await.expect_err(&sql);
+        assert!(message.contains("huge value"), "{sql}: {message}");
+        let result = source.collect(&unvalidated_goal(SqlEngine::Sqlite, &sql), 10).await;
+        assert!(result.expect_err(&sql).message.contains("huge value"), "{sql}");
+    }
+    let valid = validate_as_file(&source, &recursive("substr(s, 2)", "")).await.unwrap();
+    assert_eq!(source.collect(&valid, 10).await.unwrap().0.len(), 3);
+}
+
+/// Runs as the main role, which may take advisory locks, in sessions that stay open.
+#[tokio::test]
+async fn advisory_locks_do_not_outlive_a_query() {
+    let Some(server) = server() else { return };
+    let scratch = ScratchDatabase::postgres(&server).await.unwrap();
+    let mut observer = PgConnection::connect(scratch.url()).await.unwrap();
+    let source = GoalEvaluator::new(scratch.url()).unwrap().with_session_reuse();
+    let sql = "SELECT 'a' AS key WHERE pg_try_advisory_lock(7)";
+    let goal = Arc::new(unvalidated_goal(SqlEngine::Postgres, sql));
+    assert_eq!(source.collect(&goal, 10).await.unwrap().0.len(), 1);
+    assert_eq!(SideEffects::capture(&mut observer).await.locks, 0);
+    let batcher = RecheckBatcher::new(source);
+    let subject = trued_model::finding::Subject::Key("a".to_owned());
+    // The second batch reuses the session.
+    for _ in 0..2 {
+        assert_eq!(batcher.recheck_batched(&goal, &subject).await, Some(true));
+        assert_eq!(SideEffects::capture(&mut observer).await.locks, 0);
+    }
 }
 
 #[tokio::test]

@@ -3,7 +3,7 @@
 
 use crate::goal_files::metrics;
 use crate::removal::evaluate_until_met;
-use crate::support::engine::{TestDatabase, postgres_server};
+use crate::support::engine::{TestDatabase, postgres_server, psql};
 use crate::support::fleet::TestFleet;
 use crate::support::source::{git, heavy, references, small};
 use crate::support::up::{LocalFleet, assert_healthy, check_healthy};
@@ -143,6 +143,24 @@ fn database_is_rebuilt_without_changing_disks() {
     let (code, printed) =
         inventory(&fleet, &rebuilt_url, &["verify", "--fileserver", &replica.fileserver]);
     assert!(code == Some(3) && printed.contains("checksum"), "{printed}");
+}
+
+#[test]
+fn rebuilt_database_has_the_goals_role() {
+    let Some(server) = postgres_server() else { return };
+    let directory = tempfile::tempdir().expect("create directory");
+    let lost = TestDatabase::sqlite(directory.path());
+    let fleet = TestFleet::start(directory.path(), &lost.url, 1, "");
+    let rebuilt = TestDatabase::postgres(&server, "rebuilt_role");
+    let key = directory.path().join("fs-1.json").display().to_string();
+    let fileserver = format!("fs-1=rack-1@http://{}", fleet.address(1));
+    // A dry run already creates the schema.
+    let args = ["import", "--dry-run", "--key-from", &key, "--fileserver", &fileserver];
+    let (code, printed) = inventory(&fleet, &rebuilt.url, &args);
+    assert_eq!(code, Some(0), "{printed}");
+    let readable = "SELECT has_table_privilege(role, 'racks', 'SELECT'), \
+         has_table_privilege(role, 'fleet', 'SELECT') FROM goals_role WHERE password IS NOT NULL";
+    assert_eq!(psql(&rebuilt.url, readable).trim(), "t|f");
 }
 
 #[test]

@@ -51,9 +51,7 @@ pub(super) async fn pin(
 ) -> Result<Json<Manifest>, RpcErrorResponse> {
     let id = parse_repository_id(&id)?;
     let verified = agent.authorize(&headers, Action::Read, Some(id))?;
-    let manifest = storage::pin(&agent.store, id, (&verified.grant).into()).await?;
-    agent.authorizer.record_pin(&verified.text, manifest.until, trued_runtime::clock::now());
-    Ok(Json(manifest))
+    Ok(Json(storage::pin(&agent.store, id, (&verified.grant).into()).await?))
 }
 
 /// Outcome of a transfer from this replica, reported when its pin is released.
@@ -105,10 +103,10 @@ pub(super) async fn file(
         ))
     })?;
     let body = throttled(&agent, file_body(&agent.store.inventory, id, file.take(length)));
-    let body = renewing_pin(body, trued_runtime::clock::now, move |now| {
-        if let Some(until) = storage::renew_pins(&agent.store, id, now) {
-            agent.authorizer.renew_pin(&verified.text, until, now);
-        }
+    let expires_at = verified.grant.expires_at;
+    let body = renewing_pin(body, expires_at, trued_runtime::clock::now, move |now| {
+        // The file is open, so the download continues even if the pin is gone.
+        let _ = storage::renew_pins(&agent.store, id, now);
     });
     let headers = [
         (header::CONTENT_TYPE, "application/octet-stream".to_owned()),
@@ -139,15 +137,17 @@ fn file_body(
 }
 
 /// Renews the pin while the body is being sent, because one pack may take longer than a pin lasts.
+/// Renewal stops when the grant expires, so that a slow reader cannot block deletion forever.
 fn renewing_pin(
     body: Body,
+    grant_expires_at: Timestamp,
     now: impl Fn() -> Timestamp + Send + 'static,
     mut renew: impl FnMut(Timestamp) + Send + 'static,
 ) -> Body {
     let mut next = Timestamp::MIN;
     Body::from_stream(body.into_data_stream().inspect_ok(move |_| {
         let now = now();
-        if now >= next {
+        if now >= next && now <= grant_expires_at {
             next = now + PIN_RENEWAL_INTERVAL;
             renew(now);
         }
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn pin_is_renewed_during_transfer() {
+    async fn pin_is_renewed_during_transfer_until_grant_expires() {
         const MINUTE: DurationMs = 60 * 1000;
         let (id, root) = (RepositoryId(7), tempfile::tempdir().unwrap());
         let layout = RootLayout::new(root.path());
@@ -406,11 +406,13 @@ mod tests {
         let chunks = futures::stream::iter((0..6).map(|_| Ok::<_, std::io::Error>(vec![0_u8; 10])));
         let (now, renewed) =
             (move || clock.fetch_add(10 * MINUTE, Ordering::Relaxed), Arc::clone(&store));
-        let body = renewing_pin(Body::from_stream(chunks), now, move |now| {
+        let body = renewing_pin(Body::from_stream(chunks), until + 30 * MINUTE, now, move |now| {
             assert!(storage::renew_pins(&renewed, id, now).is_some(), "the pin expired");
         });
         assert_eq!(axum::body::to_bytes(body, 100).await.unwrap().len(), 60);
-        assert!(storage::is_pinned(&store, id, until + 45 * MINUTE));
+        // The last renewal before the grant expired was 25 minutes after the first deadline.
+        assert!(storage::is_pinned(&store, id, until + 39 * MINUTE));
+        assert!(!storage::is_pinned(&store, id, until + 40 * MINUTE));
     }
 
     #[test]

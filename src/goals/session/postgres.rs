@@ -695,6 +695,7 @@ pub async fn release(connector: &PgConnector, mut session: PooledSession, backen
     }
 }
 
+/// Ends the transaction and releases session-level advisory locks, which survive a rollback.
 async fn reset(connection: &mut PgConnection) -> Result<(), sqlx::Error> {
     // Run separately: the server would combine them into one transaction, in which `DISCARD ALL` is
     // not allowed.

@@ -166,6 +166,40 @@ fn rejects_denied_functions_with_reason() {
 }
 
 #[test]
+fn rejects_denied_functions_in_other_notations() {
+    for sql in [
+        "SELECT (CAST(7 AS bigint)).pg_try_advisory_lock",
+        "SELECT (7) . /* */ \"pg_sleep\"",
+        "SELECT (7).abs.PG_SLEEP",
+        "SELECT :now.pg_sleep",
+        "SELECT g.pg_advisory_lock FROM generate_series(1, 9) AS g",
+        "SELECT (x).age FROM t",
+        "SELECT TREAT(7 AS pg_advisory_lock)",
+    ] {
+        let message = rejection(sql);
+        assert!(message.contains("is not allowed") && message.contains("(42501)"), "{message}");
+    }
+    parse_on_both("SELECT c.now, t.age, t.uuid, (t).name, 1.5 FROM clock c, t");
+}
+
+#[test]
+fn replace_cannot_lengthen_text_on_sqlite() {
+    parse_on_both("SELECT replace(replace(lower(x), '.git', ''), '/', '-') FROM t");
+    for call in [
+        "replace(x, 'a', 'aa')",
+        "replace(x, 'a', x)",
+        "replace(x, 'a', x || 'a')",
+        "\"replace\"(x, '''', 'aa')",
+        "replace(x, 'a', coalesce(x, 'a', 'a'))",
+    ] {
+        let sql = format!("SELECT {call} FROM t");
+        let message = parse_on(SqlEngine::Sqlite, &sql).unwrap_err().message;
+        assert!(message.contains("huge value"), "{sql}: {message}");
+        parse_on(SqlEngine::Postgres, &sql).unwrap();
+    }
+}
+
+#[test]
 fn engine_differences_cannot_hide_statements() {
     for (engine, sql) in [
         (SqlEngine::Sqlite, "SELECT $$; ATTACH 'x' AS y; $$"),

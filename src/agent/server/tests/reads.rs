@@ -99,3 +99,24 @@ async fn flags_replica_when_another_served_the_request() {
     assert!(agent.inventory().await.entries[0].changed);
     agent.stop().await;
 }
+
+#[tokio::test]
+async fn pinning_does_not_extend_a_grant() {
+    let (_root, agent) = start_with_repository().await;
+    let request = async |method: Method, path: &str, read: &Grant| {
+        agent.request(method, &format!("/v1/repositories/{ID}/{path}"), read, "").await.status()
+    };
+    // On a busy machine, a grant may expire before its first use.
+    let read = wait_for(async || {
+        let expires_at = trued_runtime::clock::now() + 500;
+        let read = Grant { expires_at, ..grant(Role::Router, Action::Read, Some(ID), "alpha") };
+        (request(Method::POST, "hold", &read).await == 200).then_some(read)
+    })
+    .await;
+    wait_for(async || (request(Method::POST, "hold", &read).await == 403).then_some(())).await;
+    for path in ["references", "files/objects/pack/x.pack", "git/info/refs?service=git-upload-pack"]
+    {
+        assert_eq!(request(Method::GET, path, &read).await, 403, "{path}");
+    }
+    agent.stop().await;
+}

@@ -1,11 +1,11 @@
 //! A persistent session that rechecks many subjects of one goal in a single statement.
 //!
-//! Each batch runs in its own transaction, which is rolled back. It therefore sees current data and
-//! leaves no settings behind.
+//! Each batch runs in its own transaction, after which the session is reset. It therefore sees
+//! current data and leaves no settings or advisory locks behind.
 
 use super::super::{GoalError, dynamic_sql, numbered_placeholder, recheck_text, recheck_values};
 use super::{
-    BackendHandle, PgConnector, SessionError, add_argument, begin, close, open, query_now,
+    BackendHandle, PgConnector, SessionError, add_argument, begin, close, open, query_now, reset,
     unavailable_error,
 };
 use crate::Goal;
@@ -66,7 +66,7 @@ pub async fn recheck(
         let (text, arguments) = batch_query(goal, subjects, now)?;
         let query = sqlx::query_scalar_with(dynamic_sql(text), arguments).persistent(false);
         let found = query.fetch_all(&mut session.connection).await?;
-        sqlx::raw_sql("/* goal.rollback */ ROLLBACK").execute(&mut session.connection).await?;
+        reset(&mut session.connection).await?;
         *cached = Some(session);
         Ok(found)
     };

@@ -3,9 +3,13 @@
 //! SQLite has no roles, so this replaces the privileges of the PostgreSQL goal role: no writes, and
 //! only published tables on the fleet's database. The bytecode refers to tables by root page. Pages
 //! are resolved in the same transaction, so that both are consistent.
+//!
+//! Queries run in this process, so the direct ways to build a huge value are rejected too. This is
+//! not a complete memory limit; see `docs/decisions/0002-goals-role.md`.
 
 use super::dynamic_sql;
 use crate::sqlstate::{self, FORBIDDEN, READ_ONLY};
+use sqlx::sqlite::SqliteRow;
 use sqlx::{Row as _, SqliteConnection};
 use std::collections::BTreeMap;
 
@@ -30,6 +34,32 @@ const WRITE_OPCODES: [&str; 14] = [
 /// Functions that access resources outside the database.
 const EXTERNAL_FUNCTIONS: [&str; 5] =
     ["sqlite_attach", "sqlite_detach", "load_extension", "readfile", "writefile"];
+
+/// Functions that build a value of any size from a short argument.
+const ALLOCATING_FUNCTIONS: [&str; 5] =
+    ["zeroblob", "randomblob", "printf", "format", "json_pretty"];
+
+/// The functions allowed in the step of a recursive query. None can lengthen a value repeatedly.
+const RECURSION_FUNCTIONS: [&str; 18] = [
+    "abs",
+    "avg",
+    "count",
+    "glob",
+    "instr",
+    "length",
+    "like",
+    "lower",
+    "ltrim",
+    "max",
+    "min",
+    "nullif",
+    "round",
+    "rtrim",
+    "substr",
+    "substring",
+    "sum",
+    "trim",
+];
 
 /// The reason a query may not run.
 pub struct SandboxViolation {
@@ -57,35 +87,75 @@ pub async fn find_violation(
     .fetch_all(connection)
     .await?;
     let pages: BTreeMap<i64, String> = pages.into_iter().collect();
-    for step in &program {
-        let (name, p1): (String, i64) = (step.try_get("opcode")?, step.try_get("p1")?);
-        let (p2, p3): (i64, i64) = (step.try_get("p2")?, step.try_get("p3")?);
-        let p4: Option<String> = step.try_get("p4")?;
-        let step = Instruction { name: &name, p1, p2, p3, p4: p4.as_deref().unwrap_or_default() };
-        if let Some(violation) = step.find_violation(&pages, published) {
-            return Ok(Some(violation));
+    let program = program.iter().map(Instruction::decode).collect::<Result<Vec<_>, _>>()?;
+    let violation = program.iter().find_map(|step| step.find_violation(&pages, published));
+    Ok(violation.or_else(|| find_huge_value(&program)))
+}
+
+/// Finds an instruction that can build a huge value by itself, or by running recursively.
+fn find_huge_value(program: &[Instruction]) -> Option<SandboxViolation> {
+    let reject = |what: &str, hint: &str| {
+        let problem = format!("{what} is not allowed on SQLite: it can build a huge value");
+        Some(SandboxViolation {
+            message: sqlstate::message(&problem, FORBIDDEN, hint),
+            table: None,
+        })
+    };
+    let mut recursion_end = 0;
+    for (address, step) in program.iter().enumerate() {
+        // A recursive query loops over a queue, and each iteration starts by removing one row.
+        if let Some([rewind, clear, _, delete, ..]) = program.get(address..)
+            && rewind.name == "Rewind"
+            && clear.name == "NullRow"
+            && delete.name == "Delete"
+        {
+            recursion_end = recursion_end.max(usize::try_from(rewind.p2).unwrap_or(usize::MAX));
+        }
+        let is_recursive = address < recursion_end;
+        let recursion_hint = "move it out of the recursive query";
+        match step.function() {
+            Some(name) if ALLOCATING_FUNCTIONS.contains(&name) => {
+                return reject(&format!("{name}()"), "build text with || or a reason template");
+            }
+            Some(name) if is_recursive && !RECURSION_FUNCTIONS.contains(&name) => {
+                return reject(&format!("{name}() in a recursive step"), recursion_hint);
+            }
+            None if is_recursive && step.name == "Concat" => {
+                return reject("|| in a recursive step", recursion_hint);
+            }
+            _ => {}
         }
     }
-    Ok(None)
+    None
 }
 
 /// One bytecode instruction.
-struct Instruction<'a> {
-    name: &'a str,
+struct Instruction {
+    name: String,
     p1: i64,
     p2: i64,
     p3: i64,
-    p4: &'a str,
+    p4: String,
 }
 
-impl Instruction<'_> {
+impl Instruction {
+    fn decode(row: &SqliteRow) -> Result<Self, sqlx::Error> {
+        Ok(Self {
+            name: row.try_get("opcode")?,
+            p1: row.try_get("p1")?,
+            p2: row.try_get("p2")?,
+            p3: row.try_get("p3")?,
+            p4: row.try_get::<Option<String>, _>("p4")?.unwrap_or_default(),
+        })
+    }
+
     fn find_violation(
         &self,
         pages: &BTreeMap<i64, String>,
         published: Option<&[&str]>,
     ) -> Option<SandboxViolation> {
-        let writes =
-            WRITE_OPCODES.contains(&self.name) || (self.name == "Transaction" && self.p2 != 0);
+        let writes = WRITE_OPCODES.contains(&self.name.as_str())
+            || (self.name == "Transaction" && self.p2 != 0);
         if writes {
             let problem = "the query would write, but goals are read-only";
             let message = sqlstate::message(
@@ -95,9 +165,7 @@ impl Instruction<'_> {
             );
             return Some(SandboxViolation { message, table: None });
         }
-        if self.is_function_call()
-            && EXTERNAL_FUNCTIONS.iter().any(|name| self.p4.starts_with(name))
-        {
+        if self.function().is_some_and(|name| EXTERNAL_FUNCTIONS.contains(&name)) {
             let problem = format!("{} is not allowed: goals may only read tables", self.p4);
             let message = sqlstate::message(
                 &problem,
@@ -107,7 +175,7 @@ impl Instruction<'_> {
             return Some(SandboxViolation { message, table: None });
         }
         let published = published?;
-        let opens = matches!(self.name, "OpenRead" | "ReopenIdx");
+        let opens = matches!(self.name.as_str(), "OpenRead" | "ReopenIdx");
         let other_database = self.name == "Transaction" && self.p1 != 0;
         if !opens && !other_database {
             return None;
@@ -134,7 +202,9 @@ impl Instruction<'_> {
         }
     }
 
-    fn is_function_call(&self) -> bool {
-        matches!(self.name, "Function" | "PureFunc")
+    /// Returns the name of the function that the instruction calls. `p4` is `name(arity)`.
+    fn function(&self) -> Option<&str> {
+        let is_call = matches!(self.name.as_str(), "Function" | "PureFunc" | "AggStep");
+        self.p4.split('(').next().filter(|_| is_call)
     }
 }
