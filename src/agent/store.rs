@@ -63,11 +63,8 @@ impl ReplicaStore {
     ) -> Result<Self, String> {
         let signer = credentials.signing_key().ok_or("the secret key is malformed")?;
         let key = credentials.checksum_key.clone().ok_or("the checksum key is missing")?;
-        let http = reqwest::Client::builder()
-            .connect_timeout(Duration::from_secs(10))
-            .redirect(reqwest::redirect::Policy::none())
-            .no_proxy()
-            .build()
+        let http = trued_runtime::http::plain_client_builder()
+            .and_then(|builder| Ok(builder.connect_timeout(Duration::from_secs(10)).build()?))
             .map_err(|error| format!("cannot create an HTTP client: {error}"))?;
         let inventory = Inventory::new(layout.clone());
         let space =

@@ -119,7 +119,8 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<Exit> {
         (false, false) => "warn,sqlx=error",
     };
     let traces = service_name.and_then(|name| {
-        settings::trace_endpoint(&global).map(|to| telemetry::traces::layer(&to, name))
+        settings::trace_endpoint(&global)
+            .map(|(url, roots)| telemetry::traces::layer(&url, &roots, name))
     });
     telemetry::init(global.log_format.into(), filter, human_readable, traces.transpose()?)?;
     let exit = match command {

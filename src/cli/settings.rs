@@ -16,6 +16,7 @@ use trued_goals::overrides::{invalid_override_errors, unknown_goal_errors};
 use trued_goals::session::GoalEvaluator;
 use trued_model::rng::Rng;
 use trued_planner::{RepairSet, library};
+use trued_runtime::http::TrustedRoots;
 use trued_server::settings::{goal_override, read};
 use trued_server::{ProcessConfig, credentials, database, wiring};
 
@@ -39,14 +40,12 @@ pub fn layers(global: &GlobalArgs) -> anyhow::Result<ConfigLayers> {
     Ok(layers)
 }
 
-/// Returns the trace collector URL for telemetry setup. Returns `None` for an invalid
-/// configuration, which the command reports later.
+/// Returns the trace collector's URL and the roots that verify it. Returns `None` if there is no
+/// collector, and for an invalid configuration, which the command reports later.
 #[must_use]
-pub fn trace_endpoint(global: &GlobalArgs) -> Option<String> {
-    read(global.config.as_deref())
-        .ok()
-        .map(|layers| layers.text("telemetry.otlp"))
-        .filter(|endpoint| !endpoint.is_empty())
+pub fn trace_endpoint(global: &GlobalArgs) -> Option<(String, TrustedRoots)> {
+    let config = Config::from_layers(&read(global.config.as_deref()).ok()?).ok()?;
+    (!config.otlp_endpoint.is_empty()).then_some((config.otlp_endpoint, config.trusted_roots))
 }
 
 /// Loads the configuration and applies the flags that were given.

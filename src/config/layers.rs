@@ -168,6 +168,11 @@ impl ConfigLayers {
         !self.values.contains_key(key)
     }
 
+    /// Returns where a key was set.
+    pub(crate) fn origin(&self, key: &str) -> &ConfigOrigin {
+        self.values.get(key).map_or(&ConfigOrigin::Default, |(_, origin)| origin)
+    }
+
     /// Describes where a key was set, for error messages. For an unset key, returns `flag` or the
     /// key's name.
     #[must_use]

@@ -14,6 +14,7 @@ use toml::{Table, Value};
 use trued_model::DurationMs;
 use trued_model::hidden_refs::HiddenRefs;
 use trued_model::wire::read::CloneFilter;
+use trued_runtime::http::TrustedRoots;
 
 use crate::layers::{ConfigError, ConfigLayers, ConfiguredGoalOverride, WebhookConfig};
 use crate::{de, value};
@@ -31,6 +32,11 @@ pub struct Config {
     pub goals_url: String,
     #[serde(rename = "telemetry.otlp", deserialize_with = "de::collector")]
     pub otlp_endpoint: String,
+    #[serde(rename = "outbound.ca_file", deserialize_with = "de::optional_path")]
+    ca_file: Option<PathBuf>,
+    /// The system's certificate authorities and those in `outbound.ca_file`.
+    #[serde(skip)]
+    pub trusted_roots: TrustedRoots,
     /// URLs of the `[databases.NAME]` sections, by name.
     #[serde(skip)]
     pub databases: BTreeMap<String, String>,
@@ -57,7 +63,7 @@ impl Config {
     /// Converts the layered values to typed settings.
     ///
     /// # Errors
-    /// Fails if the database password file cannot be read or a webhook is incomplete.
+    /// Fails if the database password file or the CA file is unusable, or a webhook is incomplete.
     pub fn from_layers(layers: &ConfigLayers) -> Result<Self, ConfigError> {
         let values = layers.effective_values().map(|(key, text)| (key, text.into()));
         let mut config = Self::from_values(values).map_err(|reason| ConfigError::Value {
@@ -73,6 +79,15 @@ impl Config {
             if !password.is_empty() {
                 config.database_url = value::with_password(&config.database_url, password);
             }
+        }
+        if let Some(path) = &config.ca_file {
+            let key = "outbound.ca_file";
+            config.trusted_roots =
+                TrustedRoots::with_ca_file(path).map_err(|error| ConfigError::Value {
+                    origin: layers.origin(key).to_string(),
+                    key: key.into(),
+                    reason: format!("{error:#}"),
+                })?;
         }
         config.databases =
             layers.databases().map(|(name, url, _)| (name.to_owned(), url.to_owned())).collect();
@@ -90,7 +105,7 @@ impl Config {
         for (name, value) in values {
             // The keys of a section without its own struct keep their full names.
             let (table, field) = match name.split_once('.') {
-                Some(("database" | "telemetry", _)) | None => (&mut root, name),
+                Some(("database" | "telemetry" | "outbound", _)) | None => (&mut root, name),
                 Some(("repairs", _)) => (sections.entry("goals").or_default(), name),
                 Some(("route_cache", _)) => (sections.entry("router").or_default(), name),
                 Some((section, key)) => (sections.entry(section).or_default(), key),

@@ -97,9 +97,6 @@ pub(crate) fn collector(text: &str) -> Result<(), String> {
             "this binary was built without trace export (cargo build --features otlp)".to_owned()
         );
     }
-    if !text.starts_with("http://") {
-        return Err(format!("{text:?} is not http://HOST:PORT"));
-    }
     http_url(text)
 }
 
@@ -220,15 +217,13 @@ mod tests {
     }
 
     #[test]
-    fn collector_requires_plain_http_and_otlp_feature() {
+    fn collector_requires_url_and_otlp_feature() {
         let error_for = |text| collector(text).err().unwrap_or_default();
         assert_eq!(error_for(""), "");
         if trued_runtime::telemetry::traces::ENABLED {
             assert_eq!(error_for("http://127.0.0.1:4318"), "");
-            assert_eq!(
-                error_for("https://traces.example"),
-                "\"https://traces.example\" is not http://HOST:PORT"
-            );
+            assert_eq!(error_for("https://traces.example"), "");
+            assert!(error_for("traces.example:4318").contains("is not a URL"));
         } else {
             assert!(error_for("http://127.0.0.1:4318").contains("built without trace export"));
         }

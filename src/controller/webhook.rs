@@ -23,6 +23,7 @@ use trued_model::event::{FleetEvent, FleetEventKind};
 use trued_model::hmac::hmac;
 use trued_model::rng::Rng;
 use trued_runtime::clock;
+use trued_runtime::http::{TrustedRoots, client_builder, describe_error};
 use trued_runtime::shutdown::Shutdown;
 
 use cursor::EventCursor;
@@ -43,6 +44,8 @@ pub struct WebhookSettings {
     pub secret_file: PathBuf,
     /// Event kinds to deliver.
     pub events: Vec<FleetEventKind>,
+    /// Certificate authorities trusted for an HTTPS URL.
+    pub roots: TrustedRoots,
 }
 
 /// Polls for events and passes them to the webhook queues.
@@ -202,18 +205,16 @@ impl WebhookQueue {
         fleet: &str,
         rng: Arc<Rng>,
     ) -> Result<Self, WebhookSettingsError> {
-        let invalid = |suffix: &str, error: &dyn std::error::Error| WebhookSettingsError {
+        let invalid = |suffix: &str, error: &dyn std::fmt::Display| WebhookSettingsError {
             key: format!("{}{suffix}", webhook.name),
             reason: error.to_string(),
         };
-        let http = reqwest::Client::builder()
-            .timeout(REQUEST_TIMEOUT)
-            .redirect(reqwest::redirect::Policy::none())
-            .no_proxy()
-            .build()
+        let url = reqwest::Url::parse(&webhook.url).map_err(|error| invalid(".url", &error))?;
+        let http = client_builder(&url, &webhook.roots)
+            .and_then(|builder| Ok(builder.timeout(REQUEST_TIMEOUT).build()?))
             .map_err(|error| invalid("", &error))?;
         Ok(Self {
-            url: reqwest::Url::parse(&webhook.url).map_err(|error| invalid(".url", &error))?,
+            url,
             name: webhook.name.clone(),
             secret_file: webhook.secret_file.clone(),
             events: webhook.events.clone(),
@@ -276,6 +277,7 @@ impl WebhookQueue {
         let message = WebhookPayload { id, fleet: &self.fleet, event, missed };
         let Ok(body) = serde_json::to_vec(&message) else { return };
         let (start, mut backoff) = (Instant::now(), self.initial_backoff);
+        let mut is_first_failure = true;
         loop {
             let Err(error) = self.post(&message.id, &body).await else { return };
             if start.elapsed() > RETRY_PERIOD {
@@ -287,7 +289,11 @@ impl WebhookQueue {
                 self.state.lock().missed += missed + 1;
                 return;
             }
-            tracing::debug!(webhook = self.name, error, "webhook delivery failed; retrying");
+            if std::mem::take(&mut is_first_failure) {
+                tracing::warn!(webhook = self.name, error, "webhook delivery failed; retrying");
+            } else {
+                tracing::debug!(webhook = self.name, error, "webhook delivery failed again");
+            }
             tokio::time::sleep(self.rng.jitter(backoff)).await;
             backoff = (backoff * 2).min(MAX_BACKOFF);
         }
@@ -309,8 +315,7 @@ impl WebhookQueue {
             .header("trued-delivery", id)
             .header(SIGNATURE_HEADER, signature(key, clock::now() / 1_000, body))
             .body(body.to_vec());
-        // The URL is also a secret.
-        let response = request.send().await.map_err(|error| error.without_url().to_string())?;
+        let response = request.send().await.map_err(describe_error)?;
         if response.status().is_success() {
             Ok(())
         } else {

@@ -269,12 +269,15 @@ impl Fixture {
     }
 
     async fn get(&self, path: &str) -> (StatusCode, String) {
-        status_and_body(reqwest::get(format!("{}{path}", self.url)).await.unwrap()).await
+        status_and_body(
+            trued_runtime::testing::http_get(format!("{}{path}", self.url)).await.unwrap(),
+        )
+        .await
     }
 
     async fn fetch(&self, body: Vec<u8>) -> reqwest::Response {
-        let request =
-            reqwest::Client::new().post(format!("{}/team/it.git/git-upload-pack", self.url));
+        let request = trued_runtime::testing::http_client()
+            .post(format!("{}/team/it.git/git-upload-pack", self.url));
         let request = request.header("content-type", "application/x-git-upload-pack-request");
         request.header("git-protocol", "version=2:other").body(body).send().await.unwrap()
     }
@@ -395,7 +398,8 @@ async fn failure_after_first_byte_aborts_response() {
 #[tokio::test]
 async fn returns_retry_after_when_no_replica_is_available() {
     let fixture = Fixture::open(&[AgentBehaviour::Status(404), AgentBehaviour::Status(404)]).await;
-    let response = reqwest::get(format!("{}{REFS}", fixture.url)).await.unwrap();
+    let response =
+        trued_runtime::testing::http_get(format!("{}{REFS}", fixture.url)).await.unwrap();
     assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
     assert_eq!(response.headers()["retry-after"], "5");
     fixture.close().await;
@@ -413,7 +417,7 @@ async fn rejects_requests_over_concurrency_limit() {
     let hanging: Vec<_> = (0..2)
         .map(|_| {
             let address = format!("{}{REFS}", fixture.url);
-            Box::pin(reqwest::get(address))
+            Box::pin(trued_runtime::testing::http_get(address))
         })
         .collect();
     let mut hanging = futures::future::join_all(hanging);
@@ -421,7 +425,7 @@ async fn rejects_requests_over_concurrency_limit() {
         while fixture.requests(0).len() < 2 {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        reqwest::get(format!("{}{REFS}", fixture.url)).await.unwrap()
+        trued_runtime::testing::http_get(format!("{}{REFS}", fixture.url)).await.unwrap()
     };
     let response = tokio::select! {
         _ = &mut hanging => panic!("the first two requests must hang"),
@@ -471,7 +475,7 @@ async fn forbidden_repository_looks_like_missing_one() {
         settings(),
     )
     .await;
-    let client = reqwest::Client::new();
+    let client = trued_runtime::testing::http_client();
     let discover = async |name: &str, service: &str, secret: Option<&str>| {
         let request = client.get(format!("{}/{name}/info/refs?service={service}", fixture.url));
         let request = match secret {
@@ -512,7 +516,8 @@ async fn rename_and_removal_take_effect_immediately() {
     let db = fixture.scratch.database();
     assert_eq!(fixture.get(REFS).await.0, StatusCode::OK);
     repositories::rename(db, RepositoryId(1), "team/other").await.unwrap();
-    let redirected = reqwest::get(format!("{}{REFS}", fixture.url)).await.unwrap();
+    let redirected =
+        trued_runtime::testing::http_get(format!("{}{REFS}", fixture.url)).await.unwrap();
     assert_eq!(redirected.url().path(), "/team/other/info/refs");
     assert_eq!(status_and_body(redirected).await.0, StatusCode::OK);
     assert_eq!(fixture.get(&REFS.replace("it.git", "other")).await.0, StatusCode::OK);
@@ -547,8 +552,8 @@ async fn auto_create_errors_are_visible_to_git() {
     );
     assert_eq!(fixture.get(&discovery_path("team/new.git")).await.0, StatusCode::OK);
     let command = format!("{} {} refs/heads/main\0report-status", "0".repeat(40), "a".repeat(40));
-    let request =
-        reqwest::Client::new().post(format!("{}/team/new.git/git-receive-pack", fixture.url));
+    let request = trued_runtime::testing::http_client()
+        .post(format!("{}/team/new.git/git-receive-pack", fixture.url));
     let request = request.header("content-type", "application/x-git-receive-pack-request");
     let body = format!("{:04x}{command}0000PACK", command.len() + 4);
     let (status, text) = status_and_body(request.body(body).send().await.unwrap()).await;
@@ -571,8 +576,7 @@ async fn a_former_name_reveals_nothing_without_access_to_the_current_name() {
     let db = fixture.scratch.database();
     trued_db::fleet_settings::set_default_replication_factor(db, 1).await.unwrap();
     repositories::rename(db, RepositoryId(1), "secret/it").await.unwrap();
-    let client =
-        reqwest::Client::builder().redirect(reqwest::redirect::Policy::none()).build().unwrap();
+    let client = trued_runtime::http::plain_client_builder().unwrap().build().unwrap();
     let url = format!("{}/team/it.git", fixture.url);
     for service in ["git-upload-pack", "git-receive-pack"] {
         for (token, expected) in

@@ -26,14 +26,12 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Builds the HTTP client for agents. It uses no proxy and follows no redirects.
 pub(super) fn build_client() -> anyhow::Result<reqwest::Client> {
-    reqwest::Client::builder()
+    trued_runtime::http::plain_client_builder()?
         .connect_timeout(CONNECT_TIMEOUT)
         .pool_idle_timeout(POOL_IDLE_TIMEOUT)
         .pool_max_idle_per_host(8)
         .tcp_keepalive(Duration::from_secs(15))
         .tcp_nodelay(true)
-        .redirect(reqwest::redirect::Policy::none())
-        .no_proxy()
         .build()
         .context("cannot create the HTTP client")
 }

@@ -1,8 +1,9 @@
-//! Process infrastructure shared by all components: shutdown, telemetry, TLS, listeners and
-//! subprocesses.
+//! Process infrastructure shared by all components: shutdown, telemetry, TLS, listeners, HTTP
+//! clients and subprocesses.
 
 pub mod body;
 pub mod clock;
+pub mod http;
 pub mod listener;
 pub mod shutdown;
 pub mod subprocess;

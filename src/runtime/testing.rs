@@ -1,6 +1,16 @@
 //! Helpers for the tests of all crates (feature `test-util`).
 
+#![allow(clippy::expect_used, clippy::missing_panics_doc, reason = "a panic fails the test")]
+
+use crate::http::{TrustedRoots, plain_client_builder};
+use crate::listener::{self, ListenerLimits};
+use crate::shutdown::Shutdown;
+use crate::tls::ServerCertificate;
 use std::io::Write as _;
+use std::path::Path;
+use std::process::Command;
+use std::sync::Arc;
+use std::time::Duration;
 
 /// Reports that the current test cannot run on this machine. The caller then returns early.
 ///
@@ -13,4 +23,64 @@ pub fn skip(reason: &str) {
         let file = std::fs::OpenOptions::new().create(true).append(true).open(path);
         let _ = file.and_then(|mut file| file.write_all(line.as_bytes()));
     }
+}
+
+/// Returns a plain HTTP client that follows redirects.
+#[must_use]
+pub fn http_client() -> reqwest::Client {
+    let builder = plain_client_builder().expect("initialize TLS");
+    builder.redirect(reqwest::redirect::Policy::default()).build().expect("build HTTP client")
+}
+
+/// Sends a GET request with a new [`http_client`].
+///
+/// # Errors
+/// Fails if no response arrives.
+pub async fn http_get(url: impl reqwest::IntoUrl) -> reqwest::Result<reqwest::Response> {
+    http_client().get(url).send().await
+}
+
+/// Creates a CA (`ca.pem`), a localhost certificate signed by it (`server.pem`, `server.key`) and
+/// an unrelated CA (`another.pem`). `more` adds subject alternative names, such as `,IP:10.0.0.1`.
+pub fn create_certificates(directory: &Path, more: &str) {
+    let script = "set -e
+openssl req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=authority -keyout ca.key -out ca.pem
+openssl req -newkey rsa:2048 -nodes -subj /CN=localhost -keyout server.key -out server.csr
+printf 'subjectAltName=DNS:localhost,IP:127.0.0.1%s\\nbasicConstraints=CA:FALSE\\n' \"$1\" > server.ext
+openssl x509 -req -in server.csr -CA ca.pem -CAkey ca.key -CAcreateserial -days 2 -extfile server.ext -out server.pem
+openssl req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=another -keyout another.key -out another.pem";
+    let output = Command::new("sh")
+        .args(["-c", script, "sh", more])
+        .current_dir(directory)
+        .output()
+        .expect("run sh");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}
+
+/// Serves `routes` over HTTPS until the test's runtime ends, with certificates that it creates in
+/// `directory`. Returns the base URL and the roots that trust the server.
+pub async fn serve_https(directory: &Path, routes: axum::Router) -> (String, TrustedRoots) {
+    create_certificates(directory, "");
+    let (chain, key) = (directory.join("server.pem"), directory.join("server.key"));
+    let certificate = Arc::new(ServerCertificate::open(&chain, &key).expect("load certificate"));
+    let socket = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bind");
+    let url = format!("https://{}", socket.local_addr().expect("local address"));
+    let limits = ListenerLimits { connections: 16, send_timeout: Duration::from_mins(1) };
+    let tasks = Shutdown::new();
+    tasks.spawn_once(listener::serve(socket, Some(certificate), limits, routes, tasks.clone()));
+    (url, TrustedRoots::with_ca_file(&directory.join("ca.pem")).expect("load CA"))
+}
+
+/// Writes the current thread's log, including debug lines, to `path` until the result is dropped.
+#[must_use]
+pub fn log_to_file(path: &Path) -> impl Sized + use<> {
+    // While only one subscriber exists, a test on another thread can disable a log statement for
+    // all threads by reaching it first.
+    let second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
+    let subscriber = tracing_subscriber::fmt()
+        .with_max_level(tracing::Level::DEBUG)
+        .with_ansi(false)
+        .with_writer(Arc::new(std::fs::File::create(path).expect("create log file")))
+        .finish();
+    (tracing::subscriber::set_default(subscriber), second)
 }

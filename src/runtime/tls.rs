@@ -144,7 +144,7 @@ impl ServerCertificate {
     }
 }
 
-fn read_pem_file(path: &Path) -> Result<Vec<u8>, TlsError> {
+pub(crate) fn read_pem_file(path: &Path) -> Result<Vec<u8>, TlsError> {
     let mut text = Vec::new();
     let read =
         std::fs::File::open(path).and_then(|file| file.take(MAX_FILE_BYTES).read_to_end(&mut text));

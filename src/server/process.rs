@@ -199,7 +199,7 @@ pub async fn run_router(
         )),
         None => None,
     };
-    let authorizer = route::authorizer(&config.router, route::anonymous_access(&config.router))?;
+    let authorizer = route::authorizer(&config, route::anonymous_access(&config.router))?;
     let (db, fleet) = database::open_current(&url).await?;
     if let Some(file) = &config.database_password_file {
         db.set_password_file(file.clone());

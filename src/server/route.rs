@@ -95,14 +95,15 @@ pub async fn wait_until_trusted(db: &Database, agents: &AgentClient, shutdown: &
 ///
 /// # Errors
 /// Fails if the token file is unreadable or the authorizer URL is invalid.
-pub fn authorizer(config: &RouterConfig, anonymous: Option<Access>) -> anyhow::Result<Authorizer> {
+pub fn authorizer(config: &Config, anonymous: Option<Access>) -> anyhow::Result<Authorizer> {
+    let (roots, config) = (&config.trusted_roots, &config.router);
     let tokens = config.token_file.as_deref().map(TokenFile::open).transpose();
     let tokens = tokens
         .map_err(|error| ServerError::invalid(error.to_string()).hint("check router.token_file"))?;
     let forge = match config.authorizer.as_str() {
         "" => None,
         url => Some(
-            ForgeAuthorizer::new(url, config.authorizer_cache)
+            ForgeAuthorizer::new(url, roots, config.authorizer_cache)
                 .map_err(|error| ServerError::invalid(error.to_string()))?,
         ),
     };
@@ -175,7 +176,8 @@ fn pre_receive_hook(
     config: &Config,
     shutdown: &Shutdown,
 ) -> anyhow::Result<Option<push::PreReceiveHook>> {
-    push::PreReceiveHook::new(&settings::pre_receive_settings(&config.push), shutdown.tasks())
+    let settings = settings::pre_receive_settings(&config.push, &config.trusted_roots);
+    push::PreReceiveHook::new(&settings, shutdown.tasks())
         .map_err(|error| ServerError::invalid(error.to_string()).into())
 }
 

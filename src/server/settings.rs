@@ -8,6 +8,7 @@ use trued_config::{
 use trued_controller::webhook::WebhookSettings;
 use trued_goals::overrides::GoalOverride;
 use trued_replication::push::{PreReceiveSettings, PushSettings};
+use trued_runtime::http::TrustedRoots;
 
 /// The configuration that a process starts with.
 pub struct ProcessConfig {
@@ -89,15 +90,19 @@ pub(crate) fn push_settings(config: &PushConfig) -> PushSettings {
     }
 }
 
-pub(crate) fn pre_receive_settings(config: &PushConfig) -> PreReceiveSettings {
+pub(crate) fn pre_receive_settings(
+    config: &PushConfig,
+    roots: &TrustedRoots,
+) -> PreReceiveSettings {
     PreReceiveSettings {
         target: config.policy.clone(),
         timeout: config.policy_timeout,
         needs_objects: config.policy_objects,
+        roots: roots.clone(),
     }
 }
 
-pub(crate) fn webhook_settings(config: WebhookConfig) -> WebhookSettings {
+pub(crate) fn webhook_settings(config: WebhookConfig, roots: &TrustedRoots) -> WebhookSettings {
     let WebhookConfig { name, url, secret_file, events } = config;
-    WebhookSettings { name, url, secret_file, events }
+    WebhookSettings { name, url, secret_file, events, roots: roots.clone() }
 }

@@ -193,8 +193,8 @@ impl ProcessContext {
                 redis.clone().receive_triggers(trigger.clone(), stop)
             });
         }
-        let webhooks =
-            self.config.webhooks.iter().cloned().map(settings::webhook_settings).collect();
+        let to_settings = |webhook| settings::webhook_settings(webhook, &self.config.trusted_roots);
+        let webhooks = self.config.webhooks.iter().cloned().map(to_settings).collect();
         let fleet = self.fleet.fleet_id.clone();
         let holder = format!("{}-{:016x}", inputs.credentials.component.name, self.rng.next());
         let rng = Arc::clone(&self.rng);
@@ -368,7 +368,7 @@ impl ProcessContext {
         anonymous_access: Option<Access>,
         metrics: RouterMetrics,
     ) -> anyhow::Result<()> {
-        let authorizer = route::authorizer(&self.config.router, anonymous_access)?;
+        let authorizer = route::authorizer(&self.config, anonymous_access)?;
         let inputs = RouterInputs {
             config: &self.config,
             db: self.db.clone(),

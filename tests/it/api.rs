@@ -341,7 +341,7 @@ fn remote_access_requires_tls_and_token() {
     let dir = directory.path();
     let external_address = external_address();
     let names = external_address.map_or_else(String::new, |address| format!(",IP:{address}"));
-    crate::tls::certificates_for(dir, &names);
+    trued_runtime::testing::create_certificates(dir, &names);
     let data = dir.join("data");
     let start = |settings: &Path| {
         let mut command = trued();

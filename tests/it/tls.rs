@@ -13,27 +13,7 @@ use crate::support::{secs, wait_until};
 use std::io::{Read as _, Write as _};
 use std::path::Path;
 use std::process::{Command, Output};
-
-/// Creates a CA, a localhost certificate signed by it, and an unrelated CA.
-fn certificates(directory: &Path) {
-    certificates_for(directory, "");
-}
-
-/// Also adds subject alternative names, for example `,IP:10.0.0.1`.
-pub fn certificates_for(directory: &Path, more: &str) {
-    let script = "set -e
-openssl req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=authority -keyout ca.key -out ca.pem
-openssl req -newkey rsa:2048 -nodes -subj /CN=localhost -keyout server.key -out server.csr
-printf 'subjectAltName=DNS:localhost,IP:127.0.0.1%s\\nbasicConstraints=CA:FALSE\\n' \"$1\" > server.ext
-openssl x509 -req -in server.csr -CA ca.pem -CAkey ca.key -CAcreateserial -days 2 -extfile server.ext -out server.pem
-openssl req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=another -keyout another.key -out another.pem";
-    let output = Command::new("sh")
-        .args(["-c", script, "sh", more])
-        .current_dir(directory)
-        .output()
-        .expect("run sh");
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-}
+use trued_runtime::testing::create_certificates;
 
 fn output_text(output: &Output) -> String {
     format!(
@@ -53,7 +33,7 @@ fn postgres_and_redis_use_tls_and_password_files() {
     let Some(mut redis) = Redis::prepare() else {
         return trued_runtime::testing::skip("no redis-server is installed");
     };
-    certificates(dir);
+    create_certificates(dir, "");
     let key = std::fs::read_to_string(dir.join("server.key")).expect("read key");
     server.write("server.key", &key);
     server.write(
@@ -175,8 +155,8 @@ fn router_reloads_renewed_certificate() {
     for name in ["fleet", "first", "next"] {
         std::fs::create_dir(path_of(name)).expect("create directory");
     }
-    certificates(&path_of("first"));
-    certificates(&path_of("next"));
+    create_certificates(&path_of("first"), "");
+    create_certificates(&path_of("next"), "");
     let renew = |from: &str, name: &str| {
         std::fs::copy(path_of(from).join(name), path_of("fleet").join(name)).expect("copied");
     };

@@ -59,8 +59,8 @@ impl Browser {
             .enable_all()
             .build()
             .expect("build runtime");
-        let client = reqwest::Client::builder()
-            .no_proxy()
+        let client = trued_runtime::http::plain_client_builder()
+            .expect("initialize TLS")
             .timeout(Duration::from_mins(1))
             .build()
             .expect("build HTTP client");

@@ -66,7 +66,7 @@ impl TestAgent {
         grant: &Grant,
         body: &str,
     ) -> reqwest::Response {
-        reqwest::Client::new()
+        trued_runtime::testing::http_client()
             .request(method, format!("{}{path}", self.url))
             .header(GRANT_HEADER, grant.sign(&key(&grant.component)))
             .body(body.to_owned())
@@ -372,7 +372,8 @@ async fn rejects_expired_deadline() {
         ("soon", 400, RpcErrorCode::BadRequest),
         ("900", 404, RpcErrorCode::NotFound),
     ] {
-        let request = reqwest::Client::new().get(&refs).header(DEADLINE_HEADER, remaining);
+        let request =
+            trued_runtime::testing::http_client().get(&refs).header(DEADLINE_HEADER, remaining);
         let response =
             request.header(GRANT_HEADER, read.sign(&key(&read.component))).send().await.unwrap();
         assert_eq!(response.status(), status, "{remaining}");
@@ -414,7 +415,7 @@ async fn http1_disconnect_cancels_operation() {
         let permit = Arc::new(Semaphore::new(1)).acquire_owned().await.unwrap();
         connection(stream, routes, permit, HEADER_TIMEOUT, accept.token()).await;
     });
-    let client = reqwest::Client::new();
+    let client = trued_runtime::testing::http_client();
     let mut response = client.post(url).send().await.unwrap();
     assert_eq!(events.recv().await, Some("began"));
     assert!(response.chunk().await.unwrap().is_some());
@@ -468,7 +469,7 @@ async fn stalled_reader_terminates_git() {
     assert!(packed.unwrap().success());
     let agent = start(options(root.path())).await;
     let read = grant(Role::Router, Action::Read, Some(ID), "alpha");
-    let request = reqwest::Client::new()
+    let request = trued_runtime::testing::http_client()
         .post(format!("{}/v1/repositories/{ID}/git/git-upload-pack", agent.url))
         .header(GRANT_HEADER, read.sign(&key(&read.component)))
         .header("content-type", "application/x-git-upload-pack-request")

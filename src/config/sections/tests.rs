@@ -56,6 +56,20 @@ fn secret_keys_are_masked() {
 }
 
 #[test]
+fn unusable_ca_file_is_rejected() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("ca.pem");
+    let layers = load(&format!("[outbound]\nca_file = \"{}\"\n", path.display())).unwrap();
+    let error = || Config::from_layers(&layers).unwrap_err().to_string();
+    assert!(error().contains("trued.toml:2: outbound.ca_file: cannot read /"), "{}", error());
+    std::fs::write(&path, "").unwrap();
+    assert!(error().ends_with("ca.pem contains no PEM-encoded certificate"), "{}", error());
+    std::fs::write(&path, "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n")
+        .unwrap();
+    assert!(error().contains("ca.pem contains an invalid certificate"), "{}", error());
+}
+
+#[test]
 fn concurrency_description_names_deferrable_steps() {
     let reason = description("worker.concurrency");
     for step in Step::ALL {
@@ -70,7 +84,7 @@ fn unknown_key_error_has_location_and_valid_names() {
     let error = load_error("[fleet]\ngrace = \"20s\"\n\n[goals]\nschedul = \"x\"\n");
     insta::assert_snapshot!(error, @"trued.toml:5: unknown key goals.schedul; valid keys: goals.directory, goals.schedule, goals.poll_interval, goals.concurrency");
     let error = load_error("[nonsense]\nx = 1\n");
-    insta::assert_snapshot!(error, @"trued.toml:2: unknown key nonsense.x; valid sections: database, http, goals, repairs, fleet, heartbeat, dispatch, worker, queue, redis, backpressure, background_scan, retention, push, router, route_cache, agent, telemetry");
+    insta::assert_snapshot!(error, @"trued.toml:2: unknown key nonsense.x; valid sections: database, http, goals, repairs, fleet, heartbeat, dispatch, worker, queue, redis, backpressure, background_scan, retention, push, router, route_cache, agent, telemetry, outbound");
 }
 
 #[test]

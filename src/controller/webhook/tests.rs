@@ -16,6 +16,8 @@ use trued_model::finding::{PlanHints, Subject, Violation};
 use trued_model::goal::SubjectKind;
 use trued_model::id::RepositoryId;
 use trued_model::rng::Rng;
+use trued_runtime::http::TrustedRoots;
+use trued_runtime::testing::{log_to_file, serve_https};
 
 /// Received signatures and bodies, and the number of requests still to reject.
 #[derive(Default)]
@@ -39,7 +41,11 @@ async fn receive(
     StatusCode::NO_CONTENT
 }
 
-/// Starts a receiver and creates a queue for it that subscribes only to circuit breaker events.
+fn routes(server: &Arc<FakeReceiver>) -> axum::Router {
+    axum::Router::new().route("/hook", axum::routing::post(receive)).with_state(Arc::clone(server))
+}
+
+/// Starts a receiver and creates a queue for it.
 async fn setup(
     directory: &std::path::Path,
     rejections: u32,
@@ -49,9 +55,7 @@ async fn setup(
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/hook", listener.local_addr().unwrap());
     let stop = CancellationToken::new();
-    let app = axum::Router::new()
-        .route("/hook", axum::routing::post(receive))
-        .with_state(Arc::clone(&server));
+    let app = routes(&server);
     let tasks = trued_runtime::shutdown::Shutdown::new();
     let shutdown = stop.clone();
     tasks.spawn_once(async move {
@@ -60,6 +64,11 @@ async fn setup(
             .await
             .unwrap();
     });
+    (server, Arc::new(queue_for(directory, url, TrustedRoots::default())), stop)
+}
+
+/// Creates a queue that subscribes only to circuit breaker events.
+fn queue_for(directory: &std::path::Path, url: String, roots: TrustedRoots) -> WebhookQueue {
     let secret_file = directory.join("key");
     std::fs::write(&secret_file, "s3cret\n").unwrap();
     let setting = WebhookSettings {
@@ -67,11 +76,9 @@ async fn setup(
         url,
         secret_file,
         events: vec![FleetEventKind::CircuitBreaker],
+        roots,
     };
-    let queue = Arc::new(
-        WebhookQueue::new(&setting, "fleet", Arc::new(Rng::new(1))).unwrap().with_fast_retries(),
-    );
-    (server, queue, stop)
+    WebhookQueue::new(&setting, "fleet", Arc::new(Rng::new(1))).unwrap().with_fast_retries()
 }
 
 fn breaker_event(number: i64) -> FleetEvent {
@@ -113,6 +120,45 @@ async fn delivers_signed_events_in_order_despite_failures() {
         assert_eq!(*signed, signature(b"s3cret", seconds, body.as_bytes()));
         assert_ne!(*signed, signature(b"s3cret", seconds, b"{}"));
     }
+}
+
+#[tokio::test]
+async fn delivers_over_https_with_a_private_ca() {
+    let (directory, server) = (tempfile::tempdir().unwrap(), Arc::default());
+    let (url, roots) = serve_https(directory.path(), routes(&server)).await;
+    let queue = queue_for(directory.path(), format!("{url}/hook"), roots);
+    queue.enqueue(&breaker_event(1));
+    tokio::select! {
+        () = queue.run(CancellationToken::new()) => panic!("the queue stopped"),
+        received = wait_for(&server, 1) => assert!(received[0].1.contains("breaker 1")),
+    }
+}
+
+#[tokio::test]
+async fn untrusted_certificate_is_refused_and_logged_once() {
+    let (directory, server) = (tempfile::tempdir().unwrap(), Arc::default());
+    let (url, _) = serve_https(directory.path(), routes(&server)).await;
+    let roots = TrustedRoots::with_ca_file(&directory.path().join("another.pem")).unwrap();
+    let queue = queue_for(directory.path(), format!("{url}/hook"), roots);
+    let log_file = directory.path().join("log");
+    let _logging = log_to_file(&log_file);
+    let log = || std::fs::read_to_string(&log_file).unwrap();
+    let retried = async {
+        while log().matches("webhook delivery failed").count() < 3 {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    queue.enqueue(&breaker_event(1));
+    tokio::select! {
+        () = queue.run(CancellationToken::new()) => panic!("the queue stopped"),
+        result = tokio::time::timeout(Duration::from_secs(20), retried) => result.unwrap(),
+    }
+    let log = log();
+    let warnings: Vec<_> = log.lines().filter(|line| line.contains(" WARN ")).collect();
+    assert_eq!(warnings.len(), 1, "{log}");
+    assert!(warnings[0].contains("invalid peer certificate"), "{log}");
+    assert!(!log.contains("/hook"), "the URL is a secret: {log}");
+    assert!(server.received.lock().unwrap().is_empty());
 }
 
 #[tokio::test]

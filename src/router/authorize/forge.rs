@@ -13,6 +13,7 @@ use reqwest::header::AUTHORIZATION;
 use std::collections::HashMap;
 use std::time::Duration;
 use tokio::time::Instant;
+use trued_runtime::http::{TrustedRoots, client_builder};
 
 /// Timeout for an authorization request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -36,19 +37,17 @@ impl ForgeAuthorizer {
     /// Creates a client for the endpoint at `url`.
     ///
     /// # Errors
-    /// Fails if the URL is invalid or not `http://`.
-    pub fn new(url: &str, cache_ttl: Duration) -> anyhow::Result<Self> {
+    /// Fails if the URL is not a valid HTTP or HTTPS URL.
+    pub fn new(url: &str, roots: &TrustedRoots, cache_ttl: Duration) -> anyhow::Result<Self> {
         let url: reqwest::Url =
             url.parse().with_context(|| format!("{url:?} is not a valid URL"))?;
         anyhow::ensure!(
-            url.scheme() == "http",
-            "router.authorizer supports only http://; use loopback or a trusted network"
+            matches!(url.scheme(), "http" | "https"),
+            "router.authorizer must be an http:// or https:// URL"
         );
-        let http = reqwest::Client::builder()
+        let http = client_builder(&url, roots)?
             .timeout(REQUEST_TIMEOUT)
             .connect_timeout(Duration::from_secs(2))
-            .redirect(reqwest::redirect::Policy::none())
-            .no_proxy()
             .build()
             .context("cannot create an HTTP client")?;
         Ok(Self { http, url, cache_ttl, cache: Mutex::default() })
@@ -184,7 +183,7 @@ mod tests {
         let routes =
             Router::new().route("/may", get(handler)).with_state(Arc::clone(&request_count));
         shutdown.spawn_once(async move { axum::serve(listener, routes).await.unwrap() });
-        (request_count, ForgeAuthorizer::new(&url, cache_ttl).unwrap())
+        (request_count, ForgeAuthorizer::new(&url, &TrustedRoots::default(), cache_ttl).unwrap())
     }
 
     fn target(name: &str) -> AuthTarget<'_> {
@@ -243,6 +242,24 @@ mod tests {
         let decision =
             authorizer.authorize(Access::Write, target("half"), Some(&credentials)).await;
         assert_eq!(decision, AuthDecision::Unavailable, "the repository may exist and be readable");
-        assert!(ForgeAuthorizer::new("https://forge.example/may", Duration::ZERO).is_err());
+    }
+
+    #[tokio::test]
+    async fn authorizes_over_https_only_with_a_trusted_certificate() {
+        let directory = tempfile::tempdir().unwrap();
+        let request_count = Arc::new(AtomicU32::new(0));
+        let routes = Router::new().route("/", get(handler)).with_state(Arc::clone(&request_count));
+        let (url, roots) = trued_runtime::testing::serve_https(directory.path(), routes).await;
+        assert!(ForgeAuthorizer::new("ftp://forge.example/", &roots, Duration::ZERO).is_err());
+        let credentials = ClientCredentials::parse("Bearer x").unwrap();
+        for (roots, expected) in [
+            (roots, AuthDecision::Allowed("alice".into())),
+            (TrustedRoots::default(), AuthDecision::Unavailable),
+        ] {
+            let forge = ForgeAuthorizer::new(&url, &roots, Duration::ZERO).unwrap();
+            let decision = forge.authorize(Access::Read, target("a b/ü"), Some(&credentials)).await;
+            assert_eq!(decision, expected);
+        }
+        assert_eq!(request_count.load(Ordering::Relaxed), 1);
     }
 }

@@ -95,8 +95,11 @@ async fn tries_per_request_are_capped() {
 #[tokio::test]
 async fn head_on_info_refs_returns_the_headers_of_get() {
     let fixture = patient_router(&[AgentBehaviour::Serve]).await;
-    let response =
-        reqwest::Client::new().head(format!("{}{REFS}", fixture.url)).send().await.unwrap();
+    let response = trued_runtime::testing::http_client()
+        .head(format!("{}{REFS}", fixture.url))
+        .send()
+        .await
+        .unwrap();
     assert_eq!(response.headers()["content-type"], "application/x-git-upload-pack-advertisement");
     assert_eq!(status_and_body(response).await, (StatusCode::OK, String::new()));
     fixture.close().await;

@@ -36,8 +36,8 @@ async fn unknown_repository_and_malformed_push_are_counted_as_pushes() {
         fixture.get("/none.git/info/refs?service=git-receive-pack").await.0,
         StatusCode::NOT_FOUND
     );
-    let request =
-        reqwest::Client::new().post(format!("{}/team/it.git/git-receive-pack", fixture.url));
+    let request = trued_runtime::testing::http_client()
+        .post(format!("{}/team/it.git/git-receive-pack", fixture.url));
     let request = request.header("content-type", "application/x-git-receive-pack-request");
     assert_eq!(request.body("nonsense").send().await.unwrap().status(), StatusCode::BAD_REQUEST);
     let text = fixture.metrics.text().unwrap();

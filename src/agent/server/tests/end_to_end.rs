@@ -63,7 +63,7 @@ impl AgentPair {
         let origin = self.root.path().join("origin.git");
         create_repository(&origin);
         let import = grant(Role::Controller, Action::Import, Some(ID), "alpha");
-        let put = reqwest::Client::new()
+        let put = trued_runtime::testing::http_client()
             .put(format!("{}/v1/repositories/{ID}/import/pack?object_format=sha1", self.alpha.url))
             .header(GRANT_HEADER, import.sign(&key(&import.component)))
             .body(std::fs::read(pack_of(&origin)).unwrap());
@@ -138,7 +138,7 @@ async fn drains_body_of_rejected_import() {
         counter.fetch_add(1, Ordering::Relaxed);
         Ok::<_, std::io::Error>(vec![0_u8; 256 << 10])
     });
-    let put = reqwest::Client::new()
+    let put = trued_runtime::testing::http_client()
         .put(format!("{}/v1/repositories/{ID}/import/pack?object_format=sha1", fleet.alpha.url))
         .header(GRANT_HEADER, import.sign(&key(&import.component)))
         .body(reqwest::Body::wrap_stream(futures::stream::iter(chunks)));

@@ -149,7 +149,7 @@ impl PushFixture {
         grant: &Grant,
         body: Vec<u8>,
     ) -> reqwest::Response {
-        reqwest::Client::new()
+        trued_runtime::testing::http_client()
             .request(method, format!("{}{path}", self.agent.url))
             .header(GRANT_HEADER, grant.sign(&key(&grant.component)))
             .body(body)

@@ -14,7 +14,7 @@ async fn start_with_repository() -> (tempfile::TempDir, TestAgent) {
 /// Sends a raw protocol 0 request to `upload-pack`.
 async fn upload_pack(agent: &TestAgent, request: String) -> reqwest::Response {
     let read = grant(Role::Router, Action::Read, Some(ID), "alpha");
-    let builder = reqwest::Client::new()
+    let builder = trued_runtime::testing::http_client()
         .post(format!("{}/v1/repositories/{ID}/git/git-upload-pack", agent.url))
         .header(GRANT_HEADER, read.sign(&key(&read.component)))
         .header("content-type", "application/x-git-upload-pack-request")

@@ -20,6 +20,7 @@ use trued_model::checksum::RefTarget;
 use trued_model::fleet::Repository;
 use trued_model::wire::push::{RefCommand, RefName};
 use trued_rpc::PushedObjects;
+use trued_runtime::http::{TrustedRoots, client_builder, describe_error};
 use trued_runtime::subprocess::{self, Termination};
 
 /// Maximum size of an HTTP response in bytes.
@@ -94,13 +95,15 @@ pub struct PreReceiveSettings {
     pub timeout: Duration,
     /// Whether the hook reads the pushed objects, and therefore runs after the upload.
     pub needs_objects: bool,
+    /// Certificate authorities trusted for an HTTPS URL.
+    pub roots: TrustedRoots,
 }
 
 impl PreReceiveHook {
     /// Builds the configured hook, if any. `reaper` tracks the termination of abandoned programs.
     ///
     /// # Errors
-    /// Fails unless `push.policy` is an absolute path to a permitted program or an `http://` URL.
+    /// Fails unless `push.policy` is an absolute path to a permitted program or an HTTP(S) URL.
     pub fn new(settings: &PreReceiveSettings, reaper: TaskTracker) -> anyhow::Result<Option<Self>> {
         let text = settings.target.as_str();
         let kind = if text.is_empty() {
@@ -111,14 +114,12 @@ impl PreReceiveHook {
             HookKind::Program(text.to_owned(), reaper)
         } else {
             let url: Option<reqwest::Url> = text.parse().ok();
-            let url = url.filter(|url| url.scheme() == "http");
+            let url = url.filter(|url| matches!(url.scheme(), "http" | "https"));
             let url = url.with_context(|| {
-                format!("push.policy: {text:?} is neither an absolute path nor an http:// URL")
+                format!("push.policy: {text:?} is neither an absolute path nor an HTTP(S) URL")
             })?;
-            let http = reqwest::Client::builder()
+            let http = client_builder(&url, &settings.roots)?
                 .timeout(settings.timeout)
-                .redirect(reqwest::redirect::Policy::none())
-                .no_proxy()
                 .build()
                 .context("cannot create an HTTP client")?;
             HookKind::Url(http, url)
@@ -196,7 +197,7 @@ async fn post_to_hook(
         http.post(url.clone()).header("content-type", "application/json").body(text).send().await;
     let mut response = match sent {
         Ok(response) => response,
-        Err(error) => return hook_unavailable(&error.without_url().to_string()),
+        Err(error) => return hook_unavailable(&describe_error(error)),
     };
     let status = response.status();
     let mut body = Vec::new();
@@ -207,7 +208,7 @@ async fn post_to_hook(
             }
             Ok(Some(_)) => return hook_unavailable("response is too large"),
             Ok(None) => break,
-            Err(error) => return hook_unavailable(&error.without_url().to_string()),
+            Err(error) => return hook_unavailable(&describe_error(error)),
         }
     }
     let text = String::from_utf8_lossy(&body);
@@ -313,6 +314,7 @@ mod tests {
             target: policy.to_owned(),
             timeout: Duration::from_secs(5),
             needs_objects: false,
+            roots: TrustedRoots::default(),
         }
     }
 
@@ -467,10 +469,23 @@ mod tests {
         assert_eq!(run_hook("http://127.0.0.1:1/").await, unavailable);
     }
 
+    #[tokio::test]
+    async fn https_hook_requires_a_trusted_certificate() {
+        let directory = tempfile::tempdir().unwrap();
+        let routes = Router::new().route("/", post(|| async { "" }));
+        let (url, roots) = trued_runtime::testing::serve_https(directory.path(), routes).await;
+        let trusting = PreReceiveSettings { roots, ..settings(&url) };
+        let hook = PreReceiveHook::new(&trusting, TaskTracker::new()).unwrap().unwrap();
+        assert_eq!(
+            hook.check(&repository(), "alice", &request(), None).await,
+            accepted_except(&[])
+        );
+        assert!(matches!(run_hook(&url).await, HookResult::Unavailable(_)));
+    }
+
     #[test]
     fn rejects_invalid_policy_setting() {
-        for invalid in ["judge", "https://example.org/", "/nonexistent/judge", "file:///etc/passwd"]
-        {
+        for invalid in ["judge", "ftp://example.org/", "/nonexistent/judge", "file:///etc/passwd"] {
             assert!(
                 PreReceiveHook::new(&settings(invalid), TaskTracker::new()).is_err(),
                 "{invalid}"

@@ -1,6 +1,7 @@
 //! No-op implementation for builds without the `otlp` feature.
 
 use super::{ExportLayer, TraceParent};
+use crate::http::TrustedRoots;
 use tracing::Span;
 use trued_model::finding::Finding;
 use trued_model::id::AttemptId;
@@ -9,7 +10,7 @@ use trued_model::id::AttemptId;
 ///
 /// # Errors
 /// Always fails.
-pub fn layer(_: &str, _: &str) -> anyhow::Result<ExportLayer> {
+pub fn layer(_: &str, _: &TrustedRoots, _: &str) -> anyhow::Result<ExportLayer> {
     anyhow::bail!("this binary was built without tracing support")
 }
 

@@ -4,13 +4,14 @@
 //! unavailable.
 
 use super::{ExportLayer, TraceParent};
+use crate::http::{TrustedRoots, client_builder};
 use anyhow::Context as _;
 use opentelemetry::trace::{
     Span as _, SpanContext, SpanId, Status, TraceContextExt as _, TraceFlags, TraceId, TraceState,
     Tracer as _, TracerProvider as _,
 };
 use opentelemetry::{Context, KeyValue};
-use opentelemetry_otlp::{Protocol, WithExportConfig as _};
+use opentelemetry_otlp::{Protocol, WithExportConfig as _, WithHttpConfig as _};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::trace::{
@@ -40,19 +41,21 @@ thread_local! {
     static PRESET_IDS: Cell<Option<TraceParent>> = const { Cell::new(None) };
 }
 
-/// Creates a layer that exports spans to `http://HOST:PORT`, with `program` as the default service
-/// name.
+/// Creates a layer that exports spans to an HTTP or HTTPS endpoint, with `program` as the default
+/// service name.
 ///
 /// # Errors
 /// Fails if the endpoint is invalid or tracing is already initialized.
-pub fn layer(endpoint: &str, program: &str) -> anyhow::Result<ExportLayer> {
+pub fn layer(endpoint: &str, roots: &TrustedRoots, program: &str) -> anyhow::Result<ExportLayer> {
+    let context = || format!("cannot export traces to {endpoint}");
     let exporter = opentelemetry_otlp::SpanExporter::builder()
         .with_http()
+        .with_http_client(blocking_client(endpoint, roots).with_context(context)?)
         .with_protocol(Protocol::HttpBinary)
         .with_endpoint(format!("{}/v1/traces", endpoint.trim_end_matches('/')))
         .with_timeout(EXPORT_TIMEOUT)
         .build()
-        .with_context(|| format!("cannot export traces to {endpoint}"))?;
+        .with_context(context)?;
     let name = std::env::var("OTEL_SERVICE_NAME").unwrap_or_else(|_| program.to_owned());
     let provider = SdkTracerProvider::builder()
         .with_id_generator(PresetIdGenerator::default())
@@ -69,6 +72,18 @@ pub fn layer(endpoint: &str, program: &str) -> anyhow::Result<ExportLayer> {
         anyhow::bail!("tracing is already initialized");
     }
     Ok(layer.with_filter(Targets::new().with_target("trued", LevelFilter::INFO)).boxed())
+}
+
+/// Builds the exporter's client on another thread, because building a blocking client inside an
+/// async runtime panics.
+fn blocking_client(
+    endpoint: &str,
+    roots: &TrustedRoots,
+) -> anyhow::Result<reqwest::blocking::Client> {
+    let builder = client_builder(&reqwest::Url::parse(endpoint)?, roots)?;
+    let builder = reqwest::blocking::ClientBuilder::from(builder).timeout(EXPORT_TIMEOUT);
+    let outcome = std::thread::Builder::new().spawn(move || builder.build())?.join();
+    Ok(outcome.map_err(|_| anyhow::anyhow!("cannot create an HTTP client"))??)
 }
 
 /// Returns the current span, if it has a valid trace context.

@@ -200,7 +200,7 @@ async fn disconnect_during_upload_leaves_nothing() {
         Some((block, blocks))
     });
     let grant = push_grant(None);
-    let client = reqwest::Client::new();
+    let client = trued_runtime::testing::http_client();
     let sent = client
         .put(format!("{}/v1/repositories/{ID}/pushes/{ingest}/pack", fixture.agent.url))
         .header(GRANT_HEADER, grant.sign(&key(&grant.component)))

@@ -113,7 +113,7 @@ async fn killed_at(point: &str) -> (PushFixture, Vec<Change>, RefListing) {
     ];
     for (step, body) in requests {
         let grant = push_grant(Some(2));
-        let sent = reqwest::Client::new()
+        let sent = trued_runtime::testing::http_client()
             .post(format!("{}/v1/repositories/{ID}/pushes/{ingest}/{step}", child_agent.url))
             .header(GRANT_HEADER, grant.sign(&key(&grant.component)))
             .body(body);
@@ -176,7 +176,7 @@ async fn crash_during_repack_leaves_replica_intact() {
         let mut child_agent = ChildAgent::start(&fixture, point).await;
         let grant =
             Grant { epoch: Some(1), ..grant(Role::Worker, Action::Repair, Some(ID), "alpha") };
-        let sent = reqwest::Client::new()
+        let sent = trued_runtime::testing::http_client()
             .post(format!("{}/v1/repositories/{ID}/repack", child_agent.url))
             .header(GRANT_HEADER, grant.sign(&key(&grant.component)));
         if let Ok(response) = sent.send().await {

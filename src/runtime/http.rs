@@ -1,0 +1,95 @@
+//! The builder of every outgoing HTTP client, and the certificate authorities that it trusts.
+//!
+//! reqwest's own constructors panic, because it is built without a default crypto provider. They
+//! would also load the system's root certificates for every client, and fail if there are none.
+//! `clippy.toml` therefore disallows them.
+
+use crate::tls::{TlsError, read_pem_file};
+use anyhow::Context as _;
+use reqwest::{ClientBuilder, Url};
+use std::path::Path;
+use std::sync::Arc;
+use tokio_rustls::rustls::crypto::ring;
+use tokio_rustls::rustls::pki_types::pem::PemObject as _;
+use tokio_rustls::rustls::pki_types::{CertificateDer, TrustAnchor};
+use tokio_rustls::rustls::{ClientConfig, RootCertStore};
+
+/// The certificate authorities trusted for HTTPS: those of the system, which are the default, and
+/// optionally those in a CA file.
+#[derive(Debug, Clone, Default)]
+pub struct TrustedRoots {
+    additional: Vec<TrustAnchor<'static>>,
+}
+
+impl TrustedRoots {
+    /// Trusts the certificates in a PEM file in addition to those of the system.
+    ///
+    /// # Errors
+    /// Fails if the file is unreadable, contains no certificate or contains an invalid one.
+    pub fn with_ca_file(path: &Path) -> anyhow::Result<Self> {
+        let text = read_pem_file(path)?;
+        let invalid = || format!("{} contains an invalid certificate", path.display());
+        let mut store = RootCertStore::empty();
+        for certificate in CertificateDer::pem_slice_iter(&text) {
+            store.add(certificate.with_context(invalid)?).with_context(invalid)?;
+        }
+        if store.is_empty() {
+            let path = path.display().to_string();
+            return Err(TlsError::MissingPem { path, item: "certificate" }.into());
+        }
+        Ok(Self { additional: store.roots })
+    }
+
+    /// Returns the TLS configuration for requests to `url`. The system's certificates are loaded
+    /// only for HTTPS, and may be missing.
+    ///
+    /// # Errors
+    /// Fails if the TLS library cannot be initialized.
+    pub fn tls_config(&self, url: &Url) -> anyhow::Result<ClientConfig> {
+        let mut store = RootCertStore { roots: self.additional.clone() };
+        if url.scheme() == "https" {
+            store.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        }
+        config_trusting(store)
+    }
+}
+
+/// Returns a builder for a client that sends requests to `url`, over HTTP or HTTPS. The client uses
+/// no proxy and follows no redirects.
+///
+/// # Errors
+/// Fails if the TLS library cannot be initialized.
+pub fn client_builder(url: &Url, roots: &TrustedRoots) -> anyhow::Result<ClientBuilder> {
+    roots.tls_config(url).map(builder_with)
+}
+
+/// Like [`client_builder`], for a client that sends only plain HTTP and trusts no certificate.
+///
+/// # Errors
+/// Fails if the TLS library cannot be initialized.
+pub fn plain_client_builder() -> anyhow::Result<ClientBuilder> {
+    config_trusting(RootCertStore::empty()).map(builder_with)
+}
+
+/// Describes a failed request with its causes, such as an untrusted certificate. Omits the URL,
+/// which may be a secret.
+#[must_use]
+pub fn describe_error(error: reqwest::Error) -> String {
+    format!("{:#}", anyhow::Error::new(error.without_url()))
+}
+
+fn config_trusting(store: RootCertStore) -> anyhow::Result<ClientConfig> {
+    Ok(ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+        .with_safe_default_protocol_versions()
+        .context("cannot initialize TLS")?
+        .with_root_certificates(store)
+        .with_no_client_auth())
+}
+
+#[expect(clippy::disallowed_methods, reason = "this builder supplies the TLS configuration")]
+fn builder_with(tls: ClientConfig) -> ClientBuilder {
+    reqwest::Client::builder()
+        .tls_backend_preconfigured(tls)
+        .redirect(reqwest::redirect::Policy::none())
+        .no_proxy()
+}
