@@ -273,6 +273,12 @@ pub struct PushConfig {
     pub policy_objects: bool,
     #[serde(deserialize_with = "de::size")]
     pub max_pack_size: i64,
+    #[serde(deserialize_with = "de::size")]
+    pub max_object_size: i64,
+    #[serde(deserialize_with = "de::size")]
+    pub max_memory: i64,
+    #[serde(deserialize_with = "de::size")]
+    pub max_repository_size: i64,
     #[serde(deserialize_with = "de::count::<_, _, 1, 1_000_000>")]
     pub max_ref_updates: usize,
     #[serde(deserialize_with = "de::duration")]

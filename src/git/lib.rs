@@ -84,6 +84,7 @@ pub struct GitCommand {
     variables: Vec<(OsString, OsString)>,
     settings: Vec<(String, String)>,
     lock: Option<PathBuf>,
+    memory_limit: Option<u64>,
     is_noise: fn(&str) -> bool,
     env_error: Option<std::io::Error>,
 }
@@ -160,6 +161,7 @@ impl Git {
             variables: Vec::new(),
             settings: Vec::new(),
             lock: None,
+            memory_limit: None,
             is_noise: |_| false,
             env_error: None,
         }
@@ -232,6 +234,14 @@ impl GitCommand {
         self
     }
 
+    /// Limits the process's heap and thread stacks to `bytes`. Mapped packs do not count. The limit
+    /// is in force before git receives any input. See [`GitOutput::failed_to_allocate`].
+    #[must_use]
+    pub fn memory_limit(mut self, bytes: u64) -> Self {
+        self.memory_limit = Some(bytes);
+        self
+    }
+
     /// Sets a predicate for unimportant stderr lines. They may fill only a small part of the stderr
     /// buffer, which leaves space for later errors.
     #[must_use]
@@ -285,7 +295,11 @@ impl GitCommand {
             let command = self.arguments.first().and_then(|argument| argument.to_str());
             tracing::info_span!("git", command, exit = tracing::field::Empty)
         };
-        RunningGit::start(process, &self.git.shared, span, self.is_noise)
+        let running = RunningGit::start(process, &self.git.shared, span, self.is_noise)?;
+        if let Some(bytes) = self.memory_limit {
+            running.limit_memory(bytes).map_err(GitError::Start)?;
+        }
+        Ok(running)
     }
 }
 

@@ -10,7 +10,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use rustix::fs::FlockOperation;
-use rustix::process::{Pid, Signal, kill_process_group, test_kill_process_group};
+use rustix::process::{
+    Pid, Resource, Rlimit, Signal, getrlimit, kill_process_group, prlimit, test_kill_process_group,
+};
 use tokio::io::{
     AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, BufReader,
 };
@@ -33,6 +35,14 @@ const MAX_UNREAD_STDOUT: usize = 1024 * 1024;
 /// Git messages that indicate a lack of memory or file descriptors.
 const RESOURCE_ERRORS: [&str; 4] =
     ["out of memory", "Out of memory", "Cannot allocate memory", "Too many open files"];
+/// Starts of the messages with which git exits when an allocation fails. A thread needs a stack.
+const ALLOCATION_ERRORS: [&str; 5] = [
+    "fatal: Out of memory",
+    "fatal: unable to create thread",
+    "fatal: inflateInit: out of memory",
+    "fatal: inflate: out of memory",
+    "fatal: deflateInit: out of memory",
+];
 /// Git messages that indicate a full disk.
 const DISK_FULL_ERRORS: [&str; 2] = ["No space left on device", "Disk quota exceeded"];
 
@@ -69,6 +79,13 @@ impl GitOutput {
     #[must_use]
     pub fn ran_out_of_resources(&self) -> bool {
         self.was_killed() || self.stderr_contains_any(&RESOURCE_ERRORS)
+    }
+
+    /// Whether git exited because it could not allocate memory.
+    #[must_use]
+    pub fn failed_to_allocate(&self) -> bool {
+        let matches = |line: &str| ALLOCATION_ERRORS.iter().any(|start| line.starts_with(start));
+        !self.ok() && self.stderr.lines().any(matches)
     }
 
     /// Whether git reported that the local disk is full.
@@ -133,6 +150,17 @@ impl Drop for GitProcess {
 }
 
 impl RunningGit {
+    /// Lowers the process's data limit to `bytes`, unless the inherited limit is lower.
+    pub(super) fn limit_memory(&self, bytes: u64) -> std::io::Result<()> {
+        // Git leads its process group, so the group ID is its process ID.
+        let Some(pid) = self.git_process.as_ref().and_then(|process| process.group) else {
+            return Ok(());
+        };
+        let limit = Some(getrlimit(Resource::Data).current.unwrap_or(u64::MAX).min(bytes));
+        prlimit(Some(pid), Resource::Data, Rlimit { current: limit, maximum: limit })?;
+        Ok(())
+    }
+
     pub(super) fn start(
         mut process: Command,
         shared: &Arc<GitState>,

@@ -60,6 +60,12 @@ pub struct PushSettings {
     pub hidden_refs: HiddenRefs,
     /// Maximum pack size in bytes. 0 means unlimited.
     pub max_pack_size: u64,
+    /// Maximum inflated size of a pushed object in bytes. 0 means unlimited.
+    pub max_object_size: i64,
+    /// Maximum memory in bytes of a git process that checks a push. 0 means unlimited.
+    pub max_memory: i64,
+    /// Size in bytes that a push may not grow a repository beyond. 0 means unlimited.
+    pub max_repository_size: i64,
     /// Maximum number of ref updates in one push.
     pub max_ref_updates: usize,
     /// How long a push waits for earlier pushes.
@@ -88,6 +94,9 @@ impl Default for PushSettings {
             protected: Vec::new(),
             hidden_refs: HiddenRefs::default(),
             max_pack_size: 10 << 30,
+            max_object_size: 100 << 20,
+            max_memory: 2 << 30,
+            max_repository_size: 0,
             max_ref_updates: 100_000,
             queue_timeout: Duration::from_secs(30),
             lease: Duration::from_secs(20),

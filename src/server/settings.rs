@@ -82,6 +82,9 @@ pub(crate) fn push_settings(config: &PushConfig) -> PushSettings {
     PushSettings {
         protected: config.protected.clone(),
         max_pack_size: u64::try_from(config.max_pack_size).unwrap_or(0),
+        max_object_size: config.max_object_size,
+        max_memory: config.max_memory,
+        max_repository_size: config.max_repository_size,
         max_ref_updates: config.max_ref_updates,
         queue_timeout: config.queue_timeout,
         lease: config.lease,

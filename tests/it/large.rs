@@ -11,7 +11,7 @@ use std::path::Path;
 use std::time::Instant;
 
 const SETTINGS: &str = "[goals]\nschedule = \"0 0 0 1 1 *\"\n[router]\nanonymous_reads = true\n\
-     anonymous_writes = true\n";
+     anonymous_writes = true\n[push]\nmax_object_size = \"10GiB\"\n";
 /// Allowed memory growth per process, in MiB, for buffers and allocator overhead.
 const MAX_GROWTH_MIB: u64 = 48;
 

@@ -37,6 +37,7 @@ mod ports;
 mod postgres;
 mod pre_receive;
 mod push;
+mod push_limits;
 mod push_recovery;
 mod reads;
 mod redis;

@@ -454,7 +454,7 @@ mod tests {
     const ID: RepositoryId = RepositoryId(7);
 
     fn begin(pushes: &PushSessions) -> Result<String, RpcErrorCode> {
-        let request = IngestRequest { commands: Vec::new(), max_bytes: 0, skip_fsck: false };
+        let request = IngestRequest::default();
         pushes.begin(ID, request, 0).map(|response| response.ingest).map_err(|error| error.code)
     }
 

@@ -9,6 +9,7 @@
 mod commit;
 mod connectivity;
 mod ingest;
+mod object_sizes;
 mod prepare;
 mod transaction;
 
@@ -19,8 +20,13 @@ pub use ingest::{StagedObjects, ingest};
 pub use prepare::interrupted_pushes;
 pub use prepare::{PreparedPush, prepare};
 
+use trued_model::wire::push::LIMIT_EXCEEDED;
 use trued_model::wire::{RpcError, RpcErrorCode};
 
 fn rejected(reason: impl Into<String>) -> RpcError {
     RpcError::new(RpcErrorCode::Rejected, reason)
+}
+
+fn limit_exceeded(reason: &str) -> RpcError {
+    rejected(format!("{LIMIT_EXCEEDED}{reason}"))
 }

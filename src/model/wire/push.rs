@@ -61,7 +61,7 @@ pub struct RefCommand {
 }
 
 /// Starts receiving the objects of a push.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IngestRequest {
     /// All of the client's commands. Each new value must be connected once the pack has arrived.
     pub commands: Vec<RefCommand>,
@@ -73,7 +73,27 @@ pub struct IngestRequest {
     #[serde(default)]
     #[serde(rename = "as_is")]
     pub skip_fsck: bool,
+    /// Limits on the cost of the pack.
+    #[serde(default)]
+    pub limits: IngestLimits,
 }
+
+/// Limits that the router sets, so that all replicas apply the same ones. All values are in bytes,
+/// and a limit of 0 means unlimited.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IngestLimits {
+    /// Maximum inflated size of one object in the pack, including the result of a delta.
+    pub max_object_size: i64,
+    /// Maximum memory of each git process that indexes or checks the pack.
+    pub max_memory: i64,
+    /// Maximum sum of `repository_size` and the size of a pack that contains objects.
+    pub max_repository_size: i64,
+    /// The repository's size according to the database. Replicas differ in size on disk.
+    pub repository_size: i64,
+}
+
+/// Starts the message of a `Rejected` error for a pack that exceeds its [`IngestLimits`].
+pub const LIMIT_EXCEEDED: &str = "limit exceeded: ";
 
 /// Identifies the ingest to upload objects to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -33,7 +33,7 @@ pub(super) enum FanoutError {
     #[error("the push was interrupted")]
     Interrupted(#[source] io::Error),
     /// The pack exceeds the size limit.
-    #[error("the pack is larger than {0} bytes, which is the server's limit")]
+    #[error("the pack is larger than {0} bytes, the limit set by push.max_pack_size")]
     TooLarge(u64),
     /// All replicas stopped receiving.
     #[error("no replica is accepting the pack")]

@@ -25,7 +25,9 @@ use trued_model::fleet::quorum;
 use trued_model::goal::GoalEvent;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::wire::RpcErrorCode;
-use trued_model::wire::push::{IngestRequest, IngestResult, RefCommand, RefName};
+use trued_model::wire::push::{
+    IngestLimits, IngestRequest, IngestResult, LIMIT_EXCEEDED, RefCommand, RefName,
+};
 use trued_rpc::{CallControl, CallError};
 
 /// Extra time given to a replica marked offline after a quorum has responded. The mark may be out
@@ -83,8 +85,8 @@ pub(super) enum UploadError {
 }
 
 impl PackUpload {
-    /// Starts an upload to each replica and returns the sinks that feed them. An import has no size
-    /// limit or object checks.
+    /// Starts an upload to each replica and returns the sinks that feed them. An import has no
+    /// limits or object checks.
     pub(super) async fn begin(
         coordinator: &Arc<PushCoordinator>,
         snapshot: &PushSnapshot,
@@ -92,13 +94,22 @@ impl PackUpload {
         is_import: bool,
     ) -> (Vec<ReplicaSink>, Self) {
         let repository = snapshot.repository.id;
-        let max_bytes = if is_import {
-            0
+        let (commands, settings) = (commands.to_vec(), &coordinator.settings);
+        let ingest_request = if is_import {
+            unchecked_request(commands)
         } else {
-            i64::try_from(coordinator.settings.max_pack_size).unwrap_or(0)
+            IngestRequest {
+                commands,
+                max_bytes: i64::try_from(settings.max_pack_size).unwrap_or(0),
+                skip_fsck: false,
+                limits: IngestLimits {
+                    max_object_size: settings.max_object_size,
+                    max_memory: settings.max_memory,
+                    max_repository_size: settings.max_repository_size,
+                    repository_size: snapshot.repository.bytes,
+                },
+            }
         };
-        let ingest_request =
-            IngestRequest { commands: commands.to_vec(), max_bytes, skip_fsck: is_import };
         let needed = quorum(snapshot.repository.voter_count) as usize;
         let requests = snapshot.writable.iter().map(|replica| {
             let straggler_timeout = if coordinator.is_offline(replica) {
@@ -266,7 +277,7 @@ impl StagedReplicas {
             self.targets.push(replica.id);
             self.readable_count = snapshot.readable_count.max(self.targets.len());
             // A quorum has validated the pack already, and completing a thin pack has enlarged it.
-            let request = IngestRequest { max_bytes: 0, skip_fsck: true, ..self.request.clone() };
+            let request = unchecked_request(self.request.commands.clone());
             let Some(participant) = begin_ingest(coordinator, id, replica, &request).await else {
                 continue;
             };
@@ -312,6 +323,11 @@ impl StagedReplicas {
         let control = upload_control(coordinator.settings.idle_timeout, CancellationToken::new());
         coordinator.agents.send_pack(&to.replica.endpoint, id, &to.ingest, pack, &control).await
     }
+}
+
+/// Builds a request without limits or object checks.
+fn unchecked_request(commands: Vec<RefCommand>) -> IngestRequest {
+    IngestRequest { commands, skip_fsck: true, ..IngestRequest::default() }
 }
 
 /// Returns a control that ends an upload when `cancel` fires or the agent is idle for too long.
@@ -427,8 +443,11 @@ fn replicas_missing_objects(
     if best.is_empty() || best.len() >= needed {
         return Vec::new();
     }
-    let rejected =
-        failed.iter().filter(|(_, error)| rejection_message(error).is_some()).map(|(id, _)| *id);
+    // Memory use varies, so a healthy replica can reach a limit that another one stays below.
+    let is_suspect = |error: &CallError| {
+        rejection_message(error).is_some_and(|message| !message.starts_with(LIMIT_EXCEEDED))
+    };
+    let rejected = failed.iter().filter(|(_, error)| is_suspect(error)).map(|(id, _)| *id);
     rest.into_iter().map(|(id, _)| *id).chain(rejected).collect()
 }
 
@@ -588,6 +607,13 @@ mod tests {
             "the push itself is invalid"
         );
         assert_eq!(replicas_missing_objects(&[], &[rejected(1), rejected(2), rejected(3)], 2), []);
+    }
+
+    #[test]
+    fn exceeded_limit_does_not_flag_a_replica() {
+        let error = RpcError::new(RpcErrorCode::Rejected, format!("{LIMIT_EXCEEDED}memory"));
+        let failed = [(FileserverId(2), error.into()), rejected(3)];
+        assert_eq!(replicas_missing_objects(&[ready(1, &[])], &failed, 2), [FileserverId(3)]);
     }
 
     #[test]

@@ -117,7 +117,7 @@ async fn push_grants_are_scoped_to_each_call() {
     let (agent, paths) = accepting_agent().await;
     let (agents, endpoint, timeout) = (client(), &agent.endpoint, Duration::from_secs(20));
     let other = Endpoint { name: "fs2".to_owned(), url: "http://fs2".to_owned() };
-    let request = IngestRequest { commands: Vec::new(), max_bytes: 0, skip_fsck: false };
+    let request = IngestRequest::default();
     assert_eq!(agents.ingest(endpoint, ID, &request, timeout).await.unwrap().ingest, "5-1");
     let request = PrepareRequest { base_version: 3, commands: Vec::new() };
     assert_eq!(

@@ -4,6 +4,7 @@ mod fenced;
 mod finish;
 mod ingest;
 mod killed;
+mod limits;
 mod waiting;
 
 use super::*;
@@ -19,8 +20,8 @@ use trued_model::checksum::{Checksum, RefTarget};
 use trued_model::fleet::ObjectFormat;
 use trued_model::push::{self, RefListing};
 use trued_model::wire::push::{
-    FenceRequest, FenceResponse, FinishRequest, FinishResponse, IngestRequest, IngestResponse,
-    IngestResult, PrepareRequest, RefCommand as Change, RefName, Vote,
+    FenceRequest, FenceResponse, FinishRequest, FinishResponse, IngestLimits, IngestRequest,
+    IngestResponse, IngestResult, PrepareRequest, RefCommand as Change, RefName, Vote,
 };
 use trued_model::wire::{
     ChecksumRequest, ChecksumResponse, ImportRequest, ImportResponse, ReplicaIdentity,
@@ -175,7 +176,7 @@ impl PushFixture {
 
     /// Announces a push and returns its ingest ID.
     async fn begin(&self, commands: &[Change]) -> String {
-        let request = IngestRequest { commands: commands.to_vec(), max_bytes: 0, skip_fsck: false };
+        let request = IngestRequest { commands: commands.to_vec(), ..IngestRequest::default() };
         self.begin_as(&request).await
     }
 

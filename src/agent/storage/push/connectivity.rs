@@ -111,11 +111,13 @@ impl ConnectivityCheck<'_> {
     /// Walks from these objects to the history that existing refs already reach.
     async fn is_connected(&self, oids: &[&str]) -> Result<bool, RpcError> {
         let arguments = ["rev-list", "--objects", "--stdin", "--not", "--all", "--quiet"];
-        let command = self.ingested.git(self.store, &arguments);
+        let command = self.ingested.limited_git(self.store, &arguments);
         let output = command
             .run(&format_lines(oids.iter().copied()), 1 << 20, GIT_TIMEOUT, self.cancel)
             .await;
-        output.map(|output| output.ok()).map_err(|error| process_error(&error))
+        let output = output.map_err(|error| process_error(&error))?;
+        self.ingested.check_memory(&output)?;
+        Ok(output.ok())
     }
 }
 

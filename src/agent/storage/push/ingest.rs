@@ -18,20 +18,26 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_util::sync::CancellationToken;
-use trued_git::{Git, GitCommand, RunningGit};
+use trued_git::{Git, GitCommand, GitOutput, RunningGit};
+use trued_model::fleet::ObjectFormat;
+use trued_model::humanize::format_size;
 use trued_model::id::RepositoryId;
-use trued_model::wire::push::{IngestRequest, IngestResult, RefCommand};
+use trued_model::wire::push::{IngestLimits, IngestRequest, IngestResult, RefCommand};
 use trued_model::wire::{OperationProgress, RpcError, RpcErrorCode};
 
 use super::super::objects::{GIT_TIMEOUT, exit_error, process_error};
 use super::super::{disk, pack_moves, replica_dir};
-use super::{connectivity, rejected};
+use super::object_sizes::ObjectSizeCheck;
+use super::{connectivity, limit_exceeded, rejected};
 use crate::layout::RootLayout;
 use crate::pins::PackPin;
 use crate::store::{OperationContext, ReplicaStore, Reservation};
 
 /// Size of a pack header: `PACK`, the version and the object count.
 const PACK_HEADER_LEN: usize = 12;
+/// Threads that resolve deltas. Each has its own cache of bases, so git's default, which grows with
+/// the number of cores, would make the same push exceed `push.max_memory` only on large machines.
+const INDEX_THREADS: &str = "3";
 
 /// The staged objects of a push. Dropping this deletes their directory.
 #[derive(Debug)]
@@ -40,6 +46,8 @@ pub struct StagedObjects {
     /// The staging directory, or `None` once the objects are installed.
     pub(super) objects: Option<PathBuf>,
     pub(super) bytes: i64,
+    format: ObjectFormat,
+    limits: IngestLimits,
     reservation: Reservation,
     /// `None` if the pin was released, so that objects that the push depends on may have been
     /// deleted.
@@ -68,7 +76,7 @@ pub async fn ingest(
     pack: impl AsyncRead + Send + Unpin,
     work: &OperationContext,
 ) -> Result<(StagedObjects, IngestResult), RpcError> {
-    let mut staged = begin(store, id, name).await?;
+    let mut staged = begin(store, id, name, request.limits).await?;
     let objects = staged.receive_pack(store, request, pack, work).await?;
     report(work, "checking connectivity", staged.bytes);
     let rejected =
@@ -86,6 +94,7 @@ async fn begin(
     store: &ReplicaStore,
     id: RepositoryId,
     name: &str,
+    limits: IngestLimits,
 ) -> Result<StagedObjects, RpcError> {
     let pin = store.pins.read(id).await;
     let replica = replica_dir::open(store, id).await?;
@@ -94,6 +103,8 @@ async fn begin(
         repository: replica.path,
         objects: Some(objects.clone()),
         bytes: 0,
+        format: replica.format,
+        limits,
         reservation: store.reserve(0)?,
         pin: Some(pin),
     };
@@ -161,6 +172,43 @@ impl StagedObjects {
         }
     }
 
+    /// Like [`Self::git`], for a command that parses the client's objects. Pass its output to
+    /// [`Self::check_memory`].
+    pub(super) fn limited_git(&self, store: &ReplicaStore, arguments: &[&str]) -> GitCommand {
+        let command = self.git(store, arguments);
+        match u64::try_from(self.limits.max_memory) {
+            Ok(0) | Err(_) => command,
+            Ok(bytes) => command.memory_limit(bytes).setting("pack.threads", INDEX_THREADS),
+        }
+    }
+
+    /// Rejects the push if git failed because it reached the memory limit.
+    pub(super) fn check_memory(&self, output: &GitOutput) -> Result<(), RpcError> {
+        if self.limits.max_memory <= 0 || !output.failed_to_allocate() {
+            return Ok(());
+        }
+        Err(limit_exceeded(&format!(
+            "checking the push needs more memory than push.max_memory ({}); push fewer commits at \
+             a time",
+            format_size(self.limits.max_memory)
+        )))
+    }
+
+    /// Rejects the push if the bytes received so far make the repository too large.
+    fn check_repository_size(&self) -> Result<(), RpcError> {
+        let IngestLimits { max_repository_size, repository_size, .. } = self.limits;
+        if max_repository_size <= 0
+            || repository_size.saturating_add(self.bytes) <= max_repository_size
+        {
+            return Ok(());
+        }
+        Err(limit_exceeded(&format!(
+            "the push would grow the repository from {} to more than push.max_repository_size ({})",
+            format_size(repository_size),
+            format_size(max_repository_size)
+        )))
+    }
+
     /// Streams the pack into git and returns its object count.
     async fn receive_pack(
         &mut self,
@@ -175,7 +223,6 @@ impl StagedObjects {
             head = read_pack_header(&mut pack) => head?,
         };
         let Some(head) = head else { return Ok(0) };
-        let [.., a, b, c, d] = head;
         let max_bytes = request.max_bytes;
         let size_limit = format!("--max-input-size={}", max_bytes.max(0));
         let strict = strict_option(&store.fsck);
@@ -183,12 +230,13 @@ impl StagedObjects {
         if !request.skip_fsck {
             arguments.push(&strict);
         }
-        let command = self.git(store, &arguments).with_noise(|line| line.starts_with("warning: "));
+        let command =
+            self.limited_git(store, &arguments).with_noise(|line| line.starts_with("warning: "));
         let mut git = command.spawn().map_err(|error| process_error(&error))?;
         let feed_result = tokio::select! {
             biased;
             () = work.cancel.cancelled() => Err(super::super::peer::cancelled()),
-            feed_result = self.feed(&mut git, &head, pack, max_bytes, work) => feed_result,
+            feed_result = self.feed(&mut git, head, pack, max_bytes, work) => feed_result,
         };
         if let Err(failure) = feed_result {
             git.terminate().await;
@@ -197,8 +245,9 @@ impl StagedObjects {
         report(work, "indexing", self.bytes);
         let output =
             git.finish(GIT_TIMEOUT, &work.cancel).await.map_err(|error| process_error(&error))?;
+        self.check_memory(&output)?;
         if output.ok() {
-            Ok(i64::from(u32::from_be_bytes([a, b, c, d])))
+            Ok(i64::from(object_count(head)))
         } else {
             Err(with_setting_hint(exit_error(RpcErrorCode::Rejected, &output)))
         }
@@ -207,15 +256,18 @@ impl StagedObjects {
     async fn feed(
         &mut self,
         git: &mut RunningGit,
-        head: &[u8],
+        head: [u8; PACK_HEADER_LEN],
         mut pack: impl AsyncRead + Send + Unpin,
         max_bytes: i64,
         work: &OperationContext,
     ) -> Result<(), RpcError> {
         let Some(mut stdin) = git.stdin.take() else { return Ok(()) };
         let mut buffer = vec![0; 128 * 1024];
-        buffer[..head.len()].copy_from_slice(head);
+        buffer[..head.len()].copy_from_slice(&head);
         let mut count = head.len();
+        let (objects, max_size) = (object_count(head), self.limits.max_object_size);
+        let mut sizes =
+            (max_size > 0).then(|| ObjectSizeCheck::new(max_size, self.format, objects));
         while count > 0 {
             let received = i64::try_from(count).unwrap_or(0);
             self.bytes = self.bytes.saturating_add(received);
@@ -224,6 +276,9 @@ impl StagedObjects {
                     "pack exceeds maximum allowed size ({max_bytes} bytes)"
                 )));
             }
+            if objects > 0 {
+                self.check_repository_size()?;
+            }
             self.reservation.reserve_and_record(received)?;
             if stdin.write_all(&buffer[..count]).await.is_err() {
                 // Git has exited. Its exit status carries the reason.
@@ -231,6 +286,13 @@ impl StagedObjects {
             }
             report(work, "receiving", self.bytes);
             count = pack.read(&mut buffer).await.map_err(|error| upload_error(&error))?;
+            if let Some(mut check) = sizes.take_if(|_| count > 0) {
+                (sizes, buffer) = disk::blocking(move || {
+                    check.update(&buffer[..count])?;
+                    Ok((Some(check), buffer))
+                })
+                .await?;
+            }
         }
         Ok(())
     }
@@ -279,6 +341,11 @@ async fn read_pack_header(
         return Err(rejected("protocol error (pack signature mismatch detected)"));
     }
     Ok(Some(head))
+}
+
+fn object_count(head: [u8; PACK_HEADER_LEN]) -> u32 {
+    let [.., a, b, c, d] = head;
+    u32::from_be_bytes([a, b, c, d])
 }
 
 fn upload_error(error: &std::io::Error) -> RpcError {

@@ -103,7 +103,8 @@ async fn rejects_corrupt_truncated_or_oversized_pack() {
         let again = fixture.prepare(&ingest, 1, &commands).await.unwrap_err();
         assert_eq!(again.code, RpcErrorCode::NotFound, "the session should be removed");
     }
-    let request = IngestRequest { commands: commands.to_vec(), max_bytes: 100, skip_fsck: false };
+    let request =
+        IngestRequest { commands: commands.to_vec(), max_bytes: 100, ..IngestRequest::default() };
     let ingest = fixture.begin_as(&request).await;
     let error = fixture.stream(&ingest, good.clone()).await.unwrap_err();
     assert!(error.message.contains("exceeds maximum allowed size"), "{error}");
@@ -126,7 +127,8 @@ async fn fsck_rejects_pushes_but_not_imports() {
     let ingest = fixture.begin(&commands).await;
     let error = fixture.stream(&ingest, pack.clone()).await.unwrap_err();
     assert_eq!(error.code, RpcErrorCode::Rejected, "{error}");
-    let request = IngestRequest { commands: commands.to_vec(), max_bytes: 0, skip_fsck: true };
+    let request =
+        IngestRequest { commands: commands.to_vec(), skip_fsck: true, ..IngestRequest::default() };
     let ingest = fixture.begin_as(&request).await;
     assert_eq!(fixture.stream(&ingest, pack).await.unwrap().rejected, []);
     fixture.agent.stop().await;

@@ -1,0 +1,44 @@
+//! Checks that a Git client is told which limit its push exceeded, and that existing data is
+//! exempt.
+
+use crate::push::wait_for_identical_refs;
+use crate::router::{git_client, git_client_ok, output_text};
+use crate::support::engine::TestDatabase;
+use crate::support::fleet::TestFleet;
+use crate::support::source::{git, heavy};
+
+const SETTINGS: &str = "[router]\nanonymous_reads = true\nanonymous_writes = true\n[push]\n\
+     max_object_size = \"512KiB\"\nmax_repository_size = \"1MiB\"\n";
+
+#[test]
+fn rejections_name_the_limit_and_change_nothing() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let engine = TestDatabase::sqlite(directory.path());
+    let mut fleet = TestFleet::start(directory.path(), &engine.url, 3, SETTINGS);
+    fleet.start_worker();
+    let source = heavy(directory.path(), "thing", 700 << 10);
+    fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
+    let (router, _) = fleet.add_router("rt-1", &[]);
+    let url = format!("http://{router}/thing.git");
+
+    // The new file is sent as a delta against the imported object, which exceeds the limit.
+    let noise = std::fs::read(source.join("noise")).expect("read file");
+    std::fs::write(source.join("noise"), &noise[..100 << 10]).expect("write file");
+    git(&source, &["commit", "-q", "-a", "-m", "shorten"]);
+    git_client_ok(&source, &["push", "-q", &url, "main"]);
+    let refs = wait_for_identical_refs(|| fleet.replicas("thing"), 3);
+
+    for (name, bytes, expected) in [
+        // The client is still sending when the replicas reject this pack.
+        ("large", 20 << 20, "an object of 20 MiB is larger than push.max_object_size (512 KiB)"),
+        ("full", 500 << 10, "push.max_repository_size (1 MiB)"),
+    ] {
+        let work_dir = heavy(directory.path(), name, bytes);
+        let output = git_client(&work_dir, &["push", &url, "main:refs/heads/new"]);
+        let message = output_text(&output);
+        assert!(!output.status.success() && message.contains(expected), "{message}");
+        assert!(message.contains("[remote rejected]"), "{message}");
+    }
+    assert_eq!(wait_for_identical_refs(|| fleet.replicas("thing"), 3), refs);
+    git_client_ok(&source, &["push", "-q", &url, "main:refs/heads/new"]);
+}
