@@ -1,8 +1,9 @@
 //! Atomic replacement of small files: write a temporary file, fsync it, rename it and fsync the
 //! directory.
 
-use std::fs::{File, create_dir, remove_file, rename};
+use std::fs::{DirBuilder, File, remove_file, rename};
 use std::io::{self, Write as _};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
 /// Whether a write must survive a power failure.
@@ -36,6 +37,14 @@ fn write_contents(path: &Path, bytes: &[u8], durability: Durability) -> io::Resu
     if durability == Durability::Durable { file.sync_all() } else { Ok(()) }
 }
 
+/// Returns a builder for directories that only their owner can enter. They keep repository data
+/// private regardless of the umask and of the mode of a root that the operator created.
+pub(super) fn private_directory() -> DirBuilder {
+    let mut builder = DirBuilder::new();
+    builder.mode(0o700);
+    builder
+}
+
 /// Creates a directory and its ancestors, syncing the parent of each new one. Fails if an existing
 /// path does not resolve to a directory, such as a symlink to an unmounted disk.
 pub(super) fn create_directories(directory: &Path) -> io::Result<()> {
@@ -51,7 +60,7 @@ pub(super) fn create_directories(directory: &Path) -> io::Result<()> {
 }
 
 fn create_directory(directory: &Path) -> io::Result<()> {
-    match create_dir(directory) {
+    match private_directory().create(directory) {
         Ok(()) => directory.parent().map_or(Ok(()), sync_directory),
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists && directory.is_dir() => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {

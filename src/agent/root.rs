@@ -235,6 +235,26 @@ mod tests {
     }
 
     #[test]
+    fn new_directories_are_private_and_an_existing_root_keeps_its_mode() {
+        use std::os::unix::fs::PermissionsExt as _;
+        let mode = |path: &Path| path.metadata().unwrap().permissions().mode() & 0o777;
+        let directory = tempfile::tempdir().unwrap();
+        std::fs::set_permissions(directory.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
+        for (root, expected) in
+            [(directory.path().to_owned(), 0o755), (directory.path().join("new"), 0o700)]
+        {
+            let layout = RootLayout::new(&root);
+            acquire(&layout, &credentials("fleet", "alpha")).unwrap();
+            assert_eq!(mode(&root), expected);
+            for path in
+                [layout.repositories(), layout.staging(), layout.quarantine(), layout.journal()]
+            {
+                assert_eq!(mode(&path), 0o700, "{}", path.display());
+            }
+        }
+    }
+
+    #[test]
     fn rejects_second_agent() {
         let directory = tempfile::tempdir().unwrap();
         let layout = RootLayout::new(directory.path());

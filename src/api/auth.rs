@@ -30,13 +30,12 @@
 pub mod confirm;
 pub mod csrf;
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 use axum::Form;
 use axum::body::{Body, Bytes};
 use axum::extract::{ConnectInfo, FromRequestParts, Request, State};
 use axum::http::request::Parts;
-use axum::http::uri::Authority;
 use axum::http::{HeaderMap, Method, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Redirect, Response};
@@ -47,6 +46,7 @@ use trued_db::tokens;
 use trued_model::DurationMs;
 use trued_model::operator::{Operator, OperatorRole};
 use trued_runtime::body::BodyDeadline;
+use trued_runtime::origin;
 
 use super::error::ApiError;
 use super::state::ApiState;
@@ -97,7 +97,7 @@ enum AuthMethod {
 pub async fn authenticate(State(api): State<ApiState>, request: Request, next: Next) -> Response {
     let path = request.uri().path();
     let is_mutation = !matches!(*request.method(), Method::GET | Method::HEAD);
-    if is_mutation && csrf::is_cross_site(&request) {
+    if is_mutation && origin::is_cross_site(&request) {
         return ApiError::forbidden("cross-site request rejected; nothing was changed")
             .into_response();
     }
@@ -195,22 +195,7 @@ fn is_local(request: &Request) -> bool {
     let is_loopback_peer =
         peer.is_some_and(|ConnectInfo(address)| address.ip().to_canonical().is_loopback());
     let proxied = PROXY_HEADERS.iter().any(|name| request.headers().contains_key(*name));
-    is_loopback_peer && !proxied && host(request).is_none_or(|host| is_loopback(host.host()))
-}
-
-fn is_loopback(host: &str) -> bool {
-    let address = host.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
-    let name = host.to_ascii_lowercase();
-    address.is_ok_and(|address| address.is_loopback())
-        || name == "localhost"
-        || name.ends_with(".localhost")
-}
-
-/// Returns the host from the `Host` header or the URI.
-fn host(request: &Request) -> Option<Authority> {
-    let from_header =
-        request.headers().get(header::HOST).and_then(|host| host.to_str().ok()?.parse().ok());
-    from_header.or_else(|| request.uri().authority().cloned())
+    is_loopback_peer && !proxied && origin::has_local_host(request, None)
 }
 
 /// Responds to an unauthenticated request: a login redirect for browsers, otherwise 401.

@@ -11,6 +11,8 @@ use sqlx::sqlite::{
     SqliteSynchronous,
 };
 use sqlx::{ConnectOptions, Connection, Executor as _};
+use std::fs::File;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -58,6 +60,7 @@ impl SqliteBackend {
             .pragma("wal_autocheckpoint", WAL_AUTOCHECKPOINT_PAGES)
             .busy_timeout(CONNECTION_TIMEOUT)
             .disable_statement_logging();
+        create_private_file(path);
         initialize_file(&options).await?;
         // Renewing the deadline is a round trip to the connection's thread, so it replaces the
         // pool's ping.
@@ -197,12 +200,39 @@ async fn initialize_file(options: &SqliteConnectOptions) -> Result<()> {
     }
 }
 
+/// Creates a missing database file with mode 0600, which SQLite copies to its WAL files. An
+/// existing file keeps its mode. SQLite reports any failure when it opens the path.
+fn create_private_file(path: &str) {
+    // Closing a file releases all of the process's locks on it, so no other thread may connect
+    // until it is closed.
+    static CREATING: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+    let _creating = CREATING.lock();
+    drop(File::options().write(true).create_new(true).mode(0o600).open(path));
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::Pools;
     use crate::scratch::ScratchDatabase;
     use crate::transaction::Tx;
+
+    #[tokio::test]
+    async fn new_files_are_private_and_existing_files_keep_their_mode() {
+        use std::os::unix::fs::PermissionsExt as _;
+        let directory = tempfile::tempdir().unwrap();
+        let mode = |name: &str| {
+            directory.path().join(name).metadata().unwrap().permissions().mode() & 0o777
+        };
+        let path = directory.path().join("db");
+        let backend = SqliteBackend::open(path.to_str().unwrap()).await.unwrap();
+        sqlx::query("CREATE TABLE t (a)").execute(&backend.write).await.unwrap();
+        assert_eq!(["db", "db-wal", "db-shm"].map(mode), [0o600; 3]);
+        backend.write.close().await;
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o640)).unwrap();
+        SqliteBackend::open(path.to_str().unwrap()).await.unwrap();
+        assert_eq!(mode("db"), 0o640);
+    }
 
     fn file(scratch: &ScratchDatabase) -> &SqliteBackend {
         let Pools::Sqlite(file) = scratch.database().pools() else { panic!("expected SQLite") };

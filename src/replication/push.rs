@@ -42,6 +42,7 @@ mod write_queue;
 
 pub use advertise::{advertise, advertise_empty};
 pub use policy::pre_receive::{PreReceiveHook, PreReceiveSettings};
+pub use receive::first_push::{CreationFailure, receive_first_push};
 pub use receive::{receive_pack, reject_unavailable};
 pub use ref_update::{is_empty, populate, set_head, update_refs};
 

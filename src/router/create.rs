@@ -3,8 +3,13 @@
 //!
 //! Concurrent first pushes create a single repository, because a name has only one import plan.
 
+mod quota;
+
+pub use quota::CreationQuota;
+
 use futures::future::join_all;
 use std::sync::Arc;
+use tokio::time::Instant;
 use trued_db::repositories::{self, Import};
 use trued_db::{Database, DatabaseError, audit, fileservers, fleet_settings};
 use trued_model::checksum::Checksum;
@@ -14,6 +19,7 @@ use trued_model::id::FileserverId;
 use trued_model::rng::Rng;
 use trued_planner::placement;
 use trued_planner::view::FleetView;
+use trued_replication::push::CreationFailure;
 use trued_rpc::AgentClient;
 
 /// Creates repositories on first push.
@@ -25,6 +31,8 @@ pub struct RepositoryCreator {
     pub agents: AgentClient,
     /// Whether auto-creation is enabled.
     pub enabled: bool,
+    /// Limits creations per user.
+    pub quota: CreationQuota,
     /// Maximum disk utilization for new replicas, in percent.
     pub max_utilization: i64,
     /// Source of placement seeds.
@@ -41,6 +49,12 @@ pub enum CreateError {
     /// suffix.
     #[error("cannot create repository {0:?}: it would shadow the name without .git")]
     GitSuffix(String),
+    /// The user has reached the hourly limit.
+    #[error(
+        "creation limit reached (router.auto_create_per_hour = {0}): try again later, or use \
+         `trued repo create`"
+    )]
+    QuotaExceeded(usize),
     /// Too few fileservers accepted a replica.
     #[error(
         "{available} of {replication_factor} replicas can be created, {needed} required: try again"
@@ -59,6 +73,19 @@ pub enum CreateError {
     /// A database operation failed.
     #[error("cannot create the repository: the database is down")]
     Database(#[from] DatabaseError),
+}
+
+impl From<CreateError> for CreationFailure {
+    fn from(error: CreateError) -> Self {
+        match error {
+            CreateError::InvalidName(_)
+            | CreateError::GitSuffix(_)
+            | CreateError::QuotaExceeded(_) => Self::Rejected(error.to_string()),
+            CreateError::TooFewReplicas { .. }
+            | CreateError::ImportInProgress(_)
+            | CreateError::Database(_) => Self::Unavailable(error.to_string()),
+        }
+    }
 }
 
 impl RepositoryCreator {
@@ -88,6 +115,8 @@ impl RepositoryCreator {
         let fleet = fileservers::all(&self.database).await?;
         let chosen = self.place_replicas(&fleet, Vec::new(), replication_factor);
         require_quorum(chosen.len(), replication_factor)?;
+        // A failure after this point counts too, because it can leave a plan and replicas behind.
+        self.quota.charge(user, name, Instant::now())?;
         let format = ObjectFormat::Sha1;
         let plan =
             repositories::plan_import(&self.database, name, format, replication_factor, 0, &chosen)

@@ -10,6 +10,7 @@
 //! If a read fails after its response has started, the connection is aborted instead of ending the
 //! body, so git reports that the remote end hung up.
 
+mod local_only;
 mod push;
 pub mod responses;
 
@@ -29,7 +30,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use trued_db::routing::Route;
 use trued_model::wire::read::{FailureKind, ReadService};
-use trued_replication::push::{PushContext, PushCoordinator, advertise, advertise_empty};
+use trued_replication::push::{
+    CreationFailure, PushContext, PushCoordinator, advertise, advertise_empty, receive_first_push,
+};
 use trued_replication::reads::{ReadError, ReadRouter, Remainder, ResponseStream, StartedRead};
 use trued_replication::replay::{MAX_REPLAY_BYTES, ReplayBudget, ReplayableBody};
 use trued_rpc::GitReadOptions;
@@ -71,7 +74,8 @@ pub async fn serve(
 ) {
     let connections = frontend.settings.max_concurrent_requests * CONNECTIONS_PER_REQUEST;
     let limits = ListenerLimits { connections, send_timeout: frontend.settings.send_timeout };
-    let routes = Router::new().fallback(handle).with_state(frontend);
+    let routes = Router::new().fallback(handle).with_state(Arc::clone(&frontend));
+    let routes = local_only::protect(routes, &frontend.settings, &listener);
     listener::serve(listener, certificate, limits, routes, tasks).await;
 }
 
@@ -90,6 +94,8 @@ enum AdmissionError {
     Rejected(Response),
     /// Temporarily unavailable, with a message for the client.
     Unavailable(String, OwnedSemaphorePermit),
+    /// The repository does not exist, but this user may create it by pushing.
+    FirstPush(GitRequestTarget, String, OwnedSemaphorePermit),
 }
 
 impl From<Response> for AdmissionError {
@@ -188,7 +194,7 @@ impl HttpFrontend {
         match found {
             Ok(Some(route)) => Ok(AdmittedRequest { target, route, user, permit }),
             Ok(None) if access == Access::Write && self.creator.enabled => {
-                self.admit_first_push(target, user, permit, headers).await
+                Err(AdmissionError::FirstPush(target, user, permit))
             }
             Ok(None) => Err(self.reject(access, responses::not_found()).into()),
             Err(DatabaseDown) => Err(AdmissionError::Unavailable(
@@ -200,31 +206,31 @@ impl HttpFrontend {
 
     /// Handles a push to a missing repository. Advertises an empty one, and creates it when the
     /// push arrives.
-    async fn admit_first_push(
+    async fn first_push(
         &self,
         target: GitRequestTarget,
         user: String,
         permit: OwnedSemaphorePermit,
-        headers: &HeaderMap,
-    ) -> Result<AdmittedRequest, AdmissionError> {
+        request: Request,
+    ) -> Response {
         if matches!(target.endpoint, GitEndpoint::Advertisement(_)) {
             if let Err(error) = RepositoryCreator::validate_name(target.bare_name()) {
-                return Err(responses::bad_request(&error.to_string()).into());
+                return responses::bad_request(&error.to_string());
             }
-            let response =
-                responses::push_advertisement(Ok(advertise_empty(push_protocol_version(headers))));
-            return Err(push::hold_permit(response, permit).into());
+            let advertisement = advertise_empty(push_protocol_version(request.headers()));
+            return push::hold_permit(responses::push_advertisement(Ok(advertisement)), permit);
         }
-        if let Err(error) = self.creator.create(target.bare_name(), &user).await {
-            return Err(AdmissionError::Unavailable(error.to_string(), permit));
-        }
-        match self.route_cache.resolve(&target).await {
-            Ok(Some(route)) => Ok(AdmittedRequest { target, route, user, permit }),
-            _ => Err(AdmissionError::Unavailable(
-                "cannot look up the repository: try again".to_owned(),
-                permit,
-            )),
-        }
+        let create = Box::pin(async {
+            self.creator.create(target.bare_name(), &user).await.map_err(CreationFailure::from)?;
+            match self.route_cache.resolve(&target).await {
+                Ok(Some(route)) => Ok(route.id),
+                _ => Err(CreationFailure::Unavailable(
+                    "cannot look up the repository: try again".to_owned(),
+                )),
+            }
+        });
+        let receive = |body| receive_first_push(&self.push_coordinator, &user, body, create);
+        push::receive_with(request, permit, self.settings.upload_idle_timeout, receive).await
     }
 
     /// Counts a rejected request. Pushes are counted separately, so that read traffic does not hide
@@ -405,6 +411,9 @@ pub async fn handle(State(frontend): State<Arc<HttpFrontend>>, request: Request)
     let admitted = match frontend.admit(target, access, headers).await {
         Ok(admitted) => admitted,
         Err(AdmissionError::Rejected(response)) => return response,
+        Err(AdmissionError::FirstPush(target, user, permit)) => {
+            return Box::pin(frontend.first_push(target, user, permit, request)).await;
+        }
         Err(AdmissionError::Unavailable(reason, permit))
             if endpoint == GitEndpoint::Request(GitService::ReceivePack) =>
         {

@@ -11,7 +11,7 @@ pub mod http;
 pub mod route_cache;
 
 use authorize::Authorizer;
-use create::RepositoryCreator;
+use create::{CreationQuota, RepositoryCreator};
 use route_cache::RouteCache;
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,6 +58,12 @@ pub struct RouterSettings {
     pub send_timeout: Duration,
     /// Whether the first push to a new name creates the repository.
     pub auto_create: bool,
+    /// Maximum number of repositories that one user may create by pushing in any hour.
+    pub auto_create_per_hour: usize,
+    /// Whether anonymous clients have access. On loopback, `Host` and `Origin` are then checked.
+    pub allows_anonymous: bool,
+    /// Public base URL of the routers, or empty.
+    pub url: String,
     /// Maximum disk utilization for new replicas, in percent.
     pub max_utilization: i64,
 }
@@ -109,6 +115,7 @@ impl Router {
             database: database.clone(),
             agents: agents.clone(),
             enabled: settings.auto_create,
+            quota: CreationQuota::new(settings.auto_create_per_hour),
             max_utilization: settings.max_utilization,
             rng: Arc::clone(&rng),
         };

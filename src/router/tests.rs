@@ -33,7 +33,9 @@ use trued_runtime::telemetry::metrics::Metrics;
 mod budget;
 mod cache_invalidation;
 mod failures;
+mod first_push;
 mod git_client;
+mod local_only;
 mod push_metrics;
 
 /// How a fake agent handles a read.
@@ -87,6 +89,10 @@ async fn handle_request(State(agent): State<FakeAgent>, request: Request) -> Res
             serde_json::from_slice(&axum::body::to_bytes(body, 1024).await.unwrap()).unwrap();
         agent.reports.lock().unwrap().push(report);
         return StatusCode::NO_CONTENT.into_response();
+    }
+    if parts.uri.path().ends_with("/import") {
+        let error = RpcError::new(RpcErrorCode::DiskFull, "no space left");
+        return (StatusCode::INSUFFICIENT_STORAGE, axum::Json(error)).into_response();
     }
     let summary =
         format!("{} {} {}", parts.method, header("git-protocol"), header("trued-filters"));
@@ -185,6 +191,9 @@ pub(super) fn settings() -> RouterSettings {
         send_timeout: Duration::from_secs(1),
         filters: vec![CloneFilter::BlobNone],
         auto_create: false,
+        auto_create_per_hour: 100,
+        allows_anonymous: false,
+        url: String::new(),
         max_utilization: 90,
     }
 }
@@ -555,7 +564,7 @@ async fn auto_create_errors_are_visible_to_git() {
     let request = trued_runtime::testing::http_client()
         .post(format!("{}/team/new.git/git-receive-pack", fixture.url));
     let request = request.header("content-type", "application/x-git-receive-pack-request");
-    let body = format!("{:04x}{command}0000PACK", command.len() + 4);
+    let body = format!("{:04x}{command}0000PACK\0\0\0\x02\0\0\0\x01", command.len() + 4);
     let (status, text) = status_and_body(request.body(body).send().await.unwrap()).await;
     assert!(status == StatusCode::OK && text.contains("ng refs/heads/main "), "{status} {text}");
     assert!(text.contains("of 3 replicas can be created, 2 required: try again"), "{text}");

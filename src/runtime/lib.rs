@@ -5,6 +5,7 @@ pub mod body;
 pub mod clock;
 pub mod http;
 pub mod listener;
+pub mod origin;
 pub mod shutdown;
 pub mod subprocess;
 pub mod telemetry;

@@ -110,6 +110,8 @@ pub async fn run(
         config.router.url.clone_from(&clone_url);
     }
     let anonymous = anonymous_access(&layers, &config, router_listener.local_addr()?);
+    // The router decides from the configuration whether to check the Host header.
+    config.router.anonymous_writes = anonymous == Some(Access::Write);
     let shutdown = Shutdown::new();
     let goals = std::path::absolute(&directories.goals)?;
     let runtime = ProcessContext::new(config, db.clone(), identity, directories);

@@ -196,6 +196,9 @@ fn router_settings(config: &RouterConfig, name: &str, max_utilization: i64) -> R
         send_timeout: config.send_timeout,
         filters: config.filters.clone(),
         auto_create: config.auto_create,
+        auto_create_per_hour: config.auto_create_per_hour,
+        allows_anonymous: anonymous_access(config).is_some(),
+        url: config.url.clone(),
         max_utilization,
     }
 }

@@ -22,13 +22,14 @@ fn send_raw(address: &str, idle_timeout: Duration, request: &str) -> String {
 }
 
 /// A second request, which gets its own response if the server parses it.
-const SMUGGLED: &str = "GET /thing.git/info/refs?service=git-upload-pack HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\
-     \r\n";
+const SMUGGLED: &str = "GET /thing.git/info/refs?service=git-upload-pack HTTP/1.1\r\n\
+     Host: localhost\r\nConnection: close\r\n\r\n";
 
 /// Sends an empty chunked body with the given framing headers, then the smuggled request. Returns
 /// the response count and the raw output.
 fn count_responses(address: &str, idle_timeout: Duration, framing: &str) -> (usize, String) {
-    let head = format!("POST /thing.git/git-upload-pack HTTP/1.1\r\nHost: x\r\n{framing}\r\n");
+    let head =
+        format!("POST /thing.git/git-upload-pack HTTP/1.1\r\nHost: localhost\r\n{framing}\r\n");
     let received = send_raw(address, idle_timeout, &format!("{head}0\r\n\r\n{SMUGGLED}"));
     (received.matches("HTTP/1.1 ").count(), received)
 }
@@ -78,7 +79,8 @@ fn expect_100_continue_is_honoured() {
     let address = router.trim_start_matches("http://").split('/').next().expect("missing host");
     let mut stream = TcpStream::connect(address).expect("connect");
     stream.set_read_timeout(Some(secs(30))).expect("set");
-    let head = "POST /thing.git/git-receive-pack HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\n\
+    let head = "POST /thing.git/git-receive-pack HTTP/1.1\r\nHost: localhost\r\n\
+         Expect: 100-continue\r\n\
          Content-Length: 4\r\nContent-Type: application/x-git-receive-pack-request\r\n\
          Connection: close\r\n\r\n";
     stream.write_all(head.as_bytes()).expect("sent");
@@ -90,4 +92,20 @@ fn expect_100_continue_is_honoured() {
     let mut rest = String::new();
     stream.read_to_string(&mut rest).expect("read response");
     assert!(rest.starts_with("HTTP/1.1 200"), "{rest}");
+}
+
+#[test]
+fn local_fleet_rejects_rebound_hosts() {
+    let up = LocalFleet::start(&["--fileservers", "1"]);
+    up.run_ok(&["repo", "create", "thing", "--replicas", "1"]);
+    let router = clone_url(&up, "thing");
+    let address = router.trim_start_matches("http://").split('/').next().expect("missing host");
+    for (host, status) in [("evil.example", "HTTP/1.1 403"), (address, "HTTP/1.1 200")] {
+        let request = format!(
+            "GET /thing.git/info/refs?service=git-receive-pack HTTP/1.1\r\nHost: {host}\r\n\
+             Connection: close\r\n\r\n"
+        );
+        let received = send_raw(address, secs(30), &request);
+        assert!(received.starts_with(status), "{host}: {received}");
+    }
 }

@@ -101,7 +101,7 @@ pub(super) fn create_directories(root: &Path, path: &Path) -> Result<(), RpcErro
         && path != root
     {
         create_directories(root, parent)?;
-        match fs::create_dir(path) {
+        match crate::durable::private_directory().create(path) {
             Ok(()) => sync_directory(parent),
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
             Err(error) => Err(io_error("cannot create", path, &error)),

@@ -2,11 +2,9 @@
 //! for.
 
 use super::super::error::ApiError;
-use super::host;
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
-use axum::http::uri::Authority;
-use axum::http::{HeaderMap, Method, Uri, header};
+use axum::http::{HeaderMap, Method, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 
@@ -25,20 +23,6 @@ pub fn derive_token(secret: &[u8]) -> String {
     blake3::Hash::from(blake3::derive_key("trued 2026-12-17 form token", secret))
         .to_hex()
         .to_string()
-}
-
-/// Whether browser headers mark the request as cross-site. Other clients do not send these headers.
-#[must_use]
-pub fn is_cross_site(request: &Request) -> bool {
-    let header_value =
-        |name: &str| request.headers().get(name).map(|value| value.to_str().unwrap_or_default());
-    if let Some(site) = header_value("sec-fetch-site") {
-        return !matches!(site, "same-origin" | "none");
-    }
-    let Some(origin) = header_value("origin") else { return false };
-    let origin =
-        origin.parse::<Uri>().ok().and_then(|origin| origin.authority().map(Authority::to_string));
-    origin.is_none() || origin != host(request).map(|host| host.to_string())
 }
 
 /// Accepts a mutation if it is a form with the user's CSRF token, or JSON or binary, which need a
@@ -103,6 +87,7 @@ async fn verify_form_token(request: Request, token: &str) -> Result<Request, Api
 #[cfg(test)]
 mod tests {
     use super::*;
+    use trued_runtime::origin::is_cross_site;
 
     fn post_with_headers(headers: &[(&str, &str)]) -> Request {
         let request =

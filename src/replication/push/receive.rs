@@ -26,6 +26,8 @@ use trued_model::push::{RejectReason, quorum};
 use trued_model::wire::push::{RefCommand, RefName};
 use trued_runtime::body::{ByteStream, drain, drain_up_to};
 
+pub(super) mod first_push;
+
 /// Metric outcome for a push that is invalid or not permitted.
 const OUTCOME_REJECTED: &str = "refused";
 /// Metric outcome for a push that failed temporarily through no fault of the client.

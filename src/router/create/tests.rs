@@ -58,6 +58,7 @@ fn creator(db: &Database) -> RepositoryCreator {
         database: db.clone(),
         agents: coordinator(db.clone()).agents,
         enabled: true,
+        quota: CreationQuota::new(100),
         max_utilization: 90,
         rng: Arc::new(Rng::new(1)),
     }

@@ -12,7 +12,7 @@ use std::io::{self, Write as _};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
-use trued_replication::push::{self, PushContext, PushCoordinator};
+use trued_replication::push::{self, PushContext, PushCoordinator, PushError, PushResult};
 use trued_runtime::body::{ByteStream, with_idle_timeout};
 
 /// Compressed bytes to inflate at a time. They expand by a factor of about 1,000 at most.
@@ -26,6 +26,22 @@ pub(super) async fn receive(
     request: Request,
     permit: OwnedSemaphorePermit,
     idle_timeout: Duration,
+) -> Response {
+    let run = |body| async move {
+        match context {
+            Ok(context) => push::receive_pack(coordinator, &context, body).await,
+            Err(reason) => push::reject_unavailable(coordinator, &reason, body).await,
+        }
+    };
+    receive_with(request, permit, idle_timeout, run).await
+}
+
+/// Decodes the body of a push and passes it to `run`.
+pub(super) async fn receive_with<F: Future<Output = Result<PushResult, PushError>>>(
+    request: Request,
+    permit: OwnedSemaphorePermit,
+    idle_timeout: Duration,
+    run: impl FnOnce(ByteStream) -> F,
 ) -> Response {
     let (parts, body) = request.into_parts();
     let header_value =
@@ -42,10 +58,7 @@ pub(super) async fn receive(
             return responses::unsupported("unsupported Content-Encoding; only gzip is supported");
         }
     };
-    let result = match context {
-        Ok(context) => push::receive_pack(coordinator, &context, decoded).await,
-        Err(reason) => push::reject_unavailable(coordinator, &reason, decoded).await,
-    };
+    let result = run(decoded).await;
     hold_permit(responses::push_result(result), permit)
 }
 

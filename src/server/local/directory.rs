@@ -15,9 +15,9 @@
 //! current version, so that upgrades deliver fixes. An edited file is kept and reported once.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, OpenOptions, Permissions};
+use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io;
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
@@ -90,7 +90,9 @@ impl DataDirectory {
         check_format(path)?;
         check_free_space(path)?;
         let original_path = path;
-        fs::create_dir_all(path).map_err(directory_error(original_path))?;
+        // An existing directory keeps its mode. The keys, database and replicas are private anyway.
+        let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
+        created.map_err(directory_error(original_path))?;
         let path = fs::canonicalize(path).map_err(directory_error(original_path))?;
         if !path.join("version").exists() {
             check_empty(&path)?;
@@ -331,6 +333,13 @@ mod tests {
         assert_eq!(kind_of(&error), ErrorKind::Invalid);
         assert!(error.to_string().contains("created by a newer trued"), "{error}");
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn new_directory_is_private() {
+        let parent = tempfile::tempdir().unwrap();
+        let data = DataDirectory::acquire(&parent.path().join("data")).unwrap();
+        assert_eq!(data.path().metadata().unwrap().permissions().mode() & 0o777, 0o700);
     }
 
     #[test]

@@ -1,0 +1,141 @@
+//! Handles a push to a repository that does not exist yet. The repository is created only after the
+//! request has shown that it creates a ref and carries objects.
+
+use super::{
+    OUTCOME_REJECTED, OUTCOME_UNAVAILABLE, drain_and_reject, push, reject_unparsable,
+    request_limits,
+};
+use crate::push::commands::{self, ParsedRequest, ReceivePackRequest};
+use crate::push::pktline::PktLineReader;
+use crate::push::snapshot::PushSnapshot;
+use crate::push::{DATABASE_DOWN_MESSAGE, PushCoordinator, PushError, PushResult, policy};
+use futures::{StreamExt as _, stream};
+use std::io;
+use std::sync::Arc;
+use tokio::time::Instant;
+use tracing::Instrument as _;
+use trued_model::fleet::ObjectFormat;
+use trued_model::id::RepositoryId;
+use trued_model::refname::is_valid_ref;
+use trued_runtime::body::ByteStream;
+
+/// Length of a pack header: `PACK`, the version and the object count.
+const PACK_HEADER_BYTES: usize = 12;
+
+/// Why a first push did not create its repository, with the message for the client.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum CreationFailure {
+    /// The request is invalid or not permitted.
+    Rejected(String),
+    /// Creation failed temporarily through no fault of the client.
+    Unavailable(String),
+}
+
+/// Serves `git-receive-pack` for a missing repository. Awaits `create`, which must create a SHA-1
+/// repository, only for a real push.
+///
+/// # Errors
+/// Fails if the request is invalid or interrupted.
+pub async fn receive_first_push(
+    coordinator: &Arc<PushCoordinator>,
+    pusher: &str,
+    body: ByteStream,
+    create: impl Future<Output = Result<RepositoryId, CreationFailure>>,
+) -> Result<PushResult, PushError> {
+    let started = Instant::now();
+    let mut reader = PktLineReader::new(body);
+    let parsed = commands::read(&mut reader, ObjectFormat::Sha1, request_limits(coordinator)).await;
+    let (request, rejection) = match parsed {
+        Ok(ParsedRequest::Probe) => return Ok(PushResult::complete("0000")),
+        Ok(ParsedRequest::Rejected(request, reason)) => (request, Some(reason)),
+        Ok(ParsedRequest::Push(request)) if creates_ref(coordinator, &request) => (request, None),
+        Ok(ParsedRequest::Push(request)) => {
+            let reason = "repository not found: a first push must create a ref that is valid and \
+                          neither protected nor hidden";
+            (request, Some(reason.to_owned()))
+        }
+        Err(error) => return Err(reject_unparsable(coordinator, reader, &error).await),
+    };
+    let mut rest = reader.rest();
+    let created = if let Some(reason) = rejection {
+        Err(CreationFailure::Rejected(reason))
+    } else {
+        let Ok((start, whole)) = peek(rest, PACK_HEADER_BYTES).await else {
+            coordinator.metrics.rejected_early(OUTCOME_REJECTED);
+            return Err(PushError::Interrupted);
+        };
+        rest = whole;
+        if is_nonempty_pack(&start) {
+            create.await
+        } else {
+            let reason = "repository not found: a first push must send a pack with objects";
+            Err(CreationFailure::Rejected(reason.to_owned()))
+        }
+    };
+    let (outcome, reason) = match created {
+        Ok(id) => match PushSnapshot::read(coordinator, id).await {
+            Ok(Some(snapshot)) if snapshot.repository.object_format == ObjectFormat::Sha1 => {
+                let span = tracing::info_span!("router.push", repository.id = %id, pusher);
+                let result = push(coordinator, &snapshot, request, rest, pusher, started);
+                return result.instrument(span).await;
+            }
+            Ok(_) => (OUTCOME_REJECTED, "the repository changed concurrently: try again".into()),
+            Err(error) => {
+                tracing::warn!(error = &error as &dyn std::error::Error, "cannot route push");
+                (OUTCOME_UNAVAILABLE, DATABASE_DOWN_MESSAGE.to_owned())
+            }
+        },
+        Err(CreationFailure::Rejected(reason)) => (OUTCOME_REJECTED, reason),
+        Err(CreationFailure::Unavailable(reason)) => (OUTCOME_UNAVAILABLE, reason),
+    };
+    Ok(drain_and_reject(coordinator, rest, &request, (outcome, &reason), started).await)
+}
+
+/// Whether any command could succeed in an empty repository.
+fn creates_ref(coordinator: &PushCoordinator, request: &ReceivePackRequest) -> bool {
+    let mut rejected = policy::reject_protected(&request.commands, &coordinator.settings.protected);
+    rejected.extend(policy::reject_hidden(&request.commands, &coordinator.settings.hidden_refs));
+    request.commands.iter().any(|command| {
+        command.old.is_none()
+            && command.new.is_some()
+            && is_valid_ref(&command.name.0)
+            && !rejected.contains_key(&command.name)
+    })
+}
+
+/// Returns up to `length` bytes from the start of a stream, and the whole stream.
+async fn peek(body: ByteStream, length: usize) -> io::Result<(Vec<u8>, ByteStream)> {
+    let (mut body, mut start, mut chunks) = (body.fuse(), Vec::new(), Vec::new());
+    while start.len() < length {
+        let Some(chunk) = body.next().await.transpose()? else { break };
+        if !chunk.is_empty() {
+            start.extend(chunk.iter().take(length - start.len()));
+            chunks.push(Ok(chunk));
+        }
+    }
+    Ok((start, stream::iter(chunks).chain(body).boxed()))
+}
+
+fn is_nonempty_pack(header: &[u8]) -> bool {
+    matches!(header, [b'P', b'A', b'C', b'K', 0, 0, 0, 2 | 3, count @ ..]
+        if count.len() == 4 && count != [0; 4])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bytes::Bytes;
+    use futures::TryStreamExt as _;
+
+    #[tokio::test]
+    async fn peek_preserves_the_stream_for_any_chunking() {
+        let pack = b"PACK\0\0\0\x02\0\0\0\x01objects";
+        for size in 1..=pack.len() {
+            let chunks = pack.chunks(size).map(|chunk| Ok(Bytes::from_static(chunk)));
+            let (start, whole) =
+                peek(stream::iter(chunks).boxed(), PACK_HEADER_BYTES).await.unwrap();
+            assert!(is_nonempty_pack(&start), "{size}");
+            assert_eq!(whole.try_collect::<Vec<_>>().await.unwrap().concat(), pack);
+        }
+    }
+}
