@@ -89,6 +89,7 @@ const COMMANDS: &[&str] = &[
     "limits",
     "component list",
     "token list",
+    "git-token list",
     "audit",
 ];
 

@@ -167,6 +167,19 @@ CREATE TABLE tokens (
     revoked_at BIGINT                            -- when the token was revoked
 );
 
+-- Tokens of Git clients. Only hashes are stored.
+CREATE TABLE git_tokens (
+    name        TEXT PRIMARY KEY,       -- token name, never reused
+    hash        BYTEA NOT NULL UNIQUE,  -- SHA-256 of the token
+    user_name   TEXT NOT NULL,          -- user recorded for pushes
+    permissions JSONB NOT NULL,         -- read and write repository patterns
+    created_at  BIGINT NOT NULL,        -- creation time
+    created_by  TEXT NOT NULL,          -- creator
+    expires_at  BIGINT,                 -- expiry, or NULL if valid until revoked
+    used_at     BIGINT,                 -- last use, accurate to ten minutes
+    revoked_at  BIGINT                  -- when the token was revoked
+);
+
 -- Web UI sessions. Expired rows are deleted at the next login.
 CREATE TABLE sessions (
     hash       BYTEA PRIMARY KEY,                -- SHA-256 of the cookie value

@@ -18,6 +18,7 @@ pub mod dry_run;
 pub mod error;
 pub mod fileservers;
 pub mod forecasts;
+pub mod git_tokens;
 pub mod goals;
 pub mod health_checks;
 pub mod history;

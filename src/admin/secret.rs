@@ -15,12 +15,17 @@ const PREFIX: &str = "trued_";
 /// # Errors
 /// Fails if the operating system provides no randomness.
 pub fn generate() -> Result<String, AdminError> {
+    Ok(format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(random_bytes()?)))
+}
+
+/// Returns the random part of a new secret.
+pub(crate) fn random_bytes() -> Result<[u8; 32], AdminError> {
     let mut bytes = [0; 32];
     let rng_error = |error| {
         AdminError::failed(format!("cannot get random bytes from the operating system: {error}"))
     };
     SysRng.try_fill_bytes(&mut bytes).map_err(rng_error)?;
-    Ok(format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes)))
+    Ok(bytes)
 }
 
 /// Returns the SHA-256 hash of a secret, or `None` if it is malformed and needs no lookup.

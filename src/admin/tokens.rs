@@ -27,8 +27,25 @@ const MAX_TOKEN_LIFETIME: DurationMs = 3_653 * 86_400_000;
 #[serde(deny_unknown_fields)]
 pub struct TokenQuery {
     #[serde(default)]
-    after: String,
+    pub(crate) after: String,
     limit: Option<i64>,
+}
+
+impl TokenQuery {
+    /// Returns the page size.
+    pub(crate) fn limit(&self) -> i64 {
+        self.limit.unwrap_or(DEFAULT_PAGE_SIZE).clamp(1, MAX_PAGE_SIZE)
+    }
+}
+
+/// Validates the lifetime of a new token.
+pub(crate) fn check_lifetime(ttl_ms: Option<DurationMs>) -> Result<(), AdminError> {
+    if ttl_ms.is_some_and(|lifetime| !(1_000..=MAX_TOKEN_LIFETIME).contains(&lifetime)) {
+        return Err(AdminError::bad_request(
+            "the token lifetime must be between one second and ten years, or unlimited",
+        ));
+    }
+    Ok(())
 }
 
 /// Lists API tokens without their secrets.
@@ -36,7 +53,7 @@ pub struct TokenQuery {
 /// # Errors
 /// Fails on a database error.
 pub async fn list(admin: &Admin, query: TokenQuery) -> Result<TokenList, AdminError> {
-    let limit = query.limit.unwrap_or(DEFAULT_PAGE_SIZE).clamp(1, MAX_PAGE_SIZE);
+    let limit = query.limit();
     let mut rows = tokens::page(&admin.db, &query.after, limit + 1).await?;
     let more = i64::try_from(rows.len()).is_ok_and(|count| count > limit);
     rows.truncate(usize::try_from(limit).unwrap_or(usize::MAX));
@@ -73,11 +90,7 @@ pub async fn issue_token(
     if request.name == Operator::LOCAL {
         return Err(AdminError::bad_request("the name local is reserved for loopback requests"));
     }
-    if request.ttl_ms.is_some_and(|lifetime| !(1_000..=MAX_TOKEN_LIFETIME).contains(&lifetime)) {
-        return Err(AdminError::bad_request(
-            "the token lifetime must be between one second and ten years, or unlimited",
-        ));
-    }
+    check_lifetime(request.ttl_ms)?;
     let response = |token, expires_at| CreateTokenResponse {
         name: request.name.clone(),
         role: request.role,

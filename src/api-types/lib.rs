@@ -8,6 +8,7 @@ mod drains;
 mod error;
 mod fileservers;
 mod forecasts;
+mod git_tokens;
 mod goals;
 mod health;
 mod history;
@@ -38,6 +39,9 @@ pub use drains::{
 pub use error::ErrorBody;
 pub use fileservers::{FileserverDetails, FileserverList, FileserverSummary};
 pub use forecasts::{BacklogForecast, GoalForecast};
+pub use git_tokens::{
+    CreateGitTokenRequest, CreateGitTokenResponse, GitTokenDetails, GitTokenList,
+};
 pub use goals::{GoalDetails, GoalList, RunningVersion};
 pub use goals::{GoalDiffRow, LintWarning, QueryPlan, SuppressedWarning, TableScan};
 pub use health::{HealthCode, HealthReport, MuteRequest, MutedCode};

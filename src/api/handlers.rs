@@ -9,6 +9,7 @@ pub mod components;
 pub mod drains;
 pub mod dry_run;
 pub mod fileservers;
+pub mod git_tokens;
 pub mod goals;
 pub mod history;
 pub mod imports;

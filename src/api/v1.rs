@@ -1,9 +1,9 @@
 //! Route table of `/api/v1`: the path, required role and summary of each route.
 
 use super::handlers::{
-    adopt, backlog, circuit_breakers, compare, components, drains, dry_run, fileservers, goals,
-    history, imports, labels, limits, maintenance_leases, mutes, overrides, populate, refs,
-    removals, repositories, status, tokens, why, work,
+    adopt, backlog, circuit_breakers, compare, components, drains, dry_run, fileservers,
+    git_tokens, goals, history, imports, labels, limits, maintenance_leases, mutes, overrides,
+    populate, refs, removals, repositories, status, tokens, why, work,
 };
 use super::routes::RouteTable;
 use trued_model::operator::OperatorRole::{Admin, Operator, Viewer};
@@ -257,4 +257,12 @@ fn add_access_routes(routes: RouteTable) -> RouteTable {
         .get("/tokens", Admin, "List tokens, without their secrets", tokens::list)
         .post("/tokens", Admin, "Create a token; the secret is returned only once", tokens::create)
         .post("/tokens/{name}/revoke", Admin, "Revoke a token immediately", tokens::revoke)
+        .get("/git-tokens", Admin, "List Git tokens, without their secrets", git_tokens::list)
+        .post(
+            "/git-tokens",
+            Admin,
+            "Create a Git token; the secret is returned only once",
+            git_tokens::create,
+        )
+        .post("/git-tokens/{name}/revoke", Admin, "Revoke a Git token", git_tokens::revoke)
 }

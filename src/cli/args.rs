@@ -120,6 +120,8 @@ pub enum Command {
     Audit(AuditArgs),
     /// Manage API tokens.
     Token(TokenCommand),
+    /// Manage the tokens of Git clients.
+    GitToken(GitTokenCommand),
     /// Manage repositories.
     Repo(RepoCommand),
     /// Manage fileservers.
@@ -469,6 +471,51 @@ pub enum TokenSubcommand {
     /// List tokens with their names, roles and last use. Never shows the secrets.
     List,
     /// Revoke a token immediately and end all of its browser sessions.
+    Revoke {
+        /// Token name.
+        name: String,
+        /// Reason and dry-run flags.
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+}
+
+/// Arguments of `trued git-token`.
+#[derive(Debug, Args)]
+pub struct GitTokenCommand {
+    /// The subcommand to run.
+    #[command(subcommand)]
+    pub verb: GitTokenSubcommand,
+}
+
+/// Subcommands of `trued git-token`.
+#[derive(Debug, Subcommand)]
+pub enum GitTokenSubcommand {
+    /// Create a Git token and print it. The token is shown only once and is not stored.
+    ///
+    /// In patterns, * matches within one path segment and ** across segments.
+    Create {
+        /// Token name. It cannot be reused.
+        name: String,
+        /// User recorded for pushes. Defaults to the token name.
+        #[arg(long, value_name = "USER")]
+        user: Option<String>,
+        /// Repositories that the token may read.
+        #[arg(long, value_name = "PATTERN", num_args = 1.., required_unless_present = "write")]
+        read: Vec<String>,
+        /// Repositories that the token may read and push to.
+        #[arg(long, value_name = "PATTERN", num_args = 1..)]
+        write: Vec<String>,
+        /// Lifetime of the token. By default it is valid until revoked.
+        #[arg(id = "length", long = "for", value_name = "DURATION", value_parser = validate_duration)]
+        length: Option<String>,
+        /// Reason and dry-run flags.
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+    /// List Git tokens with their users, patterns and last use. Never shows the secrets.
+    List,
+    /// Revoke a Git token. Routers reject it within five seconds.
     Revoke {
         /// Token name.
         name: String,

@@ -30,6 +30,7 @@ pub mod daemon;
 pub mod drain;
 pub mod failure;
 pub mod fileserver;
+pub mod git_token;
 pub mod goal;
 pub mod health;
 pub mod import;
@@ -134,6 +135,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<Exit> {
         Command::Component(options) => component::run(&global, options).await,
         Command::Audit(options) => audit::run(&global, options).await,
         Command::Token(options) => token::run(&global, options).await,
+        Command::GitToken(options) => git_token::run(&global, options).await,
         Command::Repo(options) => repo::run(&global, options).await,
         Command::Fileserver(options) => fileserver::run(&global, options).await,
         Command::Goal(options) => goal::run(&global, options).await,

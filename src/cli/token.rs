@@ -113,20 +113,28 @@ async fn list(global: &GlobalArgs) -> anyhow::Result<Exit> {
     Ok(Exit::Done)
 }
 
-fn table_row(row: &TokenDetails, now: Timestamp) -> Vec<String> {
-    let validity = match (row.revoked_at, row.expires_at) {
+/// Describes how long a token remains valid, or when it stopped being valid.
+pub(crate) fn format_validity(
+    revoked_at: Option<Timestamp>,
+    expires_at: Option<Timestamp>,
+    now: Timestamp,
+) -> String {
+    match (revoked_at, expires_at) {
         (Some(at), _) => format!("revoked {}", format_timestamp(at, now)),
         (None, Some(at)) if at <= now => format!("expired {}", format_timestamp(at, now)),
         (None, Some(at)) => format!("for {}", output::format_duration(at - now)),
         (None, None) => "until revoked".to_owned(),
-    };
+    }
+}
+
+fn table_row(row: &TokenDetails, now: Timestamp) -> Vec<String> {
     let (name, role, by) = (row.name.clone(), row.role.clone(), row.created_by.clone());
     vec![
         name,
         role,
         format_timestamp(row.created_at, now),
         by,
-        validity,
+        format_validity(row.revoked_at, row.expires_at, now),
         format_optional_timestamp(row.used_at, now),
     ]
 }

@@ -334,8 +334,6 @@ pub struct RouterConfig {
     pub auto_create: bool,
     #[serde(deserialize_with = "de::count::<_, _, 1, 100_000>")]
     pub auto_create_per_hour: usize,
-    #[serde(deserialize_with = "de::optional_path")]
-    pub token_file: Option<PathBuf>,
     #[serde(deserialize_with = "de::http_url")]
     pub authorizer: String,
     #[serde(deserialize_with = "de::duration")]

@@ -41,6 +41,7 @@ pub mod findings;
 pub mod fleet;
 pub mod fleet_settings;
 pub mod flows;
+pub mod git_tokens;
 pub mod goal_overrides;
 pub mod goals;
 pub mod goals_role;

@@ -15,7 +15,7 @@ const MAX_TOKENS: i64 = 10_000;
 const MAX_SESSIONS_PER_TOKEN: i64 = 100;
 
 /// Minimum interval between updates of `used_at`, so that frequent scrapes cause no writes.
-const USAGE_UPDATE_INTERVAL_MS: DurationMs = 600_000;
+pub(crate) const USAGE_UPDATE_INTERVAL_MS: DurationMs = 600_000;
 
 /// Token metadata for display.
 #[derive(Debug, Clone, PartialEq, Eq, sqlx::FromRow)]

@@ -51,11 +51,12 @@ pub const PUBLISHED: [&str; 43] = [
 ];
 
 /// Tables that goals may not read, such as keys, passwords and migration metadata.
-pub const PRIVATE: [&str; 9] = [
+pub const PRIVATE: [&str; 10] = [
     "_sqlx_migrations",
     "components",
     "fleet",
     "former_names",
+    "git_tokens",
     "goals_role",
     "removal_markers",
     "repair_definitions",

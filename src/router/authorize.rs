@@ -1,42 +1,19 @@
-//! Authorizes Git clients using a token file, an external forge or anonymous access.
+//! Authorizes Git clients using Git tokens, an external forge or anonymous access.
 //!
 //! A repository that the client may not read is reported as not found. Missing or unknown
 //! credentials get the same authentication challenge for every repository name.
 
 pub mod forge;
-pub mod tokens;
+pub(crate) mod tokens;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use forge::ForgeAuthorizer;
-use std::sync::Arc;
-use std::time::Duration;
-use tokens::{ClientToken, TokenFile};
-use tokio_util::sync::CancellationToken;
-use trued_runtime::shutdown::wait_for_reload;
+use tokens::{TokenCache, TokenStatus};
+use trued_db::git_tokens::ValidGitToken;
+use trued_model::git_token::{self, ANONYMOUS_USER};
 
-/// Interval between checks of the token file.
-const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
-
-/// The requested level of access.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Access {
-    /// Clone and fetch.
-    Read,
-    /// Push.
-    Write,
-}
-
-impl Access {
-    /// Returns `read` or `write`.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Read => "read",
-            Self::Write => "write",
-        }
-    }
-}
+pub use trued_model::permissions::Access;
 
 /// A client's `Authorization` header and the secret in it.
 #[derive(Clone, PartialEq, Eq)]
@@ -91,36 +68,28 @@ pub enum AuthDecision {
     ReadOnly,
     /// The credentials are missing or unknown.
     Unauthenticated,
-    /// The forge is unavailable.
+    /// The forge is unavailable, or the token cannot be verified.
     Unavailable,
 }
-
-/// User name of anonymous clients.
-const ANONYMOUS_USER: &str = "anonymous";
 
 /// Authorizes Git client requests.
 #[derive(Debug)]
 pub struct Authorizer {
     anonymous: Option<Access>,
-    tokens: Option<TokenFile>,
+    tokens: Option<TokenCache>,
     forge: Option<ForgeAuthorizer>,
 }
 
 impl Authorizer {
-    /// Creates an authorizer from any combination of sources. With none, all access is denied.
+    /// Creates an authorizer. The router adds Git tokens when it starts.
     #[must_use]
-    pub const fn new(
-        anonymous: Option<Access>,
-        tokens: Option<TokenFile>,
-        forge: Option<ForgeAuthorizer>,
-    ) -> Self {
-        Self { anonymous, tokens, forge }
+    pub const fn new(anonymous: Option<Access>, forge: Option<ForgeAuthorizer>) -> Self {
+        Self { anonymous, tokens: None, forge }
     }
 
-    /// Returns whether no source of access is configured.
-    #[must_use]
-    pub const fn denies_all(&self) -> bool {
-        self.anonymous.is_none() && self.tokens.is_none() && self.forge.is_none()
+    /// Also accepts Git tokens.
+    pub(crate) fn with_tokens(self, tokens: TokenCache) -> Self {
+        Self { tokens: Some(tokens), ..self }
     }
 
     /// Authorizes a request.
@@ -130,22 +99,29 @@ impl Authorizer {
         target: AuthTarget<'_>,
         credentials: Option<&ClientCredentials>,
     ) -> AuthDecision {
-        let anonymous_allowed = self.allows_anonymous(access);
-        if let Some(credentials) = credentials
-            && let Some(token) =
-                self.tokens.as_ref().and_then(|tokens| tokens.find(&credentials.secret))
-        {
-            return self.authorize_by_token(access, target.name, &token);
+        let secret = credentials
+            .map(|credentials| credentials.secret.as_str())
+            .filter(|secret| secret.starts_with(git_token::PREFIX));
+        if let (Some(secret), Some(tokens)) = (secret, &self.tokens) {
+            match tokens.verify(secret, access).await {
+                TokenStatus::Valid(token) => {
+                    return self.authorize_by_token(access, target.name, &token);
+                }
+                TokenStatus::Unverifiable => return AuthDecision::Unavailable,
+                TokenStatus::Invalid => {}
+            }
         }
         // With anonymous access, unknown credentials are ignored.
-        if anonymous_allowed {
+        if self.allows_anonymous(access) {
             return AuthDecision::Allowed(ANONYMOUS_USER.to_owned());
         }
         match &self.forge {
-            // No credentials could grant access, so do not send a challenge.
-            None if self.tokens.is_none() && self.anonymous.is_some() => AuthDecision::ReadOnly,
-            None => AuthDecision::Unauthenticated,
-            Some(forge) => self.authorize_by_forge(forge, access, target, credentials).await,
+            // Git tokens are never disclosed to the forge.
+            Some(forge) if secret.is_none() => {
+                self.authorize_by_forge(forge, access, target, credentials).await
+            }
+            // A token could grant access, and Git sends one only after a challenge.
+            _ => AuthDecision::Unauthenticated,
         }
     }
 
@@ -154,17 +130,16 @@ impl Authorizer {
         self.anonymous.is_some_and(|granted| granted >= access)
     }
 
-    fn authorize_by_token(&self, access: Access, name: &str, token: &ClientToken) -> AuthDecision {
-        let covers = token.covers(name);
-        if covers && token.access >= access {
-            return AuthDecision::Allowed(token.name.clone());
-        }
-        let can_read = covers || self.allows_anonymous(Access::Read);
-        match access {
-            _ if self.allows_anonymous(access) => AuthDecision::Allowed(token.name.clone()),
-            Access::Read if can_read => AuthDecision::Allowed(token.name.clone()),
-            Access::Write if can_read => AuthDecision::ReadOnly,
-            _ => AuthDecision::Hidden,
+    fn authorize_by_token(
+        &self,
+        access: Access,
+        name: &str,
+        token: &ValidGitToken,
+    ) -> AuthDecision {
+        match token.permissions.access_to(name).max(self.anonymous) {
+            Some(granted) if granted >= access => AuthDecision::Allowed(token.user_name.clone()),
+            Some(_) => AuthDecision::ReadOnly,
+            None => AuthDecision::Hidden,
         }
     }
 
@@ -198,32 +173,24 @@ impl Authorizer {
     }
 }
 
-/// Reloads the token file whenever it changes, until stopped.
-pub async fn watch(authorizer: Arc<Authorizer>, stop: CancellationToken) {
-    let Some(tokens) = &authorizer.tokens else { return };
-    loop {
-        tokio::select! {
-            () = stop.cancelled() => return,
-            () = wait_for_reload(RELOAD_INTERVAL) => tokens.poll(),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use super::tokens::tests::{create_token, new_cache};
     use super::*;
+    use trued_db::scratch::ScratchDatabase;
 
-    const SECRET: &str = "a-long-secret";
+    /// The secret of the token that [`authorizer`] creates.
+    const SECRET: &str = "truedgit_AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
 
-    fn authorizer(
+    async fn authorizer(
         anonymous: Option<Access>,
-        rights: &str,
-    ) -> (tempfile::NamedTempFile, Authorizer) {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        let text = format!("# of tests\nci sha256:{} {rights}\n", tokens::digest(SECRET));
-        std::fs::write(file.path(), text).unwrap();
-        let tokens = TokenFile::open(file.path()).unwrap();
-        (file, Authorizer::new(anonymous, Some(tokens), None))
+        access: Access,
+        pattern: &str,
+    ) -> (ScratchDatabase, Authorizer) {
+        let scratch = ScratchDatabase::sqlite().await.unwrap();
+        assert_eq!(create_token(scratch.database(), 0, access, pattern, None).await, SECRET);
+        let tokens = new_cache(scratch.database());
+        (scratch, Authorizer::new(anonymous, None).with_tokens(tokens))
     }
 
     fn basic(secret: &str) -> ClientCredentials {
@@ -243,7 +210,7 @@ mod tests {
 
     #[tokio::test]
     async fn token_grants_listed_access_and_hides_other_repositories() {
-        let (_file, writes) = authorizer(None, "write team/*");
+        let (_scratch, writes) = authorizer(None, Access::Write, "team/*").await;
         let ci = AuthDecision::Allowed("ci".into());
         assert_eq!(check(&writes, Access::Read, "team/a", Some(SECRET)).await, ci);
         assert_eq!(check(&writes, Access::Write, "team/a", Some(SECRET)).await, ci);
@@ -259,7 +226,7 @@ mod tests {
                 "{name}"
             );
         }
-        let (_file, reads) = authorizer(None, "read **");
+        let (_scratch, reads) = authorizer(None, Access::Read, "**").await;
         assert_eq!(check(&reads, Access::Read, "any/thing", Some(SECRET)).await, ci);
         assert_eq!(
             check(&reads, Access::Write, "any/thing", Some(SECRET)).await,
@@ -269,7 +236,7 @@ mod tests {
 
     #[tokio::test]
     async fn challenges_missing_or_unknown_credentials_for_any_name() {
-        let (_file, closed) = authorizer(None, "write **");
+        let (_scratch, closed) = authorizer(None, Access::Write, "**").await;
         for name in ["there", "not-there"] {
             for access in [Access::Read, Access::Write] {
                 assert_eq!(check(&closed, access, name, None).await, AuthDecision::Unauthenticated);
@@ -283,9 +250,7 @@ mod tests {
 
     #[tokio::test]
     async fn anonymous_access_is_limited_to_configured_level() {
-        let alone = Authorizer::new(Some(Access::Read), None, None);
-        assert_eq!(check(&alone, Access::Write, "x", None).await, AuthDecision::ReadOnly);
-        let (_file, open) = authorizer(Some(Access::Read), "write team/*");
+        let (_scratch, open) = authorizer(Some(Access::Read), Access::Write, "team/*").await;
         assert_eq!(
             check(&open, Access::Read, "x", None).await,
             AuthDecision::Allowed("anonymous".into())
@@ -296,7 +261,8 @@ mod tests {
             check(&open, Access::Read, "x", Some(SECRET)).await,
             AuthDecision::Allowed("ci".into())
         );
-        let (_file, anonymous_write) = authorizer(Some(Access::Write), "read team/*");
+        let (_scratch, anonymous_write) =
+            authorizer(Some(Access::Write), Access::Read, "team/*").await;
         assert_eq!(
             check(&anonymous_write, Access::Write, "x", None).await,
             AuthDecision::Allowed("anonymous".into())

@@ -11,6 +11,7 @@ pub mod http;
 pub mod route_cache;
 
 use authorize::Authorizer;
+use authorize::tokens::TokenCache;
 use create::{CreationQuota, RepositoryCreator};
 use route_cache::RouteCache;
 use std::sync::Arc;
@@ -110,7 +111,9 @@ impl Router {
         // A push coordinator belongs to one router, so these cells are still empty.
         let _ = push_coordinator.route_cache.set(Arc::<RouteCache>::clone(&route_cache));
         let _ = push_coordinator.health_tracker.set(Arc::clone(&health_tracker));
-        let authorizer = Arc::new(authorizer);
+        let max_stale = settings.route_cache_max_stale;
+        let tokens = TokenCache::new(database.clone(), Arc::clone(&route_cache), max_stale);
+        let authorizer = Arc::new(authorizer.with_tokens(tokens));
         let creator = RepositoryCreator {
             database: database.clone(),
             agents: agents.clone(),
@@ -146,9 +149,6 @@ impl Router {
                 stop,
             )
         });
-        let watched_authorizer = Arc::clone(&authorizer);
-        shutdown
-            .spawn("tokens", move |stop| authorize::watch(Arc::clone(&watched_authorizer), stop));
         let frontend = http::HttpFrontend::new(
             &settings,
             Arc::clone(&route_cache),

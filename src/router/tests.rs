@@ -1,6 +1,6 @@
 //! Tests the router over HTTP against scripted agents, mainly failover between replicas.
 
-use super::authorize::tokens::{TokenFile, digest};
+use super::authorize::tokens::tests::create_token;
 use super::authorize::{Access, Authorizer};
 use super::{Router, RouterSettings};
 use axum::body::{Body, Bytes};
@@ -274,7 +274,7 @@ impl Fixture {
     }
 
     async fn open(behaviour: &[AgentBehaviour]) -> Self {
-        Self::start(behaviour, Authorizer::new(Some(Access::Read), None, None), settings()).await
+        Self::start(behaviour, Authorizer::new(Some(Access::Read), None), settings()).await
     }
 
     async fn get(&self, path: &str) -> (StatusCode, String) {
@@ -417,12 +417,9 @@ async fn returns_retry_after_when_no_replica_is_available() {
 #[tokio::test]
 async fn rejects_requests_over_concurrency_limit() {
     let few = RouterSettings { max_concurrent_requests: 2, ..settings() };
-    let fixture = Fixture::start(
-        &[AgentBehaviour::Hang],
-        Authorizer::new(Some(Access::Read), None, None),
-        few,
-    )
-    .await;
+    let fixture =
+        Fixture::start(&[AgentBehaviour::Hang], Authorizer::new(Some(Access::Read), None), few)
+            .await;
     let hanging: Vec<_> = (0..2)
         .map(|_| {
             let address = format!("{}{REFS}", fixture.url);
@@ -460,7 +457,7 @@ async fn answers_probe_without_calling_agent() {
 #[tokio::test]
 async fn large_request_uses_one_replica_and_full_deadline() {
     let impatient = RouterSettings { per_try_timeout: Duration::ZERO, ..settings() };
-    let anonymous = Authorizer::new(Some(Access::Read), None, None);
+    let anonymous = Authorizer::new(Some(Access::Read), None);
     let fixture =
         Fixture::start(&[AgentBehaviour::Serve, AgentBehaviour::Serve], anonymous, impatient).await;
     let (status, _) = status_and_body(fixture.fetch(vec![1; 9 << 20]).await).await;
@@ -475,15 +472,10 @@ async fn large_request_uses_one_replica_and_full_deadline() {
 
 #[tokio::test]
 async fn forbidden_repository_looks_like_missing_one() {
-    let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(file.path(), format!("ci sha256:{} read other/*\n", digest("secret"))).unwrap();
-    let tokens = TokenFile::open(file.path()).unwrap();
-    let fixture = Fixture::start(
-        &[AgentBehaviour::Serve],
-        Authorizer::new(None, Some(tokens), None),
-        settings(),
-    )
-    .await;
+    let fixture =
+        Fixture::start(&[AgentBehaviour::Serve], Authorizer::new(None, None), settings()).await;
+    let token = create_token(fixture.scratch.database(), 1, Access::Read, "other/*", None).await;
+    let unknown = trued_model::git_token::encode(&[2; 32]);
     let client = trued_runtime::testing::http_client();
     let discover = async |name: &str, service: &str, secret: Option<&str>| {
         let request = client.get(format!("{}/{name}/info/refs?service={service}", fixture.url));
@@ -498,14 +490,14 @@ async fn forbidden_repository_looks_like_missing_one() {
         (response.status(), headers, response.text().await.unwrap())
     };
     for service in ["git-upload-pack", "git-receive-pack"] {
-        for secret in [None, Some("secret"), Some("nonsense")] {
+        for secret in [None, Some(token.as_str()), Some(unknown.as_str()), Some("nonsense")] {
             let existing = discover("team/it.git", service, secret).await;
             assert_eq!(
                 existing,
                 discover("team/not.git", service, secret).await,
                 "{service} {secret:?}"
             );
-            let expected = if secret == Some("secret") {
+            let expected = if secret == Some(token.as_str()) {
                 StatusCode::NOT_FOUND
             } else {
                 StatusCode::UNAUTHORIZED
@@ -544,7 +536,7 @@ async fn auto_create_errors_are_visible_to_git() {
     let auto_create = RouterSettings { auto_create: true, ..settings() };
     let fixture = Fixture::start(
         &[AgentBehaviour::Serve],
-        Authorizer::new(Some(Access::Write), None, None),
+        Authorizer::new(Some(Access::Write), None),
         auto_create,
     )
     .await;
@@ -573,9 +565,7 @@ async fn auto_create_errors_are_visible_to_git() {
 
 #[tokio::test]
 async fn a_former_name_reveals_nothing_without_access_to_the_current_name() {
-    let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(file.path(), format!("ci sha256:{} write team/*\n", digest("token"))).unwrap();
-    let authorizer = Authorizer::new(None, Some(TokenFile::open(file.path()).unwrap()), None);
+    let authorizer = Authorizer::new(None, None);
     let fixture = Fixture::start(
         &[AgentBehaviour::Serve],
         authorizer,
@@ -584,12 +574,13 @@ async fn a_former_name_reveals_nothing_without_access_to_the_current_name() {
     .await;
     let db = fixture.scratch.database();
     trued_db::fleet_settings::set_default_replication_factor(db, 1).await.unwrap();
+    let valid = create_token(db, 1, Access::Write, "team/*", None).await;
     repositories::rename(db, RepositoryId(1), "secret/it").await.unwrap();
     let client = trued_runtime::http::plain_client_builder().unwrap().build().unwrap();
     let url = format!("{}/team/it.git", fixture.url);
     for service in ["git-upload-pack", "git-receive-pack"] {
         for (token, expected) in
-            [("token", StatusCode::NOT_FOUND), ("wrong", StatusCode::UNAUTHORIZED)]
+            [(valid.as_str(), StatusCode::NOT_FOUND), ("wrong", StatusCode::UNAUTHORIZED)]
         {
             let discovery = client.get(format!("{url}/info/refs?service={service}"));
             for request in [discovery, client.post(format!("{url}/{service}"))] {

@@ -16,7 +16,6 @@ use trued_model::wire::RpcErrorCode;
 use trued_queue::{Outbox, ReconcileTrigger};
 use trued_replication::push;
 use trued_router::authorize::forge::ForgeAuthorizer;
-use trued_router::authorize::tokens::TokenFile;
 use trued_router::authorize::{Access, Authorizer};
 use trued_router::route_cache::RouteCache;
 use trued_router::{Router, RouterSettings};
@@ -94,12 +93,9 @@ pub async fn wait_until_trusted(db: &Database, agents: &AgentClient, shutdown: &
 /// Builds the authorizer for reads and pushes.
 ///
 /// # Errors
-/// Fails if the token file is unreadable or the authorizer URL is invalid.
+/// Fails if the authorizer URL is invalid.
 pub fn authorizer(config: &Config, anonymous: Option<Access>) -> anyhow::Result<Authorizer> {
     let (roots, config) = (&config.trusted_roots, &config.router);
-    let tokens = config.token_file.as_deref().map(TokenFile::open).transpose();
-    let tokens = tokens
-        .map_err(|error| ServerError::invalid(error.to_string()).hint("check router.token_file"))?;
     let forge = match config.authorizer.as_str() {
         "" => None,
         url => Some(
@@ -107,14 +103,7 @@ pub fn authorizer(config: &Config, anonymous: Option<Access>) -> anyhow::Result<
                 .map_err(|error| ServerError::invalid(error.to_string()))?,
         ),
     };
-    let authorizer = Authorizer::new(anonymous, tokens, forge);
-    if authorizer.denies_all() {
-        tracing::warn!(
-            "this router rejects all reads and pushes: router.anonymous_reads, router.token_file \
-             and router.authorizer are all unset"
-        );
-    }
-    Ok(authorizer)
+    Ok(Authorizer::new(anonymous, forge))
 }
 
 impl RouterInputs<'_> {

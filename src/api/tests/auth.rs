@@ -94,13 +94,55 @@ fn viewers_cannot_mutate_and_only_admins_manage_credentials() {
         ["/goals/check", "/repositories/{name}/compare"],
         "only these routes are read-only"
     );
-    for below in ["/tokens", "/components"] {
+    for below in ["/tokens", "/git-tokens", "/components"] {
         let least = changing()
             .filter(|route| route.path.starts_with(below))
             .map(|route| route.required_role)
             .min();
         assert_eq!(least, Some(OperatorRole::Admin), "{below}");
     }
+}
+
+#[tokio::test]
+async fn git_token_is_valid_until_revoked_and_grants_no_api_access() {
+    const PATH: &str = "/api/v1/git-tokens";
+    let fixture = fixture().await;
+    for invalid in [
+        json!({ "name": "ci" }),
+        json!({ "name": "ci", "read": ["team/"] }),
+        json!({ "name": "ci", "read": ["**"], "user": "anonymous" }),
+        json!({ "name": "ci", "read": ["**"], "ttl_ms": 0 }),
+    ] {
+        let (status, response) = fixture.send("POST", PATH, Some(invalid)).await;
+        assert_eq!(status, StatusCode::BAD_REQUEST, "{response}");
+    }
+    let preview = json!({ "name": "ci", "read": ["**"], "dry_run": true });
+    assert_eq!(fixture.send("POST", PATH, Some(preview)).await.1["token"], Value::Null);
+    let request = json!({ "name": "ci", "user": "ann", "write": ["team/*"] });
+    let (_, created) = fixture.send("POST", PATH, Some(request.clone())).await;
+    let secret = created["token"].as_str().unwrap();
+    let (db, hash) = (fixture.scratch.database(), trued_model::git_token::hash(secret).unwrap());
+    let valid = trued_db::git_tokens::authenticate(db, &hash).await.unwrap();
+    assert_eq!(valid.unwrap().user_name, "ann");
+
+    let (_, list) = fixture.send("GET", PATH, None).await;
+    assert_eq!(list["tokens"][0]["write"], json!(["team/*"]));
+    let bearer = format!("Bearer {secret}");
+    let response = fixture.send_remote("GET", PATH, &[("authorization", &bearer)], "").await;
+    assert_eq!(response.status(), StatusCode::UNAUTHORIZED);
+
+    for changed in [true, false] {
+        let revoke = Some(json!({ "reason": "leaked" }));
+        let (_, response) = fixture.send("POST", "/api/v1/git-tokens/ci/revoke", revoke).await;
+        assert_eq!(response["changed"], changed);
+    }
+    assert_eq!(trued_db::git_tokens::authenticate(db, &hash).await.unwrap(), None);
+    let (status, response) = fixture.send("POST", PATH, Some(request)).await;
+    assert!(status.is_client_error() && response.to_string().contains("already used"));
+    let (_, audit) = fixture.send("GET", "/api/v1/audit?subject=ci", None).await;
+    assert_eq!(audit["changes"].as_array().unwrap().len(), 2, "{audit}");
+    assert!(!format!("{list}{audit}").contains(secret));
+    fixture.scratch.close().await;
 }
 
 #[tokio::test]

@@ -216,8 +216,7 @@ mod tests {
     #[tokio::test]
     async fn challenges_anonymous_client_when_forge_denies() {
         let shutdown = Shutdown::new();
-        let authorizer =
-            Authorizer::new(None, None, Some(forge(&shutdown, Duration::ZERO).await.1));
+        let authorizer = Authorizer::new(None, Some(forge(&shutdown, Duration::ZERO).await.1));
         for access in [Access::Read, Access::Write] {
             assert_eq!(
                 authorizer.authorize(access, target("closed"), None).await,
@@ -238,7 +237,7 @@ mod tests {
             );
         }
         assert_eq!(request_count.load(Ordering::Relaxed), 2);
-        let authorizer = Authorizer::new(None, None, Some(forge));
+        let authorizer = Authorizer::new(None, Some(forge));
         let decision =
             authorizer.authorize(Access::Write, target("half"), Some(&credentials)).await;
         assert_eq!(decision, AuthDecision::Unavailable, "the repository may exist and be readable");

@@ -6,8 +6,7 @@ use super::*;
 async fn served(first: AgentBehaviour, second: AgentBehaviour) -> usize {
     let patient = RouterSettings { per_try_timeout: Duration::from_secs(3), ..settings() };
     let fixture =
-        Fixture::start(&[first, second], Authorizer::new(Some(Access::Read), None, None), patient)
-            .await;
+        Fixture::start(&[first, second], Authorizer::new(Some(Access::Read), None), patient).await;
     let mut served = 0;
     for _ in 0..300 {
         let response = fixture.fetch(vec![1]).await;

@@ -10,7 +10,7 @@ async fn patient_router(behaviour: &[AgentBehaviour]) -> Fixture {
         send_timeout: Duration::from_mins(1),
         ..settings()
     };
-    Fixture::start(behaviour, Authorizer::new(Some(Access::Read), None, None), settings).await
+    Fixture::start(behaviour, Authorizer::new(Some(Access::Read), None), settings).await
 }
 
 fn assert_nothing_blamed(fixture: &Fixture) {

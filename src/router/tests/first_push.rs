@@ -11,7 +11,7 @@ fn commands(old: &str, new: &str, name: &str) -> String {
 }
 
 async fn post(fixture: &Fixture, name: &str, body: String) -> (StatusCode, String) {
-    let request = reqwest::Client::new()
+    let request = trued_runtime::testing::http_client()
         .post(format!("{}/{name}.git/git-receive-pack", fixture.url))
         .header("content-type", "application/x-git-receive-pack-request");
     status_and_body(request.body(body).send().await.unwrap()).await

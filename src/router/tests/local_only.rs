@@ -19,7 +19,7 @@ async fn anonymous_access_on_loopback_is_closed_to_web_pages() {
             ("origin", "http://evil.example", true),
             ("sec-fetch-site", "cross-site", true),
         ] {
-            let request = reqwest::Client::new()
+            let request = trued_runtime::testing::http_client()
                 .post(format!("{}/team/it.git/git-upload-pack", fixture.url))
                 .header("content-type", "application/x-git-upload-pack-request")
                 .header(name, value);

@@ -6,7 +6,7 @@ use super::*;
 async fn unavailable_push_is_counted_as_push() {
     let fixture = Fixture::start(
         &[AgentBehaviour::Serve],
-        Authorizer::new(Some(Access::Write), None, None),
+        Authorizer::new(Some(Access::Write), None),
         settings(),
     )
     .await;
@@ -28,7 +28,7 @@ async fn unavailable_push_is_counted_as_push() {
 async fn unknown_repository_and_malformed_push_are_counted_as_pushes() {
     let fixture = Fixture::start(
         &[AgentBehaviour::Serve],
-        Authorizer::new(Some(Access::Write), None, None),
+        Authorizer::new(Some(Access::Write), None),
         settings(),
     )
     .await;
@@ -49,8 +49,7 @@ async fn unknown_repository_and_malformed_push_are_counted_as_pushes() {
 #[tokio::test]
 async fn authentication_challenge_is_not_counted_as_rejection() {
     let fixture =
-        Fixture::start(&[AgentBehaviour::Serve], Authorizer::new(None, None, None), settings())
-            .await;
+        Fixture::start(&[AgentBehaviour::Serve], Authorizer::new(None, None), settings()).await;
     assert_eq!(fixture.get(&REFS.replace("upload", "receive")).await.0, StatusCode::UNAUTHORIZED);
     let text = fixture.metrics.text().unwrap();
     assert!(!text.contains("outcome=\"refused\""), "{text}");

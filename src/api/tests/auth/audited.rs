@@ -226,6 +226,9 @@ async fn change_components_and_tokens(checker: &mut AuditChecker) {
         .change("POST", "/tokens", "", json!({ "name": "ann", "role": "viewer", "reason": REASON }))
         .await;
     checker.change("POST", "/tokens/{name}/revoke", "ann", json!({ "reason": REASON })).await;
+    let payload = json!({ "name": "ci", "read": ["**"], "reason": REASON });
+    checker.change("POST", "/git-tokens", "", payload).await;
+    checker.change("POST", "/git-tokens/{name}/revoke", "ci", json!({ "reason": REASON })).await;
 }
 
 #[tokio::test]
