@@ -8,7 +8,7 @@ use crate::support::fleet::TestFleet;
 use crate::support::source::{git, heavy};
 
 const SETTINGS: &str = "[router]\nanonymous_reads = true\nanonymous_writes = true\n[push]\n\
-     max_object_size = \"512KiB\"\nmax_repository_size = \"1MiB\"\n";
+     max_object_size = \"512KiB\"\nmax_repository_size = \"1536KiB\"\n";
 
 #[test]
 fn rejections_name_the_limit_and_change_nothing() {
@@ -22,6 +22,7 @@ fn rejections_name_the_limit_and_change_nothing() {
     let url = format!("http://{router}/thing.git");
 
     // The new file is sent as a delta against the imported object, which exceeds the limit.
+    // Replicas store that base again with the pack, which grows the repository to 1,400 KiB.
     let noise = std::fs::read(source.join("noise")).expect("read file");
     std::fs::write(source.join("noise"), &noise[..100 << 10]).expect("write file");
     git(&source, &["commit", "-q", "-a", "-m", "shorten"]);
@@ -31,7 +32,7 @@ fn rejections_name_the_limit_and_change_nothing() {
     for (name, bytes, expected) in [
         // The client is still sending when the replicas reject this pack.
         ("large", 20 << 20, "an object of 20 MiB is larger than push.max_object_size (512 KiB)"),
-        ("full", 500 << 10, "push.max_repository_size (1 MiB)"),
+        ("full", 500 << 10, "push.max_repository_size (1.5 MiB)"),
     ] {
         let work_dir = heavy(directory.path(), name, bytes);
         let output = git_client(&work_dir, &["push", &url, "main:refs/heads/new"]);

@@ -21,7 +21,7 @@ async fn post(fixture: &Fixture, name: &str, body: String) -> (StatusCode, Strin
 async fn only_real_pushes_within_the_quota_reach_creation() {
     let fixture = Fixture::start(
         &[AgentBehaviour::Serve],
-        Authorizer::new(Some(Access::Write), None, None),
+        Authorizer::new(Some(Access::Write), None),
         RouterSettings { auto_create: true, auto_create_per_hour: 1, ..settings() },
     )
     .await;

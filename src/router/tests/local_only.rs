@@ -8,7 +8,7 @@ async fn anonymous_access_on_loopback_is_closed_to_web_pages() {
         let url = "https://git.example/mirror".to_owned();
         let fixture = Fixture::start(
             &[AgentBehaviour::Serve],
-            Authorizer::new(Some(Access::Read), None, None),
+            Authorizer::new(Some(Access::Read), None),
             RouterSettings { allows_anonymous, url, ..settings() },
         )
         .await;
