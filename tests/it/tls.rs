@@ -122,9 +122,10 @@ fn postgres_and_redis_use_tls_and_password_files() {
         .env("TRUED_REDIS__PASSWORD_FILE", &redis_password)
         .env("SSL_CERT_FILE", &ca);
     let mut serve = Process::start(&mut command);
-    serve.wait_for_output("connected to Redis", secs(30));
+    // Startup opens two sessions per goal, and SCRAM authentication is slow in a debug build.
+    serve.wait_for_output("connected to Redis", secs(180));
     // Redis may connect before the API is listening.
-    wait_until("the controller is ready and both connections are up", secs(30), || {
+    wait_until("the controller is ready and both connections are up", secs(90), || {
         let (metrics, ready) = (get(&listen, "/metrics"), get(&listen, "/readyz"));
         let both = metrics.contains("trued_redis_up 1") && metrics.contains("trued_database_up 1");
         if both && ready.contains("200 OK") { Ok(()) } else { Err(format!("{ready}\n{metrics}")) }
