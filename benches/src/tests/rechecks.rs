@@ -130,7 +130,7 @@ async fn rechecks_share_one_session_and_reconnect() {
     let (goal, rechecks) = (key_goal(&source, "SELECT 'a' AS key"), RecheckBatcher::new(source));
     let end = "SELECT count(pg_terminate_backend(pid, 5000)) FROM pg_stat_activity \
          WHERE datname = current_database() AND application_name = 'trued goal' \
-         AND query LIKE '%ROLLBACK'";
+         AND query LIKE '/* goal.rest */%'";
     let mut terminated: i64 = 0;
     // Retry, because the session closes as idle if the test stalls for a few seconds.
     for _ in 0..5 {
