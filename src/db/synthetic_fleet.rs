@@ -242,10 +242,10 @@ async fn drop_indexes(tx: &mut Tx) -> Result<Vec<String>> {
         // Triggers and foreign keys are disabled for this transaction. With minimal `wal_level`,
         // writes to a truncated table bypass the log.
         for text in [
-            "/* synthetic_fleet::sleep, postgres */ \
+            "/* synthetic_fleet::configure_bulk_load, postgres */ \
              SELECT set_config('session_replication_role', 'replica', true), set_config('jit', \
              'off', true), set_config('maintenance_work_mem', '1GB', true)",
-            "/* synthetic_fleet::anew, postgres */ TRUNCATE pushes, replicas, repositories, \
+            "/* synthetic_fleet::truncate, postgres */ TRUNCATE pushes, replicas, repositories, \
              repository_labels",
         ] {
             within!(&mut *tx, c => sqlx::query(text).execute(c).await.map(drop))

@@ -213,7 +213,7 @@ mod tests {
     use std::path::Path;
 
     fn goal() -> Goal {
-        let text = "-- goal: x\n-- summary: X.\n-- subject: key\n-- repair: mend\n-- param: age = 7d\n\
+        let text = "-- goal: x\n-- summary: X.\n-- subject: key\n-- repair: copy\n-- param: age = 7d\n\
              --\nSELECT 'a' AS key WHERE :age > 0\n";
         Goal::parse(Path::new("x.sql"), text, SqlEngine::Sqlite).unwrap()
     }

@@ -1,5 +1,5 @@
-//! Checks that a Git client is told which limit its push exceeded, and that existing data is
-//! exempt.
+//! Checks that a rejected push names the limit that it exceeded, and that the limits do not apply
+//! to existing data.
 
 use crate::push::wait_for_identical_refs;
 use crate::router::{git_client, git_client_ok, output_text};

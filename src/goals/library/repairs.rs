@@ -62,13 +62,13 @@ mod tests {
 
     #[test]
     fn hint_lists_repairs_for_subject() {
-        let repairs = [("trim", SubjectKind::Replica), ("mend", SubjectKind::Repository)];
+        let repairs = [("trim", SubjectKind::Replica), ("copy", SubjectKind::Repository)];
         let repairs: RepairSubjects = repairs
             .map(|(name, subject)| (name.to_owned(), RepairSignature { subject, step: Step::Exec }))
             .into();
         assert_eq!(
             repair_hint(&repairs, SubjectKind::Repository),
-            "; use one of mend, or remove the line"
+            "; use one of copy, or remove the line"
         );
         assert_eq!(
             repair_hint(&repairs, SubjectKind::Key),

@@ -5,7 +5,7 @@ use trued_model::goal::SubjectKind;
 
 mod restore;
 
-const VALID: &str = "-- goal: one\n-- summary: One.\n-- subject: repository\n-- repair: mend\n--\n\
+const VALID: &str = "-- goal: one\n-- summary: One.\n-- subject: repository\n-- repair: copy\n--\n\
      SELECT id AS repository_id FROM racks WHERE id > 0\n";
 
 struct TestDir {
@@ -43,7 +43,7 @@ impl TestDir {
 
     async fn load(&self) -> GoalLibrary {
         let signature = |step| RepairSignature { subject: SubjectKind::Repository, step };
-        let repairs = [("mend", Step::Replicate), ("resize", Step::SetReplication)];
+        let repairs = [("copy", Step::Replicate), ("resize", Step::SetReplication)];
         let repairs = repairs.map(|(name, step)| (name.to_owned(), signature(step))).into();
         GoalLibrary::load(&self.goals(), self.source.clone(), repairs).await.unwrap()
     }
@@ -115,7 +115,7 @@ async fn rejects_duplicate_goal_name() {
 #[tokio::test]
 async fn rejects_unknown_or_mismatched_repair() {
     let env = env().await;
-    env.put("one.sql", &VALID.replace("mend", "mned"));
+    env.put("one.sql", &VALID.replace("copy", "cpoy"));
     env.put(
         "two.sql",
         &VALID
@@ -126,12 +126,12 @@ async fn rejects_unknown_or_mismatched_repair() {
     let library = env.load().await;
     assert!(
         error(&library, "one")
-            .contains("one.sql:4:4: unknown repair \"mned\"; did you mean \"mend\"?")
+            .contains("one.sql:4:4: unknown repair \"cpoy\"; did you mean \"copy\"?")
     );
     assert!(error(&library, "one").contains("; without this line, findings are only listed"));
     assert!(
         error(&library, "two")
-            .contains("repair mend applies to a repository, but this goal's subject is a key")
+            .contains("repair copy applies to a repository, but this goal's subject is a key")
     );
 }
 
@@ -191,7 +191,7 @@ async fn library_refuses_every_file_that_check_refuses() {
         (directive("off"), "5:1: `lint: off` is not of the form"),
         (directive("ignore large-scam nightly"), "5:1: unknown rule"),
         (directive("ignore large-scan"), "5:1: `ignore large-scan` gives no reason"),
-        (edit("mend", "mned"), "4:4: unknown repair"),
+        (edit("copy", "cpoy"), "4:4: unknown repair"),
         (edit("id AS", "ident AS"), "6:8: no such column"),
         ("-".repeat(MAX_FILE_BYTES + 1), "1:1: the file is longer than"),
     ];
@@ -473,7 +473,7 @@ async fn never_completed_goal_is_removed_with_its_file() {
 #[tokio::test]
 async fn rejects_unknown_database() {
     let env = env().await;
-    env.put("one.sql", &VALID.replace("repair: mend", "database: fleat"));
+    env.put("one.sql", &VALID.replace("repair: copy", "database: fleat"));
     assert!(error(&env.load().await, "one").contains(
         "one.sql:4:4: unknown database \"fleat\"; did you mean \"fleet\"? (databases: fleet)"
     ));
@@ -524,7 +524,7 @@ async fn set_replication_requires_desired_replicas() {
         let library = env.load().await;
         library.entries().next().unwrap().error.clone()
     };
-    let text = VALID.replace("mend", "resize");
+    let text = VALID.replace("copy", "resize");
     let error = load_error(&text).await.unwrap();
     assert!(error.contains("one.sql:4:"), "{error}");
     assert!(error.contains("repair resize requires column \"desired_replicas\""), "{error}");

@@ -2,7 +2,7 @@ use super::*;
 use crate::session::plan::TableScan;
 use std::path::Path;
 
-const HEADER: &str = "-- goal: x\n-- summary: All is well.\n-- subject: repository\n-- repair: mend\n\
+const HEADER: &str = "-- goal: x\n-- summary: All is well.\n-- subject: repository\n-- repair: copy\n\
      -- population: repositories\n";
 const VALID_QUERY: &str =
     "SELECT id AS repository_id, 'r' AS reason FROM repositories WHERE miscounted";
@@ -133,7 +133,7 @@ fn each_example_triggers_only_its_rule() {
 #[test]
 fn warns_about_repair_keys_without_repair() {
     let messages = |extra: &str| {
-        let text = format!("{HEADER}{extra}--\n{VALID_QUERY}\n").replace("-- repair: mend\n", "");
+        let text = format!("{HEADER}{extra}--\n{VALID_QUERY}\n").replace("-- repair: copy\n", "");
         let goal = Goal::parse(Path::new("goals/x.sql"), &text, SqlEngine::Sqlite).unwrap();
         lint(&goal, SqlEngine::Sqlite, None)
             .into_iter()
@@ -192,7 +192,7 @@ fn recheck_scan_is_reported_regardless_of_schedule() {
         messages(other, VALID_QUERY).iter().any(|entry| entry.ends_with(whole)),
         "large-scan covers only evaluations"
     );
-    let idle = format!("{}--\n{VALID_QUERY}\n", HEADER.replace("-- repair: mend\n", ""));
+    let idle = format!("{}--\n{VALID_QUERY}\n", HEADER.replace("-- repair: copy\n", ""));
     let idle = Goal::parse(Path::new("goals/x.sql"), &idle, SqlEngine::Sqlite).unwrap();
     assert_eq!(
         lint(&idle, SqlEngine::Sqlite, Some(&plan)),
