@@ -2,7 +2,7 @@
 -- summary:    No in-sync replica is missing from its disk or was changed outside trued.
 -- subject:    replica
 -- repair:     verify
--- triggers:   inventory-drift, repair-finished
+-- triggers:   inventory-drift, fileserver-changed, repair-finished
 -- population: replicas
 -- breaker:    none
 --

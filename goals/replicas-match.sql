@@ -2,7 +2,7 @@
 -- summary:    Every reachable replica has the authoritative refs of its repository.
 -- subject:    replica
 -- repair:     resync
--- triggers:   replica-stale, repair-finished
+-- triggers:   replica-stale, fileserver-changed, repair-finished
 -- population: replicas
 --
 -- The priority is higher when fewer than two healthy replicas remain.

@@ -105,6 +105,12 @@ impl ReplicaStore {
         self.update_inventory(id, move || inventory.record_write(id)).await
     }
 
+    /// Records the changes made by a repack as expected. External changes stay flagged.
+    pub async fn record_repack(&self, id: RepositoryId) {
+        let inventory = Arc::clone(&self.inventory);
+        self.update_inventory(id, move || inventory.record_repack(id).map(|()| 0)).await;
+    }
+
     /// Computes a repository's fingerprint, to be accepted after verification.
     ///
     /// # Errors

@@ -16,8 +16,18 @@ const MAX_DEPTH: usize = 256;
 /// Maximum number of lock files reported per repository. The rest are left for the next scan.
 const MAX_LOCKS: usize = 1_000;
 
+/// Files that neither a push nor a repack changes.
+const CONFIG_FILES: [&str; 4] = ["config", "shallow", "commondir", "objects/info/alternates"];
+/// Length of the digest's prefix that covers only [`CONFIG_FILES`].
+const CONFIG_DIGEST_LEN: usize = 6;
+
 /// Hash of a repository's file metadata.
 pub(crate) type MetadataDigest = [u8; 16];
+
+/// Whether two digests agree on the files that neither a push nor a repack changes.
+pub(crate) fn same_config(a: MetadataDigest, b: MetadataDigest) -> bool {
+    a[..CONFIG_DIGEST_LEN] == b[..CONFIG_DIGEST_LEN]
+}
 
 /// The result of inspecting a repository.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,10 +57,12 @@ pub(crate) fn inspect(repository: &Path) -> io::Result<Option<DiskSnapshot>> {
     }
     let mut inspector =
         Inspector { hasher: blake3::Hasher::new(), pack_bytes: 0, locks: Vec::new() };
-    for name in ["HEAD", "packed-refs", "config", "shallow", "commondir", "objects/info/alternates"]
-    {
+    for name in CONFIG_FILES {
         inspector.hash_file(repository, name)?;
     }
+    let config = inspector.hasher.finalize();
+    inspector.hash_file(repository, "HEAD")?;
+    inspector.hash_file(repository, "packed-refs")?;
     inspector.collect_locks(repository)?;
     inspector.collect_locks(&repository.join("objects/info"))?;
     inspector.collect_locks(&repository.join("objects/info/commit-graphs"))?;
@@ -59,6 +71,7 @@ pub(crate) fn inspect(repository: &Path) -> io::Result<Option<DiskSnapshot>> {
     inspector.hash_tree(&repository.join("refs"), MAX_DEPTH)?;
     let mut digest = [0; 16];
     digest.copy_from_slice(&inspector.hasher.finalize().as_bytes()[..16]);
+    digest[..CONFIG_DIGEST_LEN].copy_from_slice(&config.as_bytes()[..CONFIG_DIGEST_LEN]);
     Ok(Some(DiskSnapshot { digest, pack_bytes: inspector.pack_bytes, locks: inspector.locks }))
 }
 

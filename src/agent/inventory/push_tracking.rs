@@ -1,6 +1,6 @@
-//! Records the changes made by a push as expected, without hiding earlier external changes.
+//! Records the changes made by a push or repack as expected, without hiding external changes.
 
-use super::{Inventory, fingerprint};
+use super::{Entry, Inventory, fingerprint};
 use std::io;
 use trued_model::id::RepositoryId;
 
@@ -24,17 +24,22 @@ impl Inventory {
     }
 
     /// Records a push, even during a verification or repack. `as_expected` is whether the
-    /// repository matched its fingerprint before the push.
+    /// repository matched its fingerprint before the push. A changed config is always flagged,
+    /// because it cannot be the result of the push.
     pub(crate) fn record_push(&self, id: RepositoryId, as_expected: bool) -> io::Result<()> {
         let snapshot = fingerprint::inspect(&self.layout.repository(id))?;
         let known = self.inner.lock().entries.get(&id).copied();
-        if as_expected && known.is_none_or(|entry| !entry.changed) {
+        let current = snapshot.as_ref().map(|snapshot| snapshot.digest);
+        let is_intact = |entry: Entry| {
+            let digests = entry.expected.zip(current);
+            !entry.changed && digests.is_none_or(|(a, b)| fingerprint::same_config(a, b))
+        };
+        if as_expected && known.is_none_or(is_intact) {
             let generation = self.inner.lock().generation;
             return self.record_expected(id, snapshot.as_ref(), generation).map(drop);
         }
         if known.is_some() {
-            let (current, version) =
-                (snapshot.map(|snapshot| snapshot.digest), self.committed_version(id));
+            let version = self.committed_version(id);
             self.inner.lock().update_entry(id, |entry| {
                 entry.observed = current;
                 entry.changed = true;
@@ -42,6 +47,11 @@ impl Inventory {
             });
         }
         Ok(())
+    }
+
+    /// Records a repack. Unlike a verification or resync, it resolves no external change.
+    pub(crate) fn record_repack(&self, id: RepositoryId) -> io::Result<()> {
+        self.record_push(id, true)
     }
 }
 
@@ -81,5 +91,27 @@ mod tests {
         push("three").unwrap();
         inventory.record_push(ID, before).unwrap();
         assert!(changed());
+    }
+
+    #[test]
+    fn repack_does_not_hide_changed_config() {
+        let root = tempfile::tempdir().unwrap();
+        let layout = RootLayout::new(root.path());
+        let path = layout.repository(ID);
+        create_repository(&path);
+        let inventory = Inventory::new(layout);
+        inventory.record_write(ID).unwrap();
+        let changed = || inventory.inner.lock().entries[&ID].changed;
+
+        let _writers = (inventory.mark_writing(ID), inventory.mark_writing(ID));
+        fs::write(path.join("objects/pack/pack-new.pack"), "PACK").unwrap();
+        inventory.record_repack(ID).unwrap();
+        assert!(!changed());
+
+        fs::write(path.join("config"), "[core]\n\tabbrev = 12\n").unwrap();
+        inventory.record_push(ID, inventory.is_as_expected(ID).unwrap()).unwrap();
+        assert!(changed(), "a push during the repack must flag the change");
+        inventory.record_repack(ID).unwrap();
+        assert!(changed(), "the end of the repack must keep the flag");
     }
 }

@@ -61,7 +61,7 @@ pub(super) async fn repack(
         let _ = disk::blocking(move || sanitize::remove_temporary(&path)).await;
     }
     // Record the change as expected even if the repack was interrupted.
-    store.record_write(id).await;
+    store.record_repack(id).await;
     result
 }
 
