@@ -332,8 +332,8 @@ impl Evaluator {
 
     /// Returns the goal's stored status, or `None` if there is none or the query fails.
     async fn load_status(&self, name: &str) -> Option<GoalStatus> {
-        match trued_db::goals::states(&self.shared.database).await {
-            Ok(states) => states.into_iter().find(|state| state.goal == name),
+        match trued_db::goals::state(&self.shared.database, name).await {
+            Ok(status) => status,
             Err(error) => {
                 tracing::warn!(
                     error = &error as &dyn std::error::Error,

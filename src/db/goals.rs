@@ -29,6 +29,22 @@ pub async fn states(db: &Database) -> Result<Vec<GoalStatus>> {
     rows::convert_all(rows)
 }
 
+/// Returns the latest status of one goal, or `None` if it is not registered.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn state(db: &Database, goal: &str) -> Result<Option<GoalStatus>> {
+    let rows: Vec<GoalStateRow> = on!(db, p => sqlx::query_as(
+        "/* goals::state */ SELECT goal, state, findings, is_lower_bound, evaluated_at, \
+         finished_at, duration_ms, error, failures, file_error, digest, completed_digest, \
+         rolled_back_digest, rolled_back_at FROM goal_states WHERE goal = $1",
+    )
+    .bind(goal).fetch_all(p).await)
+    .sql_context("reading a goal's state")?;
+    let states: Vec<GoalStatus> = rows::convert_all(rows)?;
+    Ok(states.into_iter().next())
+}
+
 /// Registers the complete set of goals, with their definition digests and load errors. The state of
 /// a new goal is unknown, as is that of a goal with no runnable version, whatever its state before
 /// a restart.

@@ -51,13 +51,14 @@ pub struct SqliteConnector {
     options: SqliteConnectOptions,
     /// Whether this is the fleet's database, on which only published tables may be read.
     is_fleet: bool,
+    accepted: Arc<sandbox::AcceptedQueries>,
 }
 
 impl SqliteConnector {
     pub fn new(options: SqliteConnectOptions, is_fleet: bool) -> Self {
         // As on PostgreSQL. It also lets a prefix pattern use an index.
         let options = if is_fleet { options.pragma("case_sensitive_like", "on") } else { options };
-        Self { options: session_options(options), is_fleet }
+        Self { options: session_options(options), is_fleet, accepted: Arc::default() }
     }
 }
 
@@ -76,6 +77,7 @@ fn session_options(options: SqliteConnectOptions) -> SqliteConnectOptions {
 struct Session {
     connection: SqliteConnection,
     is_fleet: bool,
+    accepted: Arc<sandbox::AcceptedQueries>,
     abandoned: Arc<AtomicBool>,
 }
 
@@ -102,7 +104,8 @@ impl Session {
             .await
             .map_err(unavailable)?
             .set_progress_handler(PROGRESS_STEPS, should_continue);
-        Ok(Self { connection, is_fleet: connector.is_fleet, abandoned })
+        let accepted = Arc::clone(&connector.accepted);
+        Ok(Self { connection, is_fleet: connector.is_fleet, accepted, abandoned })
     }
 
     async fn now(&mut self) -> Result<Timestamp, sqlx::Error> {
@@ -157,10 +160,8 @@ async fn check_sandbox(
     text: &str,
 ) -> Result<(), SessionError> {
     let published = session.is_fleet.then_some(PUBLISHED.as_slice());
-    let Some(violation) = sandbox::find_violation(&mut session.connection, text, published).await?
-    else {
-        return Ok(());
-    };
+    let found = session.accepted.find_violation(&mut session.connection, text, published).await?;
+    let Some(violation) = found else { return Ok(()) };
     let offset = violation
         .table
         .as_ref()

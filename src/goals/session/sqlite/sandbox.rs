@@ -9,9 +9,13 @@
 
 use super::dynamic_sql;
 use crate::sqlstate::{self, FORBIDDEN, READ_ONLY};
+use parking_lot::Mutex;
 use sqlx::sqlite::SqliteRow;
 use sqlx::{Row as _, SqliteConnection};
 use std::collections::BTreeMap;
+
+/// Maximum number of queries in [`AcceptedQueries`].
+const MAX_ACCEPTED: usize = 256;
 
 /// Opcodes that write or otherwise act on the file.
 const WRITE_OPCODES: [&str; 14] = [
@@ -69,9 +73,44 @@ pub struct SandboxViolation {
     pub table: Option<String>,
 }
 
-/// Returns the reason a query may not run, if any. `published` lists the readable tables, and
-/// `None` allows all.
-pub async fn find_violation(
+/// Queries that passed the sandbox on the fleet's database, with the schema version at that time.
+/// Reading a query's bytecode costs more than most evaluations.
+#[derive(Default)]
+pub struct AcceptedQueries(Mutex<BTreeMap<String, i64>>);
+
+impl AcceptedQueries {
+    /// Returns the reason a query may not run, if any. `published` lists the readable tables, and
+    /// `None` allows all. An accepted query is inspected again after any schema change.
+    pub async fn find_violation(
+        &self,
+        connection: &mut SqliteConnection,
+        text: &str,
+        published: Option<&[&str]>,
+    ) -> Result<Option<SandboxViolation>, sqlx::Error> {
+        if published.is_none() {
+            // An external database may be replaced by another file with the same schema version.
+            return inspect(connection, text, published).await;
+        }
+        let version: i64 = sqlx::query_scalar("/* goal.schema */ PRAGMA schema_version")
+            .fetch_one(&mut *connection)
+            .await?;
+        if self.0.lock().get(text) == Some(&version) {
+            return Ok(None);
+        }
+        let violation = inspect(connection, text, published).await?;
+        if violation.is_none() {
+            let mut accepted = self.0.lock();
+            if accepted.len() >= MAX_ACCEPTED {
+                accepted.clear();
+            }
+            accepted.insert(text.to_owned(), version);
+        }
+        Ok(violation)
+    }
+}
+
+/// Checks a query's bytecode.
+async fn inspect(
     connection: &mut SqliteConnection,
     text: &str,
     published: Option<&[&str]>,
@@ -206,5 +245,27 @@ impl Instruction {
     fn function(&self) -> Option<&str> {
         let is_call = matches!(self.name.as_str(), "Function" | "PureFunc" | "AggStep");
         self.p4.split('(').next().filter(|_| is_call)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use sqlx::Connection as _;
+
+    #[tokio::test]
+    async fn accepted_query_is_inspected_again_after_schema_change() {
+        let mut connection = SqliteConnection::connect("sqlite::memory:").await.unwrap();
+        let accepted = AcceptedQueries::default();
+        let mut is_rejected_after = async |change: &'static str| {
+            sqlx::raw_sql(change).execute(&mut connection).await.unwrap();
+            let found = accepted.find_violation(&mut connection, "SELECT x FROM v", Some(&["a"]));
+            found.await.unwrap().is_some()
+        };
+        let schema = "CREATE TABLE a (x); CREATE TABLE b (x); CREATE VIEW v AS SELECT x FROM a";
+        assert!(!is_rejected_after(schema).await);
+        assert_eq!(accepted.0.lock().len(), 1);
+        assert!(is_rejected_after("DROP VIEW v; CREATE VIEW v AS SELECT x FROM b").await);
+        assert!(is_rejected_after("INSERT INTO b VALUES (1)").await);
     }
 }
