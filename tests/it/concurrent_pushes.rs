@@ -103,7 +103,8 @@ fn mirror_push_with_many_refs_succeeds() {
     let source = many_references(&up.sources(), "many", count);
     up.run_ok(&["repo", "create", "mirrored"]);
     // Git's ref matching is quadratic: 4.5 s for 3,000 refs and about 20 minutes for 50,000.
-    let timeout = secs(120 + u64::try_from(count * count).expect("count fits in u64") / 500_000);
+    // On a saturated machine, the client alone needs over 80 s for 2,000.
+    let timeout = secs(300 + u64::try_from(count * count).expect("count fits in u64") / 500_000);
     let url = clone_url(&up, "mirrored");
     let output = retry_transient(|| {
         git_client_with(Path::new("git"), timeout, &source, &["push", "-q", "--mirror", &url])
