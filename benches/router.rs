@@ -13,6 +13,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use trued_model::grant::{Action, Credentials, Endpoint, GRANT_HEADER, Grant};
 use trued_model::id::RepositoryId;
+use trued_runtime::mtls::{Identity, git_pin};
 
 fn main() -> anyhow::Result<()> {
     let mut numbers = std::env::args().filter_map(|word| word.parse::<usize>().ok());
@@ -87,8 +88,8 @@ impl Drop for ProcessGroup {
 struct Fleet {
     router: String,
     agent: String,
-    /// Grant header for requests to the agent.
-    header: String,
+    /// Git settings for requests to the agent: the grant and mutual TLS.
+    settings: Vec<String>,
     _running: ProcessGroup,
 }
 
@@ -114,7 +115,10 @@ impl Fleet {
         let id = shown["id"].as_i64().context("expected a number")?;
         let fileserver: serde_json::Value =
             serde_json::from_str(&cli(&["fileserver", "show", &name, "-o", "json"])?)?;
-        let endpoint = Endpoint { name, url: text(&fileserver["url"])? };
+        let agent_credentials: Credentials =
+            serde_json::from_slice(&std::fs::read(data.join(format!("keys/{name}.json")))?)?;
+        let keys = agent_credentials.component.keys();
+        let endpoint = Endpoint { name, url: text(&fileserver["url"])?, keys };
         let database = format!("sqlite:{}", data.join("trued.db").display());
         let component = stdout_of(trued().args([
             "component",
@@ -124,12 +128,22 @@ impl Fleet {
             "--database-url",
             &database,
         ]))?;
-        let header = grant(&serde_json::from_str(&component)?, RepositoryId(id), &endpoint)?;
+        let credentials: Credentials = serde_json::from_str(&component)?;
+        let certificate = dir.join("bench.pem");
+        std::fs::write(&certificate, Identity::of(&credentials)?.pem())?;
+        let settings = vec![
+            format!("http.extraHeader={}", grant(&credentials, RepositoryId(id), &endpoint)?),
+            format!("http.sslCert={}", certificate.display()),
+            format!("http.pinnedPubkey={}", git_pin(&endpoint.keys)),
+            "http.sslVerify=false".to_owned(),
+            // Otherwise curl may load all of the system's CA certificates on every run.
+            format!("http.sslCAInfo={}", certificate.display()),
+        ];
         let agent = format!("{}/v1/repositories/{id}/git", endpoint.url);
         eventually("the agent trusts the new component", || {
-            stdout_of(client(dir, &header).args(["ls-remote", "-q", &agent])).is_ok()
+            stdout_of(client(dir, &settings).args(["ls-remote", "-q", &agent])).is_ok()
         })?;
-        Ok(Self { router, agent, header, _running: running })
+        Ok(Self { router, agent, settings, _running: running })
     }
 }
 
@@ -137,6 +151,7 @@ fn grant(credentials: &Credentials, id: RepositoryId, to: &Endpoint) -> anyhow::
     let grant = Grant {
         fleet: credentials.fleet.clone(),
         component: credentials.component.id.clone(),
+        holder: None,
         action: Action::Read,
         repository: Some(id),
         destination: to.clone(),
@@ -217,7 +232,7 @@ struct Clients<'a> {
 impl Clients<'_> {
     fn listing(&self, rounds: usize) -> anyhow::Result<()> {
         let list = |url: &str| {
-            let mut command = client(self.dir, &self.fleet.header);
+            let mut command = client(self.dir, &self.fleet.settings);
             timed(|| stdout_of(command.args(["ls-remote", "-q", url])).map(drop))
         };
         let urls = [&self.fleet.router, &self.fleet.agent, &self.nginx.repository("read")]
@@ -230,7 +245,7 @@ impl Clients<'_> {
     fn clones(&self, rounds: usize) -> anyhow::Result<()> {
         let to = self.dir.join("clone");
         let clone = |url: &str| {
-            let mut command = client(self.dir, &self.fleet.header);
+            let mut command = client(self.dir, &self.fleet.settings);
             let durations = timed(|| {
                 stdout_of(command.args(["clone", "-q", "--bare", url]).arg(&to)).map(drop)
             });
@@ -273,7 +288,7 @@ fn push_concurrently(source: &Path, to: &[String], refspec: &str) -> anyhow::Res
     let started: Result<Vec<Child>, _> = to
         .iter()
         .map(|url| {
-            let mut command = client(source, "x-bench: 1");
+            let mut command = client(source, &[]);
             command.args(["push", "-q", url, refspec]).stderr(Stdio::null()).spawn()
         })
         .collect();
@@ -342,21 +357,23 @@ fn trued() -> Command {
     command
 }
 
-/// Builds a Git command that sends `header` with every request.
-fn client(dir: &Path, header: &str) -> Command {
+/// Builds a Git command with additional `KEY=VALUE` settings.
+fn client(dir: &Path, settings: &[String]) -> Command {
     let mut command = Command::new("git");
     command
         .current_dir(dir)
         .env("GIT_CONFIG_NOSYSTEM", "1")
         .env("GIT_CONFIG_GLOBAL", "/dev/null")
         .env("GIT_TERMINAL_PROMPT", "0")
-        .args(["-c", "protocol.version=2", "-c", &format!("http.extraHeader={header}")])
+        .env_remove("GIT_SSL_CAINFO")
+        .args(["-c", "protocol.version=2"])
+        .args(settings.iter().flat_map(|setting| ["-c", setting.as_str()]))
         .stdin(Stdio::null());
     command
 }
 
 fn git(dir: &Path, arguments: &[&str]) -> anyhow::Result<String> {
-    let mut command = client(dir, "x-bench: 1");
+    let mut command = client(dir, &[]);
     stdout_of(command.args(["-c", "user.name=n", "-c", "user.email=e@localhost"]).args(arguments))
 }
 

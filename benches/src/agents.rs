@@ -3,36 +3,42 @@
 //!
 //! All replicas of a synthetic fleet have the same refs, so the agents store no repositories. They
 //! respond for any repository after a simulated network and disk delay, and accept every grant. An
-//! unreachable agent never responds, like a machine without power.
+//! unreachable agent never responds, like a machine without power. The agents share one key, so a
+//! client needs fewer TLS handshakes than in a real fleet.
 
-use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, Request, State};
 use axum::http::StatusCode;
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post, put};
+use axum::{Extension, Json};
 use parking_lot::RwLock;
 use serde::Serialize;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
-use tokio_util::sync::CancellationToken;
+use tokio::sync::watch;
 use trued_db::{Database, fileservers, synthetic_fleet};
 use trued_model::checksum::Checksum;
 use trued_model::fleet::Fileserver;
 use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::key::PublicKey;
 use trued_model::rng::Rng;
 use trued_model::wire::{
     AgentStatus, ChecksumResponse, CopyResponse, InventoryPage, OperationProgress, QuarantinePage,
-    QuarantineResponse, RepackResponse, RpcError, RpcErrorCode, StreamMessage, TrustedComponents,
-    VerifyResponse,
+    QuarantineResponse, RepackResponse, RpcError, RpcErrorCode, SignedKeyList, StreamMessage,
+    TrustedComponents, VerifyResponse,
 };
+use trued_runtime::listener::{self, ListenerSettings, Transport};
+use trued_runtime::mtls::Identity;
 use trued_runtime::shutdown::Shutdown;
 
 /// Interval between progress messages of a long operation.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// Connection limit of all agents together.
+const MAX_CONNECTIONS: usize = 16_384;
 
 /// Simulated agent behaviour. The default responds immediately and never fails.
 #[derive(Debug, Clone, Copy, Default)]
@@ -52,12 +58,15 @@ pub struct SimulatedAgents {
     rng: Rng,
     fileservers: BTreeMap<String, Fileserver>,
     unreachable: RwLock<BTreeSet<FileserverId>>,
-    /// Digest of each agent's trusted keys. The controller resends the keys until the agent reports
-    /// this digest.
-    key_digests: RwLock<BTreeMap<String, String>>,
+    /// The key of every agent.
+    public_key: PublicKey,
+    /// Version and digest of each agent's trusted keys. The controller resends the keys until the
+    /// agent reports the expected digest.
+    key_lists: RwLock<BTreeMap<String, (u64, String)>>,
 }
 
-/// Serves a fake agent for each fileserver of a synthetic fleet until shutdown.
+/// Serves a fake agent for each fileserver of a synthetic fleet at `https://HOST:PORT/NAME` until
+/// shutdown.
 ///
 /// # Errors
 /// Fails on a database error or if no port is available.
@@ -66,10 +75,36 @@ pub async fn spawn(
     behaviour: AgentBehaviour,
     shutdown: &Shutdown,
 ) -> anyhow::Result<Arc<SimulatedAgents>> {
-    let agents = SimulatedAgents::new(fileservers::all(db).await?, behaviour);
-    let listener = TcpListener::bind("127.0.0.1:0").await?;
-    synthetic_fleet::set_agent_urls(db, &format!("http://{}", listener.local_addr()?)).await?;
-    shutdown.spawn_once(Arc::clone(&agents).serve(listener, shutdown.token()));
+    let identity = Identity::ephemeral()?;
+    let agents = Arc::new(SimulatedAgents {
+        behaviour,
+        rng: Rng::new(1),
+        fileservers: fileservers::all(db)
+            .await?
+            .into_iter()
+            .map(|server| (server.name.clone(), server))
+            .collect(),
+        unreachable: RwLock::default(),
+        public_key: identity.public_key(),
+        key_lists: RwLock::default(),
+    });
+    let socket = TcpListener::bind("127.0.0.1:0").await?;
+    let url = format!("https://{}", socket.local_addr()?);
+    synthetic_fleet::register_agents(db, &url, agents.public_key).await?;
+    let (keys, trusted) = watch::channel(HashSet::new());
+    let transport = Transport::MutualTls { config: identity.server_config()?, trusted };
+    let settings = ListenerSettings {
+        connections: MAX_CONNECTIONS,
+        // Like a real agent, keep idle connections for longer than the client's pool does.
+        header_timeout: Duration::from_mins(1),
+        ..ListenerSettings::default()
+    };
+    let (routes, tasks) = (Arc::clone(&agents).routes(), shutdown.clone());
+    shutdown.spawn_once(async move {
+        listener::serve(socket, transport, settings, routes, tasks).await;
+        // Closes all connections, including those that wait for an unreachable agent.
+        drop(keys);
+    });
     Ok(agents)
 }
 
@@ -77,15 +112,6 @@ type AgentsState = State<Arc<SimulatedAgents>>;
 type ReplicaPath = Path<(String, RepositoryId)>;
 
 impl SimulatedAgents {
-    /// Creates reachable agents for `fileservers`.
-    #[must_use]
-    pub fn new(fileservers: Vec<Fileserver>, behaviour: AgentBehaviour) -> Arc<Self> {
-        let fileservers =
-            fileservers.into_iter().map(|server| (server.name.clone(), server)).collect();
-        let (unreachable, key_digests) = (RwLock::default(), RwLock::default());
-        Arc::new(Self { behaviour, rng: Rng::new(1), fileservers, unreachable, key_digests })
-    }
-
     /// Replaces the set of agents that do not respond.
     pub fn set_unreachable(&self, ids: BTreeSet<FileserverId>) {
         *self.unreachable.write() = ids;
@@ -96,17 +122,16 @@ impl SimulatedAgents {
         self.fileservers.get(name).is_none_or(|server| unreachable.contains(&server.id))
     }
 
-    /// Serves each agent at `http://HOST:PORT/NAME` until stopped.
-    pub async fn serve(self: Arc<Self>, listener: TcpListener, stop: CancellationToken) {
+    fn routes(self: Arc<Self>) -> axum::Router {
         let prefix = "/{name}/v1/repositories/{id}";
-        let router = axum::Router::new()
+        axum::Router::new()
             .route("/{name}/v1/status", get(status))
             .route("/{name}/v1/inventory", get(inventory))
             .route(
                 "/{name}/v1/quarantine",
                 get(async || Json(QuarantinePage { entries: vec![], more: false })),
             )
-            .route("/{name}/v1/parts", put(put_trusted_keys))
+            .route("/{name}/v1/trusted-keys", put(put_trusted_keys))
             .route(&format!("{prefix}/checksum"), post(checksum))
             .route(&format!("{prefix}/replicate"), post(transfer))
             .route(&format!("{prefix}/resync"), post(transfer))
@@ -116,11 +141,7 @@ impl SimulatedAgents {
             .route(&format!("{prefix}/quarantine"), post(quarantine))
             .route(&format!("{prefix}/identity"), put(async || StatusCode::NO_CONTENT))
             .layer(middleware::from_fn_with_state(Arc::clone(&self), simulate_latency))
-            .with_state(self);
-        let served = axum::serve(listener, router).with_graceful_shutdown(stop.cancelled_owned());
-        if let Err(error) = served.await {
-            tracing::error!(error = &error as &dyn std::error::Error, "fake agent server failed");
-        }
+            .with_state(self)
     }
 
     /// Streams one progress line per second for the simulated transfer time, then the result.
@@ -167,7 +188,9 @@ async fn status(State(agents): AgentsState, Path(name): Path<String>) -> Respons
         return StatusCode::NOT_FOUND.into_response();
     };
     let text = |text: &Option<String>| text.clone().unwrap_or_default();
-    let digest = agents.key_digests.read().get(&name).cloned();
+    let key_list = agents.key_lists.read().get(&name).cloned();
+    let (components_version, components_digest) =
+        key_list.unwrap_or_else(|| (0, TrustedComponents { components: Vec::new() }.digest()));
     Json(AgentStatus {
         fileserver: server.name.clone(),
         start_id: text(&server.start_id),
@@ -184,11 +207,13 @@ async fn status(State(agents): AgentsState, Path(name): Path<String>) -> Respons
         git_version: text(&server.git_version),
         inventory_generation: 0,
         inventory_complete: true,
-        components_digest: digest
-            .unwrap_or_else(|| TrustedComponents { components: Vec::new() }.digest()),
+        components_digest,
+        components_version,
+        public_key: agents.public_key,
         locks_removed: 0,
         highest_repair_epoch: 0,
         highest_push_epoch: 0,
+        saturation: None,
         self_test_error: None,
     })
     .into_response()
@@ -197,9 +222,14 @@ async fn status(State(agents): AgentsState, Path(name): Path<String>) -> Respons
 async fn put_trusted_keys(
     State(agents): AgentsState,
     Path(name): Path<String>,
-    Json(list): Json<TrustedComponents>,
+    Extension(peer): Extension<PublicKey>,
+    Json(signed): Json<SignedKeyList>,
 ) -> StatusCode {
-    agents.key_digests.write().insert(name, list.digest());
+    let Ok(list) = signed.verify(|_| vec![peer]) else {
+        return StatusCode::FORBIDDEN;
+    };
+    let accepted = (list.version, list.trusted.digest());
+    agents.key_lists.write().insert(name, accepted);
     StatusCode::NO_CONTENT
 }
 

@@ -19,6 +19,7 @@ pub mod push_cost;
 pub mod responses;
 
 use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
@@ -32,23 +33,28 @@ use trued_model::rng::Rng;
 use trued_planner::{RepairSet, library};
 use trued_queue::{AttemptNotifier, ReconcileTrigger};
 use trued_rpc::AgentClient;
+use trued_runtime::mtls::Identity;
 
-/// Dummy credentials. The fake agents do not verify grants.
-fn credentials() -> Credentials {
+/// Secret key of the controller and the worker.
+const CLIENT_SEED: [u8; 32] = [7; 32];
+
+/// Returns a client with dummy credentials. The fake agents do not verify grants.
+fn agent_client() -> anyhow::Result<AgentClient> {
     let component = Component {
         id: "bench".into(),
         name: "bench".into(),
         role: Role::Controller,
-        public_key: String::new(),
+        public_key: Identity::from_seed(&CLIENT_SEED)?.public_key(),
+        next_public_key: None,
     };
-    let secret_key = base64::engine::general_purpose::STANDARD.encode([7; 32]);
-    Credentials {
+    AgentClient::new(&Credentials {
         fleet: "sample".into(),
         component,
-        secret_key,
+        secret_key: STANDARD.encode(CLIENT_SEED),
+        previous_secret_key: None,
         components: vec![],
         checksum_key: None,
-    }
+    })
 }
 
 /// Builds a controller as `trued serve` does.
@@ -69,7 +75,8 @@ async fn controller(
         source: source.clone(),
         goals: GoalLibrary::load(goals, source, subjects).await?,
         repairs: Arc::clone(repairs).into(),
-        agents: AgentClient::new(&credentials())?,
+        agents: agent_client()?,
+        previous_agents: None,
         notifier: notifier.clone(),
         trigger: trigger.clone(),
         metrics: Arc::default(),

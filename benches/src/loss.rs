@@ -7,7 +7,7 @@
 use super::agents::{self, AgentBehaviour, SimulatedAgents};
 use super::isolated_runtime::IsolatedRuntime;
 use super::meter::{ResourceMeter, ResourceUsage, ratio};
-use super::{cpu, credentials, ms};
+use super::{agent_client, cpu, ms};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use serde::Serialize;
@@ -26,7 +26,6 @@ use trued_model::rng::Rng;
 use trued_model::{DurationMs, Timestamp};
 use trued_planner::library;
 use trued_queue::{AttemptNotifier, ReconcileTrigger};
-use trued_rpc::AgentClient;
 use trued_runtime::shutdown::Shutdown;
 use trued_runtime::telemetry::metrics::loops::LoopMetrics;
 use trued_worker::{ProgramRunner, Recheck, Worker};
@@ -225,7 +224,7 @@ async fn start_components(
             ..trued_worker::WorkerSettings::default()
         },
         database: separate_pool(db).await?,
-        agents: AgentClient::new(&credentials())?,
+        agents: agent_client()?,
         repairs: repairs.into(),
         recheck: Arc::new(BuiltinRecheck::new(GoalEvaluator::new(db.url())?)?),
         programs: ProgramRunner::new(false),

@@ -178,7 +178,8 @@ pub async fn serve_api(db: &Database, tasks: &Shutdown) -> anyhow::Result<String
 async fn listen(api: ApiState, tasks: &Shutdown) -> anyhow::Result<String> {
     let listener = bind(SocketAddr::from(([127, 0, 0, 1], 0)), "trued-bench").await?;
     let url = format!("http://{}", listener.local_addr()?);
-    tasks.spawn_once(serve(listener, None, api, tasks.clone()));
+    let proxies = trued_runtime::listener::TrustedProxies::default();
+    tasks.spawn_once(serve(listener, None, proxies, api, tasks.clone()));
     Ok(url)
 }
 
@@ -283,7 +284,7 @@ fn api_state(db: &Database) -> anyhow::Result<ApiState> {
             },
             config_overrides: Arc::default(),
             hooks: AdminHooks {
-                sign_import: Arc::new(|_, _, _| String::new()),
+                sign_import: Arc::new(|_, _, _, _| String::new()),
                 raise: Arc::new(|_| {}),
                 evaluate: Arc::new(|_: &[String]| {}),
                 replica_path: Arc::new(|_, id| format!("{id}.git")),

@@ -151,9 +151,12 @@ CREATE TABLE components (
         CHECK (role IN ('controller', 'worker', 'router', 'agent')),
     name       TEXT NOT NULL,     -- display name
     public_key BLOB NOT NULL,     -- Ed25519, 32 bytes
+    next_public_key BLOB,  -- during a rotation, replaces public_key at its first use
     created_at BIGINT NOT NULL,   -- registration time
     started_at BIGINT,            -- start of the current run
     seen_at    BIGINT,            -- time of the last heartbeat
+    saturation TEXT,              -- the limit that last caused the rejection of a Git client
+    saturated_at BIGINT,          -- when saturation was last reported
     revoked_at BIGINT             -- when the key was revoked
 );
 

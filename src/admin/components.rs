@@ -1,12 +1,13 @@
-//! Operations that list, add and revoke the fleet's components.
+//! Operations that list, add and revoke the fleet's components, and rotate their keys.
 
 use super::error::{AdminError, did_you_mean, reason};
 use super::fileservers::with_audit;
 use super::state::Admin;
 use trued_api_types::{
-    AddComponentRequest, ChangeResponse, FleetMembership, RevokeComponentRequest,
+    AddComponentRequest, ChangeResponse, FleetMembership, RevokeComponentRequest, RotateKeyRequest,
 };
-use trued_db::components;
+use trued_db::audit::AuditEvent;
+use trued_db::{Database, components};
 use trued_model::checksum::ChecksumKey;
 use trued_model::grant::{Component, Role};
 use trued_model::operator::Operator;
@@ -44,6 +45,7 @@ pub async fn add(
         name: request.name,
         role: request.role,
         public_key: request.public_key,
+        next_public_key: None,
     };
     check_key(&component)?;
     if !request.dry_run {
@@ -79,9 +81,7 @@ pub async fn revoke(
             let message = format!("component {name} is already revoked");
             return Ok(ChangeResponse { message, changed: false });
         }
-        let hint = did_you_mean(&name, all.iter().map(|component| component.id.as_str()));
-        let hint = hint.unwrap_or_else(|| "list components with `trued component list`".to_owned());
-        return Err(AdminError::not_found(format!("component {name:?} not found")).hint(hint));
+        return Err(not_found(&name, &all));
     };
     let role = component.role;
     if role == Role::Agent {
@@ -89,7 +89,8 @@ pub async fn revoke(
             "{name} is a fileserver: it must be evacuated and retired instead"
         ))
         .hint(format!(
-            "`trued fileserver evacuate {name}`, then `trued fileserver retire {name}`"
+            "`trued fileserver evacuate {name}`, then `trued fileserver retire {name}`; if its \
+             key leaked, `trued component rotate {name} --credentials FILE --revoke-old`"
         )));
     }
     if !all.iter().any(|other| other.role == role && other.id != name) {
@@ -111,6 +112,69 @@ pub async fn revoke(
     let changed = components::revoke(&db, &name).await?;
     let message = format!("{role} {name} is revoked; its process will exit within a minute");
     Ok(ChangeResponse { message, changed })
+}
+
+/// Registers a new key for a component of any role. Idempotent. The response has everything that
+/// the new credentials file needs.
+///
+/// # Errors
+/// Fails if the component is unknown or revoked, if the key is invalid or belongs to another
+/// component, or on a database error.
+pub async fn rotate(
+    admin: &Admin,
+    operator: Operator,
+    name: String,
+    request: RotateKeyRequest,
+) -> Result<FleetMembership, AdminError> {
+    rotate_in(&admin.db, &admin.fleet, &admin.checksum_key, &operator.name, &name, &request).await
+}
+
+/// Like [`rotate`], without a running controller. `actor` is recorded in the audit log.
+///
+/// # Errors
+/// See [`rotate`].
+pub async fn rotate_in(
+    db: &Database,
+    fleet: &str,
+    checksum_key: &ChecksumKey,
+    actor: &str,
+    name: &str,
+    request: &RotateKeyRequest,
+) -> Result<FleetMembership, AdminError> {
+    let reason = request.reason.as_deref().map(reason).transpose()?;
+    let RotateKeyRequest { public_key, revoke_old, .. } = *request;
+    let mut all = components::list(db).await?;
+    let Some(component) = all.iter().find(|component| component.id == name) else {
+        if components::is_revoked(db, name).await? {
+            return Err(AdminError::refused(format!("component {name} is revoked"))
+                .hint("add a new one with `trued component add ROLE NAME`"));
+        }
+        return Err(not_found(name, &all));
+    };
+    let role = component.role;
+    check_key(&Component { public_key, ..component.clone() })?;
+    let has_key = |other: &&Component| other.id != name && other.keys().contains(&public_key);
+    if let Some(other) = all.iter().find(has_key) {
+        return Err(AdminError::refused(format!("the key belongs to component {}", other.id)));
+    }
+    if !request.dry_run {
+        let detail =
+            serde_json::json!({ "role": role, "public_key": public_key, "revoke_old": revoke_old });
+        let event = AuditEvent { actor, action: "component.rotate", subject: name, reason, detail };
+        components::rotate(&db.with_audit(&event), name, public_key, revoke_old).await?;
+        all = components::list(db).await?;
+    }
+    Ok(FleetMembership {
+        fleet: fleet.to_owned(),
+        components: all,
+        checksum_key: (role == Role::Agent).then(|| checksum_key.clone()),
+    })
+}
+
+fn not_found(name: &str, all: &[Component]) -> AdminError {
+    let hint = did_you_mean(name, all.iter().map(|component| component.id.as_str()));
+    let hint = hint.unwrap_or_else(|| "list components with `trued component list`".to_owned());
+    AdminError::not_found(format!("component {name:?} not found")).hint(hint)
 }
 
 /// Returns the fleet information that a new component needs.
@@ -151,7 +215,7 @@ pub fn check_name(kind: &str, name: &str) -> Result<(), AdminError> {
 /// # Errors
 /// Fails if the key is invalid.
 pub fn check_key(component: &Component) -> Result<(), AdminError> {
-    match component.key() {
+    match component.public_key.verifying_key() {
         Some(_) => Ok(()),
         None => {
             Err(AdminError::bad_request("the public key must be a 32-byte Ed25519 key in base64"))

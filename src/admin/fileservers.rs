@@ -149,7 +149,8 @@ pub async fn add(
         id: request.name.clone(),
         name: request.name.clone(),
         role: Role::Agent,
-        public_key: request.public_key.clone(),
+        public_key: request.public_key,
+        next_public_key: None,
     };
     components::check_key(&component)?;
     if !request.dry_run {
@@ -168,14 +169,18 @@ pub async fn add(
 }
 
 /// Validates and normalizes an agent URL.
-fn normalize_url(text: &str) -> Result<&str, AdminError> {
+///
+/// # Errors
+/// Fails unless the URL uses HTTPS, which is all that agents accept.
+pub fn normalize_url(text: &str) -> Result<&str, AdminError> {
     let url = text.trim_end_matches('/');
-    if url.starts_with("http://") || url.starts_with("https://") {
+    if url.starts_with("https://") {
         return Ok(url);
     }
     Err(AdminError::bad_request(format!(
-        "invalid URL {url:?}; expected a URL such as http://10.0.0.7:7100"
-    )))
+        "invalid URL {url:?}; expected a URL such as https://10.0.0.7:7090"
+    ))
+    .hint("agents always use TLS, with the key in their credentials file"))
 }
 
 /// Changes the address of the fileserver's agent.
@@ -301,8 +306,20 @@ pub fn with_audit(
     reason: Option<&str>,
     detail: serde_json::Value,
 ) -> Database {
+    audited(&admin.db, operator, action, subject, reason, detail)
+}
+
+/// Like [`with_audit`], for a command that opens the database itself.
+pub(crate) fn audited(
+    db: &Database,
+    operator: &Operator,
+    action: &str,
+    subject: &str,
+    reason: Option<&str>,
+    detail: serde_json::Value,
+) -> Database {
     let reason = reason.map(|reason| truncate(reason, MAX_REASON_BYTES));
-    admin.db.with_audit(&AuditEvent {
+    db.with_audit(&AuditEvent {
         actor: &operator.name,
         action,
         subject,

@@ -34,6 +34,9 @@ pub const STALLED_AFTER: DurationMs = 600_000;
 /// Window over which push failures are counted.
 pub const PUSH_FAILURE_WINDOW: DurationMs = 600_000;
 
+/// How long `SATURATED` stays raised after a component last reported saturation.
+pub const SATURATION_WINDOW: DurationMs = 240_000;
+
 /// Minimum number of aborted pushes for `PUSHES_FAILING`. They must also be at least one in
 /// [`ABORTED_PUSH_RATIO`] of the finished pushes.
 const MIN_ABORTED_PUSHES: i64 = 5;
@@ -51,6 +54,7 @@ pub const ALL: &[&str] = &[
     "CONTROLLER_PARTITIONED",
     "DATABASE_BEHIND",
     "PUSHES_FAILING",
+    "SATURATED",
     "UNKNOWN_REPOSITORY",
     "REPOSITORY_STUCK",
     "GOAL_NO_DATA",
@@ -87,6 +91,8 @@ pub struct HealthInputs<'a> {
     pub ahead_of_database: &'a [String],
     /// Push outcomes during the last [`PUSH_FAILURE_WINDOW`].
     pub recent_pushes: RecentPushCounts,
+    /// `(component, limit)` pairs reported during the last [`SATURATION_WINDOW`].
+    pub saturated: &'a [(String, String)],
     /// Repairs with work that has been ready for [`STALLED_AFTER`] and no attempt finished in that
     /// time.
     pub stalled: &'a [StalledRepair],
@@ -210,6 +216,7 @@ fn run_check(code: &str, inputs: &HealthInputs<'_>) -> Option<HealthCode> {
         "CONTROLLER_PARTITIONED" => controller_partitioned(inputs),
         "DATABASE_BEHIND" => database_behind(inputs),
         "PUSHES_FAILING" => pushes_failing(inputs),
+        "SATURATED" => saturated(inputs),
         "UNKNOWN_REPOSITORY" => unknown_repository(inputs),
         "REPOSITORY_STUCK" => repository_stuck(inputs),
         "GOAL_NO_DATA" => goal_no_data(inputs),
@@ -272,6 +279,21 @@ fn pushes_failing(inputs: &HealthInputs<'_>) -> CheckResult {
          commit";
     (aborted >= MIN_ABORTED_PUSHES && aborted * ABORTED_PUSH_RATIO >= ended)
         .then(|| (message, hint.to_owned()))
+}
+
+/// Reports routers and agents that recently rejected Git clients, grouped by limit.
+fn saturated(inputs: &HealthInputs<'_>) -> CheckResult {
+    let mut by_limit: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for (component, limit) in inputs.saturated {
+        by_limit.entry(limit).or_default().push(component);
+    }
+    let messages: Vec<String> = by_limit
+        .iter()
+        .map(|(limit, components)| format!("{}: {limit}", format_list(components, MAX_NAMES)))
+        .collect();
+    let hint = "Git requests were rejected: stop the client if its load is unexpected, or raise \
+         the limit";
+    (!messages.is_empty()).then(|| (format_list_with(&messages, MAX_NAMES, "; "), hint.to_owned()))
 }
 
 fn unknown_repository(inputs: &HealthInputs<'_>) -> CheckResult {

@@ -18,8 +18,9 @@ use trued_model::checksum::Checksum;
 use trued_model::fleet::{
     Fileserver, Health, Intent, MAX_REPOSITORY_NAME_LEN, is_repository_name, quorum,
 };
-use trued_model::grant::{Component, Endpoint, Receipt, Role, SignedReceipt};
+use trued_model::grant::{Component, Receipt, Role, SignedReceipt};
 use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::key::PublicKey;
 use trued_model::operator::Operator;
 use trued_planner::placement;
 use trued_planner::view::FleetView;
@@ -31,11 +32,12 @@ const BASE_GRANT_TTL: DurationMs = 24 * 3_600_000;
 /// lifetime by size.
 const MIN_BYTES_PER_MS: i64 = 250;
 
-/// The parts of a [`PlanImportRequest`] that determine placement, with defaults resolved.
+/// The parts of a [`PlanImportRequest`] that determine the plan, with defaults resolved.
 struct ImportSpec {
     name: String,
     replication_factor: u32,
     bytes: i64,
+    client_key: PublicKey,
     full: Vec<String>,
 }
 
@@ -51,14 +53,21 @@ pub async fn plan(
     request: PlanImportRequest,
 ) -> Result<ImportPlan, AdminError> {
     check_repository_name(&request.name)?;
-    let PlanImportRequest { name, object_format, replication_factor, bytes, full, dry_run } =
-        request;
+    let PlanImportRequest {
+        name,
+        object_format,
+        replication_factor,
+        bytes,
+        client_key,
+        full,
+        dry_run,
+    } = request;
     let replication_factor = match replication_factor {
         Some(requested) => requested,
         None => fleet_settings::default_replication_factor(&admin.db).await?,
     };
     check_replication_factor(replication_factor)?;
-    let request = ImportSpec { name, replication_factor, bytes, full };
+    let request = ImportSpec { name, replication_factor, bytes, client_key, full };
     if repositories::by_name(&admin.db, &request.name).await?.is_some() {
         return Err(AdminError::refused(format!("repository {:?} already exists", request.name)));
     }
@@ -179,10 +188,9 @@ fn build_plan(
             let grant = if id.0 == 0 {
                 String::new()
             } else {
-                (admin.hooks.sign_import)(id, fileserver, expires)
+                (admin.hooks.sign_import)(id, fileserver, request.client_key, expires)
             };
-            let to = Endpoint { name: fileserver.name.clone(), url: fileserver.url.clone() };
-            ImportTarget { to, rack: fileserver.rack.clone(), grant }
+            ImportTarget { to: fileserver.endpoint(), rack: fileserver.rack.clone(), grant }
         });
     ImportPlan {
         id,
@@ -277,14 +285,15 @@ fn verify_receipt(
     id: RepositoryId,
     registered: &[Component],
 ) -> Result<Receipt, AdminError> {
-    let key_of = |name: &str| {
+    let keys_of = |name: &str| {
         registered
             .iter()
-            .find(|component| component.id == name && component.role == Role::Agent)?
-            .key()
+            .find(|component| component.id == name && component.role == Role::Agent)
+            .map(Component::keys)
+            .unwrap_or_default()
     };
     let receipt = signed
-        .verify(key_of)
+        .verify(keys_of)
         .map_err(|error| AdminError::refused(format!("invalid receipt: {error}")))?;
     if receipt.fleet != admin.fleet || receipt.repository != id {
         return Err(AdminError::refused("a receipt belongs to another repository or fleet"));

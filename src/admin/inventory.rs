@@ -83,10 +83,7 @@ impl InventoryContext {
             .into_iter()
             .filter(|fileserver| names.is_empty() || names.contains(&fileserver.name));
         Ok(selected
-            .map(|fileserver| ScanTarget {
-                id: fileserver.id,
-                endpoint: Endpoint { name: fileserver.name, url: fileserver.url },
-            })
+            .map(|fileserver| ScanTarget { id: fileserver.id, endpoint: fileserver.endpoint() })
             .collect())
     }
 }

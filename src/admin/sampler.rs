@@ -16,8 +16,8 @@ use tokio::sync::Mutex;
 use trued_db::drains::DrainBlocker;
 use trued_db::report::BacklogCounts;
 use trued_db::{
-    Database, DatabaseError, Result, candidates, circuit_breakers, drains, fileservers, goals,
-    inventory, maintenance, pauses, pushes, report,
+    Database, DatabaseError, Result, candidates, circuit_breakers, components, drains, fileservers,
+    goals, inventory, maintenance, pauses, pushes, report,
 };
 use trued_model::finding::FindingState;
 use trued_model::fleet::Health;
@@ -316,6 +316,7 @@ impl MetricsSampler {
         let overdue = health_checks::overdue_goals(admin, &states, now).await?;
         let recent_pushes =
             pushes::recent_counts(db, now - health_checks::PUSH_FAILURE_WINDOW).await?;
+        let saturated = components::saturated(db, now - health_checks::SATURATION_WINDOW).await?;
         let invalid_overrides = overrides::invalid_overrides(admin).await?;
         let (redis, sql) = (admin.redis_error(), admin.db.health().problem());
         let (repairs, missing_files) =
@@ -330,6 +331,7 @@ impl MetricsSampler {
             unknown_replicas: &unknown,
             ahead_of_database: &ahead,
             recent_pushes,
+            saturated: &saturated,
             stalled: &stalled,
             overdue_goals: &overdue,
             invalid_overrides: &invalid_overrides,

@@ -16,13 +16,15 @@ use trued_model::checksum::ChecksumKey;
 use trued_model::fleet::Fileserver;
 use trued_model::goal::GoalEvent;
 use trued_model::id::RepositoryId;
+use trued_model::key::PublicKey;
 use trued_model::push::{RefListing, RefUpdateError};
 use trued_model::wire::push::{RefCommand, RefName};
 use trued_planner::RepairRegistry;
 use trued_queue::{Outbox, TransportStatus};
 
-/// Signs a grant to import a repository on a fileserver, valid until the given time.
-pub type SignImportHook = dyn Fn(RepositoryId, &Fileserver, Timestamp) -> String + Send + Sync;
+/// Signs a grant that lets a client key import a repository on a fileserver until a given time.
+pub type SignImportHook =
+    dyn Fn(RepositoryId, &Fileserver, PublicKey, Timestamp) -> String + Send + Sync;
 
 /// Triggers an immediate evaluation of the named goals.
 pub type EvaluateHook = dyn Fn(&[String]) + Send + Sync;
@@ -64,7 +66,7 @@ pub type PopulateHook = dyn Fn(
 /// Operations that are injected because this crate must not perform them directly.
 #[derive(Clone)]
 pub struct AdminHooks {
-    /// Signs a grant to import a repository on a fileserver, valid until the given time.
+    /// Signs a grant that lets a client key import a repository on a fileserver until a given time.
     pub sign_import: Arc<SignImportHook>,
     /// Triggers an immediate evaluation of the named goals.
     pub evaluate: Arc<EvaluateHook>,

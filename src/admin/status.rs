@@ -98,6 +98,7 @@ fn status_without_database(admin: &Admin, db_error: &str) -> FleetStatus {
         unknown_replicas: &[],
         ahead_of_database: &[],
         recent_pushes: pushes::RecentPushCounts::default(),
+        saturated: &[],
         stalled: &[],
         overdue_goals: &[],
         invalid_overrides: &[],
@@ -139,6 +140,8 @@ async fn read_all(admin: &Admin, db_error: Option<&str>) -> Result<FleetStatus, 
     let ahead = pushes::repositories_ahead_of_database(&admin.db).await?;
     let recent_pushes =
         pushes::recent_counts(&admin.db, now - health_checks::PUSH_FAILURE_WINDOW).await?;
+    let saturated =
+        components::saturated(&admin.db, now - health_checks::SATURATION_WINDOW).await?;
     let stalled = health_checks::stalled(&admin.db, &counts, now).await?;
     let overdue = health_checks::overdue_goals(admin, &states, now).await?;
     let invalid_overrides = overrides::invalid_overrides(admin).await?;
@@ -155,6 +158,7 @@ async fn read_all(admin: &Admin, db_error: Option<&str>) -> Result<FleetStatus, 
         unknown_replicas: &unknown,
         ahead_of_database: &ahead,
         recent_pushes,
+        saturated: &saturated,
         stalled: &stalled,
         overdue_goals: &overdue,
         invalid_overrides: &invalid_overrides,

@@ -2,7 +2,7 @@
 
 use super::components::check_name;
 use super::error::{AdminError, reason};
-use super::fileservers::{record_audit, with_audit};
+use super::fileservers::{audited, with_audit};
 use super::secret;
 use super::state::Admin;
 use serde::Deserialize;
@@ -77,11 +77,11 @@ fn token_details(row: TokenRow) -> TokenDetails {
     }
 }
 
-/// Validates the request, generates a token and stores its hash.
+/// Creates an API token. The secret is returned only once.
 ///
 /// # Errors
 /// Fails if the name or lifetime is invalid, if the name was used before, or on a database error.
-pub async fn issue_token(
+pub async fn create(
     db: &trued_db::Database,
     operator: &Operator,
     request: &CreateTokenRequest,
@@ -110,33 +110,11 @@ pub async fn issue_token(
         created_by: &operator.name,
         ttl: request.ttl_ms,
     };
-    let expires_at = tokens::create(db, &new).await?;
+    let detail = serde_json::json!({ "role": request.role, "ttl_ms": request.ttl_ms });
+    let reason = request.reason.as_deref();
+    let db = audited(db, operator, "token.create", &request.name, reason, detail);
+    let expires_at = tokens::create(&db, &new).await?;
     Ok(response(Some(token), expires_at))
-}
-
-/// Creates an API token. The secret is returned only once.
-///
-/// # Errors
-/// Same as [`issue_token`].
-pub async fn create(
-    admin: &Admin,
-    operator: Operator,
-    request: CreateTokenRequest,
-) -> Result<CreateTokenResponse, AdminError> {
-    let response = issue_token(&admin.db, &operator, &request).await?;
-    if response.token.is_some() {
-        let detail = serde_json::json!({ "role": request.role, "expires_at": response.expires_at });
-        record_audit(
-            admin,
-            &operator,
-            "token.create",
-            &request.name,
-            request.reason.as_deref(),
-            detail,
-        )
-        .await?;
-    }
-    Ok(response)
 }
 
 /// Revokes an API token. Idempotent.

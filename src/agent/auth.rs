@@ -1,8 +1,9 @@
 //! Request authorization. Every request carries a grant, which is verified before any work starts.
 //!
 //! A grant must be unexpired, signed by a trusted component whose role permits the action, and
-//! issued for this fleet, fileserver and repository. Epochs are checked separately, in
-//! [`super::fencing`]. Errors name the mismatch but never include the grant.
+//! issued for this fleet, fileserver and repository. It is valid only from the TLS peer that it was
+//! issued to, so a stolen grant is useless. Epochs are checked separately, in [`super::fencing`].
+//! Errors name the mismatch but never include the grant.
 //!
 //! Nothing extends a grant. A transfer that outlasts its grant fails, and the next attempt resumes
 //! it with a new one.
@@ -11,6 +12,7 @@ use super::trusted_keys::TrustedKeys;
 use trued_model::Timestamp;
 use trued_model::grant::{Action, Grant};
 use trued_model::id::RepositoryId;
+use trued_model::key::PublicKey;
 use trued_model::wire::{RpcError, RpcErrorCode};
 
 /// Exceeds the length of any legitimate grant. Limits the cost of verification.
@@ -41,13 +43,14 @@ impl Authorizer {
         &self.trusted_keys
     }
 
-    /// Verifies that the grant permits `action` on the repository, or on the fileserver if
-    /// `repository` is `None`.
+    /// Verifies that the grant permits `peer` to perform `action` on the repository, or on the
+    /// fileserver if `repository` is `None`.
     ///
     /// # Errors
     /// Returns `Forbidden` with a description of the mismatch.
     pub(super) fn check(
         &self,
+        peer: PublicKey,
         text: Option<&str>,
         action: Action,
         repository: Option<RepositoryId>,
@@ -59,11 +62,13 @@ impl Authorizer {
         }
         let mut role = None;
         let grant = Grant::verify(text, |component| {
-            let (signer_role, key) = self.trusted_keys.find(component)?;
+            let Some((signer_role, keys)) = self.trusted_keys.find(component) else {
+                return Vec::new();
+            };
             role = Some(signer_role);
-            Some(key)
+            keys
         })
-        .map_err(|error| forbidden(error.to_string()))?;
+        .map_err(|error| forbidden(format!("grant rejected: {error}")))?;
         let role = role.ok_or_else(|| forbidden("the grant names no component"))?;
         if grant.fleet != self.fleet {
             return Err(forbidden("the grant is for another fleet"));
@@ -72,6 +77,7 @@ impl Authorizer {
             return Err(forbidden(format!("role {role} is not authorized for {}", grant.action)));
         }
         self.check_target(&grant, action)?;
+        self.check_peer(&grant, action, peer)?;
         if grant.repository != repository {
             return Err(forbidden("the grant is for another repository"));
         }
@@ -81,10 +87,29 @@ impl Authorizer {
         Ok(VerifiedGrant { grant, text: text.to_owned() })
     }
 
-    /// Checks the grant's action and fileserver. The destination of a transfer reads from the
-    /// source with the grant that authorized the transfer.
+    /// Checks that the grant was issued to `peer`: its holder if it has one, the destination if it
+    /// reads from the source, and otherwise the signer.
+    fn check_peer(&self, grant: &Grant, action: Action, peer: PublicKey) -> Result<(), RpcError> {
+        if let Some(holder) = grant.holder {
+            return if holder == peer {
+                Ok(())
+            } else {
+                Err(forbidden("the grant was issued to another client"))
+            };
+        }
+        let owner =
+            if is_source_read(grant, action) { &grant.destination.name } else { &grant.component };
+        match self.trusted_keys.find(owner) {
+            Some((_, keys)) if keys.contains(&peer) => Ok(()),
+            _ => Err(forbidden(format!(
+                "the grant was issued to {owner}, but key {peer} is not a trusted key of {owner}"
+            ))),
+        }
+    }
+
+    /// Checks the grant's action and fileserver.
     fn check_target(&self, grant: &Grant, action: Action) -> Result<(), RpcError> {
-        if action == Action::Read && matches!(grant.action, Action::Repair | Action::RecoverPush) {
+        if is_source_read(grant, action) {
             let source = grant.source.as_ref().map(|endpoint| endpoint.name.as_str());
             return if source == Some(self.fileserver.as_str()) {
                 Ok(())
@@ -92,11 +117,7 @@ impl Authorizer {
                 Err(forbidden(format!("the grant does not name {} as its source", self.fileserver)))
             };
         }
-        // A verify grant also permits observing that replica. Older workers rely on this.
-        let is_implied = action == Action::Observe
-            && grant.action == Action::Verify
-            && grant.repository.is_some();
-        if grant.action != action && !is_implied {
+        if grant.action != action {
             return Err(forbidden(format!(
                 "the grant is for {}, but the request is for {action}",
                 grant.action
@@ -112,6 +133,12 @@ impl Authorizer {
     }
 }
 
+/// Whether the destination of a transfer is reading from the source, with the grant that authorized
+/// the transfer.
+fn is_source_read(grant: &Grant, action: Action) -> bool {
+    action == Action::Read && matches!(grant.action, Action::Repair | Action::RecoverPush)
+}
+
 fn forbidden(reason: impl Into<String>) -> RpcError {
     RpcError::new(RpcErrorCode::Forbidden, reason)
 }
@@ -119,9 +146,9 @@ fn forbidden(reason: impl Into<String>) -> RpcError {
 #[cfg(test)]
 mod tests {
     use super::super::layout::RootLayout;
-    use super::super::testing::{credentials, grant, key};
+    use super::super::testing::{credentials, endpoint, grant, key, public_key};
     use super::*;
-    use trued_model::grant::{Endpoint, Role};
+    use trued_model::grant::Role;
 
     const NOW: Timestamp = 1_000_000;
 
@@ -142,8 +169,17 @@ mod tests {
         grant: &Grant,
         action: Action,
     ) -> Result<VerifiedGrant, RpcError> {
+        authorize_as(&grant.component, authorizer, grant, action)
+    }
+
+    fn authorize_as(
+        peer: &str,
+        authorizer: &Authorizer,
+        grant: &Grant,
+        action: Action,
+    ) -> Result<VerifiedGrant, RpcError> {
         let text = grant.sign(&key(&grant.component));
-        authorizer.check(Some(&text), action, Some(RepositoryId(7)), NOW)
+        authorizer.check(public_key(peer), Some(&text), action, Some(RepositoryId(7)), NOW)
     }
 
     #[test]
@@ -153,8 +189,7 @@ mod tests {
             for granted in Action::ALL {
                 for requested in Action::ALL {
                     let result = authorize(&authorizer, &valid_grant(*role, *granted), *requested);
-                    let is_implied = (*granted, *requested) == (Action::Verify, Action::Observe);
-                    let expected = role.allows(*granted) && (granted == requested || is_implied);
+                    let expected = role.allows(*granted) && granted == requested;
                     assert_eq!(
                         result.is_ok(),
                         expected,
@@ -197,21 +232,37 @@ mod tests {
         let (_directory, authorizer) = authorizer();
         let mut grant = valid_grant(Role::Worker, Action::Repair);
         grant.destination.name = "beta".into();
-        grant.source = Some(Endpoint { name: "alpha".into(), url: String::new() });
-        authorize(&authorizer, &grant, Action::Read).unwrap();
+        grant.source = Some(endpoint("alpha", ""));
+        authorize_as("beta", &authorizer, &grant, Action::Read).unwrap();
         authorize(&authorizer, &grant, Action::Repair).unwrap_err();
         authorize(&authorizer, &grant, Action::Verify).unwrap_err();
-        grant.source = Some(Endpoint { name: "gamma".into(), url: String::new() });
-        authorize(&authorizer, &grant, Action::Read).unwrap_err();
+        grant.source = Some(endpoint("gamma", ""));
+        authorize_as("beta", &authorizer, &grant, Action::Read).unwrap_err();
         grant.source = None;
-        authorize(&authorizer, &grant, Action::Read).unwrap_err();
+        authorize_as("beta", &authorizer, &grant, Action::Read).unwrap_err();
         // The same applies to a recovery grant: replicas are resynced from a replica that has the
         // push.
         let mut recovery_grant = valid_grant(Role::Router, Action::RecoverPush);
         recovery_grant.destination.name = "beta".into();
-        recovery_grant.source = Some(Endpoint { name: "alpha".into(), url: String::new() });
-        authorize(&authorizer, &recovery_grant, Action::Read).unwrap();
+        recovery_grant.source = Some(endpoint("alpha", ""));
+        authorize_as("beta", &authorizer, &recovery_grant, Action::Read).unwrap();
         authorize(&authorizer, &recovery_grant, Action::RecoverPush).unwrap_err();
+    }
+
+    #[test]
+    fn both_keys_identify_a_component_during_rotation() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut credentials = credentials("fleet", "alpha");
+        let worker = credentials.components.iter_mut().find(|entry| entry.id == "worker").unwrap();
+        worker.next_public_key = Some(public_key("next"));
+        let keys = TrustedKeys::load(&RootLayout::new(directory.path()), &credentials).unwrap();
+        let authorizer = Authorizer::new("fleet".into(), "alpha".into(), keys);
+        let grant = valid_grant(Role::Worker, Action::Read);
+        for (name, accepted) in [("worker", true), ("next", true), ("router", false)] {
+            let (peer, text) = (public_key(name), grant.sign(&key(name)));
+            let result = authorizer.check(peer, Some(&text), Action::Read, grant.repository, NOW);
+            assert_eq!(result.is_ok(), accepted, "{name}");
+        }
     }
 
     #[test]
@@ -225,25 +276,21 @@ mod tests {
             (Grant { repository: None, ..good.clone() }, "another repository"),
             (Grant { expires_at: NOW - 1, ..good.clone() }, "has expired"),
             (Grant { component: "stranger".into(), ..good.clone() }, "unknown component"),
-            (
-                Grant {
-                    destination: Endpoint { name: "beta".into(), url: String::new() },
-                    ..good.clone()
-                },
-                "fileserver beta",
-            ),
+            (Grant { destination: endpoint("beta", ""), ..good.clone() }, "fileserver beta"),
         ];
         for (grant, reason) in cases {
             let error = authorize(&authorizer, &grant, Action::Read).unwrap_err();
             assert!(error.message.contains(reason), "{error}");
         }
         let forged = good.sign(&key("impostor"));
-        let error =
-            authorizer.check(Some(&forged), Action::Read, Some(RepositoryId(7)), NOW).unwrap_err();
+        let check = |text: Option<&str>| {
+            authorizer.check(public_key("worker"), text, Action::Read, Some(RepositoryId(7)), NOW)
+        };
+        let error = check(Some(&forged)).unwrap_err();
         assert!(
             error.message.contains("signature does not match") && !error.message.contains(&forged)
         );
-        assert!(authorizer.check(None, Action::Read, Some(RepositoryId(7)), NOW).is_err());
-        assert!(authorizer.check(Some("x"), Action::Read, Some(RepositoryId(7)), NOW).is_err());
+        assert!(check(None).is_err());
+        assert!(check(Some("x")).is_err());
     }
 }

@@ -3,7 +3,7 @@
 //! ```text
 //! ROOT/fleet.json                    fleet, fileserver, root ID and format
 //! ROOT/agent.lock                    locked (flock) by the running agent
-//! ROOT/parts.json                    trusted components, as last sent by the controller
+//! ROOT/trusted-keys.json             trusted components, as last sent by the controller
 //! ROOT/repositories/ab/cd/<id>.git   replica; ab and cd are the ID's two low bytes in hex
 //! ROOT/repositories/ab/cd/<id>.json  identity, for rebuilding the database from disk
 //! ROOT/repositories/ab/cd/<id>.seen  fingerprint after the agent's last write
@@ -54,7 +54,7 @@ impl RootLayout {
     /// The file that lists the trusted components.
     #[must_use]
     pub fn trusted_keys_file(&self) -> PathBuf {
-        self.root.join("parts.json")
+        self.root.join("trusted-keys.json")
     }
 
     /// The directory that contains all replicas.

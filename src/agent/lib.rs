@@ -13,6 +13,7 @@ mod durable;
 mod fencing;
 mod inventory;
 mod operation;
+mod peer_connector;
 mod pins;
 mod push;
 mod root;
@@ -49,6 +50,8 @@ use tokio_util::sync::CancellationToken;
 use trued_git::Git;
 use trued_model::Timestamp;
 use trued_model::grant::{Credentials, Role};
+use trued_runtime::fair_share::FairSemaphore;
+use trued_runtime::listener::Transport;
 use trued_runtime::shutdown::Shutdown;
 use trusted_keys::TrustedKeys;
 use upload_pack::ActiveReads;
@@ -56,6 +59,10 @@ use upload_pack::ActiveReads;
 /// Time allowed for running work to stop at shutdown. Git gets SIGTERM, then SIGKILL two seconds
 /// later.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Maximum number of client requests that wait for one limit. Each holds a connection, so all
+/// queues together must stay below the connection limit.
+const MAX_WAITERS: usize = 512;
 
 /// The address or socket on which the agent listens.
 #[derive(Debug)]
@@ -88,7 +95,8 @@ pub struct AgentOptions {
     /// Maximum concurrent transfers, imports and verifications. Further requests wait ten seconds
     /// and are then rejected as busy. Default: 32.
     pub max_transfers: usize,
-    /// Maximum concurrent checksum and ref listing requests, queued in the same way. Default: 16.
+    /// Maximum concurrent checksum and ref listing requests, queued in the same way. Pushes and
+    /// repairs each have this limit. Default: 16.
     pub max_checks: usize,
     /// Maximum concurrent Git reads, queued in the same way. Default: 256.
     pub max_reads: usize,
@@ -219,11 +227,14 @@ pub async fn run(
         })?;
     clean_staging(&layout)?;
     let trusted_keys = TrustedKeys::load(&layout, &options.credentials)
-        .map_err(AgentError::io("reading parts.json"))?;
+        .map_err(AgentError::io("reading trusted-keys.json"))?;
     let mut store = ReplicaStore::new(layout.clone(), git, &options.credentials, options.capacity)
         .map_err(AgentError::InvalidCredentials)?;
     store.bandwidth = Arc::new(BandwidthLimiter::new(options.bytes_per_second));
     store.fsck = fsck;
+    let config = store.peers.identity().server_config();
+    let config = config.map_err(io::Error::other).map_err(AgentError::io("initializing TLS"))?;
+    let transport = Transport::MutualTls { config, trusted: trusted_keys.subscribe() };
     let tasks = Shutdown::new();
     let agent = Arc::new(AgentState {
         authorizer: Authorizer::new(store.fleet.clone(), store.fileserver.clone(), trusted_keys),
@@ -235,7 +246,8 @@ pub async fn run(
         transfer_permits: Arc::new(Semaphore::new(options.max_transfers)),
         check_permits: Arc::new(Semaphore::new(options.max_checks)),
         peer_read_permits: Arc::new(Semaphore::new(options.max_reads)),
-        read_permits: Arc::new(Semaphore::new(options.max_reads)),
+        read_permits: client_limit("agent.max_concurrent_reads", options.max_reads),
+        ref_list_permits: client_limit("the limit on concurrent ref listings", options.max_checks),
         pushes: PushSessions::new(options.pushes),
     });
     push::recover_interrupted(&agent).await;
@@ -248,13 +260,18 @@ pub async fn run(
     }
     tracing::info!(fileserver.name = agent.store.fileserver, %address, "agent listening");
     ready(address);
-    server::serve(listener, Arc::clone(&agent), shutdown).await;
+    server::serve(listener, transport, Arc::clone(&agent), shutdown).await;
     if !tasks.finish(SHUTDOWN_TIMEOUT).await {
         tracing::warn!("agent stopped with work still running");
     }
     // Keep the root directory locked until all work has stopped.
     drop(root);
     Ok(())
+}
+
+/// Creates a limit that Git clients share.
+fn client_limit(name: &'static str, capacity: usize) -> FairSemaphore {
+    FairSemaphore::new(name, capacity, MAX_WAITERS)
 }
 
 /// Starts the background tasks, after sampling the disk once for the first status response.

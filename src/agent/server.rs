@@ -1,8 +1,5 @@
-//! The agent's HTTP server: connection limits, the routes of [`wire`](trued_model::wire) and error
-//! responses.
-//!
-//! Serves HTTP/1.1 and HTTP/2 without TLS. Header and body sizes are limited, and headers must
-//! arrive within ten seconds. Every connection runs in a tracked task that ends at shutdown.
+//! The agent's HTTP server: the routes of [`wire`](trued_model::wire) and error responses. Every
+//! connection uses mutual TLS.
 
 mod deadline;
 mod metadata;
@@ -10,30 +7,29 @@ mod objects;
 mod pushes;
 mod repairs;
 
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
-use axum::extract::{Query, Request};
+use axum::extract::{FromRequestParts, Query, Request};
+use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{delete, get, post, put};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use hyper_util::server::conn::auto::Builder;
-use hyper_util::service::TowerToHyperService;
-use rustix::net::sockopt;
 use serde::de::DeserializeOwned;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 use trued_model::grant::{Action, GRANT_HEADER};
 use trued_model::id::RepositoryId;
+use trued_model::key::PublicKey;
 use trued_model::wire::{RpcError, RpcErrorCode};
-use trued_runtime::shutdown::{Shutdown, failpoint, supervise};
+use trued_runtime::fair_share::{FairSemaphore, LimitReached};
+use trued_runtime::listener::{self, ListenerSettings, Transport};
+use trued_runtime::shutdown::Shutdown;
 use trued_runtime::telemetry::traces::{self, TraceParent};
 
 use super::auth::{Authorizer, VerifiedGrant};
@@ -43,16 +39,10 @@ use super::status::StatusMonitor;
 use super::store::ReplicaStore;
 use super::upload_pack::ActiveReads;
 
-/// Maximum concurrent connections. Others wait in the kernel's accept queue.
+/// Maximum concurrent connections.
 const MAX_CONNECTIONS: usize = 2_048;
-/// Maximum size of a request's headers in bytes.
-const MAX_HEADER_SIZE: usize = 32 * 1024;
-const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for calls that are neither long operations nor streams.
 const CALL_TIMEOUT: Duration = Duration::from_mins(1);
-/// Socket send buffer size. An auto-tuned buffer grows to megabytes and accepts data only when a
-/// third is free, so a slow reader would appear stalled and time out.
-const SEND_BUFFER: usize = 256 * 1024;
 /// Maximum body size of an ordinary call.
 const MAX_BODY_SIZE: usize = 8 * 1024 * 1024;
 /// Maximum size of an import's ref list: a million long names.
@@ -74,10 +64,12 @@ pub(super) struct AgentState {
     pub(super) tasks: Shutdown,
     /// Limits concurrent transfers, imports and verifications.
     pub(super) transfer_permits: Arc<Semaphore>,
-    /// Limits concurrent checksum and ref listing requests.
+    /// Limits concurrent checksum and ref listing requests for repairs.
     pub(super) check_permits: Arc<Semaphore>,
     /// Limits concurrent Git reads by clients.
-    pub(super) read_permits: Arc<Semaphore>,
+    pub(super) read_permits: FairSemaphore,
+    /// Limits concurrent ref listings for pushes.
+    pub(super) ref_list_permits: FairSemaphore,
     /// Limits concurrent fetches by other agents. Separate from client reads, so that clients
     /// cannot delay a repair.
     pub(super) peer_read_permits: Arc<Semaphore>,
@@ -85,11 +77,36 @@ pub(super) struct AgentState {
     pub(super) pushes: Arc<PushSessions>,
 }
 
+/// A request's headers, with the key that its sender proved in the TLS handshake.
+struct PeerHeaders {
+    peer: PublicKey,
+    headers: HeaderMap,
+}
+
+impl std::ops::Deref for PeerHeaders {
+    type Target = HeaderMap;
+
+    fn deref(&self) -> &HeaderMap {
+        &self.headers
+    }
+}
+
+impl<S: Sync> FromRequestParts<S> for PeerHeaders {
+    type Rejection = RpcErrorResponse;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, RpcErrorResponse> {
+        let peer = parts.extensions.get::<PublicKey>().copied().ok_or_else(|| {
+            RpcError::new(RpcErrorCode::Forbidden, "the connection has no client certificate")
+        })?;
+        Ok(Self { peer, headers: parts.headers.clone() })
+    }
+}
+
 impl AgentState {
     /// Verifies the request's grant.
     fn authorize(
         &self,
-        headers: &HeaderMap,
+        headers: &PeerHeaders,
         action: Action,
         repository: Option<RepositoryId>,
     ) -> Result<VerifiedGrant, RpcError> {
@@ -98,11 +115,20 @@ impl AgentState {
             (Some(value), None) => value.to_str().ok(),
             _ => None,
         };
-        self.authorizer.check(text, action, repository, trued_runtime::clock::now()).inspect_err(|error| {
+        let now = trued_runtime::clock::now();
+        self.authorizer.check(headers.peer, text, action, repository, now).inspect_err(|error| {
             let repository = repository.map(|id| id.0);
             tracing::warn!(%action, repository.id = repository, reason = error.message, "grant rejected");
         })
     }
+}
+
+/// Converts the rejection of a client's request. Routers avoid a `Busy` fileserver for all clients,
+/// so a client that has only reached its own share gets a different code.
+pub(super) fn limit_error(reached: &LimitReached) -> RpcError {
+    let is_share = reached.share_of.is_some();
+    let code = if is_share { RpcErrorCode::OverShare } else { RpcErrorCode::Busy };
+    RpcError::new(code, reached.to_string())
 }
 
 /// Waits for a concurrency permit with the default timeout.
@@ -128,125 +154,40 @@ async fn acquire_permit_within(
     }
 }
 
-/// Accepts connections until cancelled. Open connections may finish their current requests.
-pub(super) async fn serve(listener: TcpListener, agent: Arc<AgentState>, stop: CancellationToken) {
-    let (listener, connections) = (Arc::new(listener), Arc::new(Semaphore::new(MAX_CONNECTIONS)));
-    let routes = routes(&agent);
-    let accept = move |stop: CancellationToken| {
-        let (listener, connections) = (Arc::clone(&listener), Arc::clone(&connections));
-        let (routes, tasks) = (routes.clone(), agent.tasks.clone());
-        async move {
-            while let Some(accepted) = accept_next(&listener, &connections, &stop).await {
-                failpoint("caller.accepted");
-                match accepted {
-                    Ok((stream, permit)) => {
-                        let served = connection(
-                            stream,
-                            routes.clone(),
-                            permit,
-                            HEADER_TIMEOUT,
-                            stop.clone(),
-                        );
-                        tasks.spawn_once(served);
-                    }
-                    Err(error) => {
-                        // Usually out of file descriptors, so an immediate retry would fail too.
-                        tracing::warn!(%error, "cannot accept connection");
-                        tokio::time::sleep(Duration::from_millis(100)).await;
-                    }
-                }
-            }
-        }
-    };
-    supervise("connections", stop, accept).await;
-}
-
-/// Accepts the next connection once a permit is free, or returns `None` at shutdown. Shutdown also
-/// interrupts the wait for a permit; otherwise long operations on all connections would block it.
-async fn accept_next(
-    listener: &TcpListener,
-    permits: &Arc<Semaphore>,
-    stop: &CancellationToken,
-) -> Option<io::Result<(TcpStream, OwnedSemaphorePermit)>> {
-    let accepted = async {
-        let permit = Arc::clone(permits).acquire_owned().await.map_err(io::Error::other)?;
-        let (stream, _) = listener.accept().await?;
-        Ok::<_, io::Error>((stream, permit))
-    };
-    tokio::select! {
-        accepted = accepted => Some(accepted),
-        () = stop.cancelled() => None,
-    }
-}
-
-/// Serves one connection until it closes, holding `permit` meanwhile.
-async fn connection(
-    stream: TcpStream,
-    routes: Router,
-    permit: OwnedSemaphorePermit,
-    header_timeout: Duration,
+/// Accepts connections until cancelled. Running requests then finish in the agent's tasks.
+pub(super) async fn serve(
+    socket: TcpListener,
+    transport: Transport,
+    agent: Arc<AgentState>,
     stop: CancellationToken,
 ) {
-    if !wait_for_first_byte(&stream, header_timeout, &stop).await {
-        return;
-    }
-    let _ = stream.set_nodelay(true);
-    let _ = sockopt::set_socket_send_buffer_size(&stream, SEND_BUFFER);
-    let mut builder = Builder::new(TokioExecutor::new());
-    builder
-        .http1()
-        .timer(TokioTimer::new())
-        .header_read_timeout(header_timeout)
-        .max_buf_size(MAX_HEADER_SIZE)
-        .http2()
-        .timer(TokioTimer::new())
-        .max_header_list_size(32 * 1024)
-        .max_concurrent_streams(64)
-        .keep_alive_interval(Duration::from_secs(20));
-    let served = builder.serve_connection(TokioIo::new(stream), TowerToHyperService::new(routes));
-    let mut served = std::pin::pin!(served);
-    let result = tokio::select! {
-        result = served.as_mut() => result,
-        () = stop.cancelled() => {
-            served.as_mut().graceful_shutdown();
-            served.await
-        }
+    // The handlers time out stalled streams. A minimum rate would fail an import that pauses for
+    // its slowest agent, and a send timeout would fail a read whose client pauses.
+    let settings = ListenerSettings {
+        connections: MAX_CONNECTIONS,
+        send_timeout: None,
+        upload: None,
+        ..ListenerSettings::default()
     };
-    if let Err(error) = result {
-        tracing::debug!(error, "connection closed with an error");
-    }
-    drop(permit);
-}
-
-/// Waits for the first byte. Protocol detection has no timeout of its own, so a silent client would
-/// otherwise hold its permit forever.
-async fn wait_for_first_byte(
-    stream: &TcpStream,
-    timeout: Duration,
-    stop: &CancellationToken,
-) -> bool {
-    // `readable` can report readiness spuriously.
-    let mut first = [0];
     tokio::select! {
-        peeked = tokio::time::timeout(timeout, stream.peek(&mut first)) => matches!(peeked, Ok(Ok(1..))),
-        () = stop.cancelled() => false,
+        () = listener::serve(socket, transport, settings, routes(&agent), agent.tasks.clone()) => {}
+        () = stop.cancelled() => {}
     }
 }
 
 fn routes(agent: &Arc<AgentState>) -> Router {
     let calls = Router::new()
-        .route("/livez", get(async || "ok\n"))
         .route("/v1/status", get(metadata::status))
-        .route("/v1/parts", put(metadata::set_trusted_keys).get(metadata::trusted_keys))
+        .route("/v1/trusted-keys", put(metadata::set_trusted_keys).get(metadata::trusted_keys))
         .route("/v1/contents", get(metadata::contents))
         .route("/v1/repositories/{id}/epochs", get(metadata::epochs))
         .route("/v1/repositories/{id}/identity", put(metadata::put_identity))
         .route("/v1/repositories/{id}/removal", put(metadata::put_removal_marker))
         .route("/v1/inventory", get(metadata::inventory))
         .route("/v1/quarantine", get(repairs::list_quarantine))
-        .route("/v1/repositories/{id}/references", get(objects::list_refs))
-        .route("/v1/repositories/{id}/hold", post(objects::pin))
-        .route("/v1/repositories/{id}/hold/{hold}", delete(objects::release))
+        .route("/v1/repositories/{id}/refs", get(objects::list_refs))
+        .route("/v1/repositories/{id}/pins", post(objects::pin))
+        .route("/v1/repositories/{id}/pins/{pin}", delete(objects::release))
         .layer(middleware::from_fn(call_timeout));
     let long_running = Router::new()
         .route("/v1/repositories/{id}/checksum", post(metadata::checksum))
@@ -269,7 +210,7 @@ fn routes(agent: &Arc<AgentState>) -> Router {
         .route("/v1/repositories/{id}/pushes/{ingest}/prepare", post(pushes::prepare))
         .route("/v1/repositories/{id}/pushes/{ingest}/finish", post(pushes::finish))
         .route("/v1/repositories/{id}/fence", post(pushes::fence))
-        .route("/v1/repositories/{id}/bring", post(pushes::resync_for_recovery))
+        .route("/v1/repositories/{id}/catch-up", post(pushes::resync_for_recovery))
         .route("/v1/repositories/{id}/files/{*path}", get(objects::file))
         .route("/v1/repositories/{id}/git/info/refs", get(objects::advertisement))
         .route("/v1/repositories/{id}/git/git-upload-pack", post(objects::upload_pack))
@@ -326,9 +267,10 @@ impl IntoResponse for RpcErrorResponse {
                 StatusCode::CONFLICT
             }
             RpcErrorCode::DiskFull => StatusCode::INSUFFICIENT_STORAGE,
-            RpcErrorCode::Busy | RpcErrorCode::Cancelled | RpcErrorCode::Expired => {
-                StatusCode::SERVICE_UNAVAILABLE
-            }
+            RpcErrorCode::Busy
+            | RpcErrorCode::OverShare
+            | RpcErrorCode::Cancelled
+            | RpcErrorCode::Expired => StatusCode::SERVICE_UNAVAILABLE,
             RpcErrorCode::BadRequest => StatusCode::BAD_REQUEST,
             RpcErrorCode::Rejected => StatusCode::UNPROCESSABLE_ENTITY,
             RpcErrorCode::SourceFailed | RpcErrorCode::SourceCorrupt => StatusCode::BAD_GATEWAY,

@@ -52,9 +52,10 @@ impl StatusMonitor {
     pub(super) fn status(
         &self,
         store: &ReplicaStore,
-        trusted_keys_digest: String,
+        (components_digest, components_version): (String, u64),
         long_reads: i64,
         highest: RecordedEpochs,
+        saturation: Option<String>,
     ) -> AgentStatus {
         let latest = self.latest.lock().clone();
         let totals = latest.totals.unwrap_or(SpaceTotals {
@@ -83,10 +84,13 @@ impl StatusMonitor {
             git_version: store.git.version().to_owned(),
             inventory_generation,
             inventory_complete,
-            components_digest: trusted_keys_digest,
+            components_digest,
+            components_version,
+            public_key: store.peers.identity().public_key(),
             locks_removed: store.inventory.locks_removed(),
             highest_repair_epoch: highest.repair,
             highest_push_epoch: highest.push,
+            saturation,
             self_test_error: latest
                 .root_error
                 .or(latest.self_test_error)

@@ -6,6 +6,7 @@ pub use super::space::Reservation;
 
 use super::inventory::Inventory;
 use super::layout::RootLayout;
+use super::peer_connector::PeerConnector;
 use super::pins::PackPins;
 use super::space::SpaceTracker;
 use super::storage::pack_verifier::CheckQueue;
@@ -15,7 +16,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use trued_git::Git;
 use trued_model::checksum::ChecksumKey;
-use trued_model::grant::Credentials;
+use trued_model::grant::{Credentials, Endpoint};
 use trued_model::id::RepositoryId;
 use trued_model::wire::{OperationProgress, RpcError, RpcErrorCode};
 
@@ -34,8 +35,8 @@ pub struct ReplicaStore {
     pub fileserver: String,
     /// The agent's key for signing receipts.
     pub signer: ed25519_dalek::SigningKey,
-    /// HTTP client for reading from other agents.
-    pub http: reqwest::Client,
+    /// The agent's TLS identity, and its clients for reading from other agents.
+    pub(super) peers: PeerConnector,
     pub(super) inventory: Arc<Inventory>,
     pub(super) space: Arc<SpaceTracker>,
     /// Pack pins of current readers.
@@ -53,8 +54,8 @@ impl ReplicaStore {
     /// that it may use.
     ///
     /// # Errors
-    /// Fails if the secret key is malformed, the checksum key is missing or the HTTP client cannot
-    /// be created.
+    /// Fails if the secret key is malformed, the checksum key is missing or TLS cannot be
+    /// initialized.
     pub fn new(
         layout: RootLayout,
         git: Git,
@@ -63,9 +64,8 @@ impl ReplicaStore {
     ) -> Result<Self, String> {
         let signer = credentials.signing_key().ok_or("the secret key is malformed")?;
         let key = credentials.checksum_key.clone().ok_or("the checksum key is missing")?;
-        let http = trued_runtime::http::plain_client_builder()
-            .and_then(|builder| Ok(builder.connect_timeout(Duration::from_secs(10)).build()?))
-            .map_err(|error| format!("cannot create an HTTP client: {error}"))?;
+        let peers = PeerConnector::new(credentials)
+            .map_err(|error| format!("cannot initialize TLS: {error:#}"))?;
         let inventory = Inventory::new(layout.clone());
         let space =
             Arc::new(SpaceTracker::new(layout.root().to_owned(), capacity, Arc::clone(&inventory)));
@@ -77,7 +77,7 @@ impl ReplicaStore {
             fleet,
             fileserver,
             signer,
-            http,
+            peers,
             inventory,
             space,
             pins: Arc::default(),
@@ -156,10 +156,8 @@ impl ReplicaStore {
 /// A source replica on another agent, and the grant for reading it.
 #[derive(Debug, Clone)]
 pub struct SourceReplica {
-    /// The source fileserver's name.
-    pub name: String,
-    /// Base URL of the source agent.
-    pub url: String,
+    /// The source agent.
+    pub endpoint: Endpoint,
     /// Grant header to send, forwarded unchanged from the request.
     pub grant: String,
 }

@@ -6,25 +6,45 @@ use ed25519_dalek::SigningKey;
 use trued_model::checksum::ChecksumKey;
 use trued_model::grant::{Action, Component, Credentials, Endpoint, Grant, Role};
 use trued_model::id::RepositoryId;
+use trued_model::key::PublicKey;
+use trued_runtime::mtls::Identity;
 
 /// Derives a component's secret key from its ID.
 pub(crate) fn key(component_id: &str) -> SigningKey {
     SigningKey::from_bytes(blake3::hash(component_id.as_bytes()).as_bytes())
 }
 
-/// Builds a component whose key is derived by [`key`].
-pub(crate) fn component(id: &str, role: Role) -> Component {
-    let public_key = STANDARD.encode(key(id).verifying_key().as_bytes());
-    Component { id: id.to_owned(), name: id.to_owned(), role, public_key }
+/// Returns the public half of [`key`].
+pub(crate) fn public_key(component_id: &str) -> PublicKey {
+    PublicKey::from(&key(component_id))
 }
 
-/// Builds agent credentials for a fleet with one component per role, named after the role.
+/// Returns the TLS identity for [`key`].
+pub(crate) fn tls_identity(component_id: &str) -> Identity {
+    Identity::from_seed(key(component_id).as_bytes()).unwrap()
+}
+
+/// Builds the endpoint of an agent whose key is derived by [`key`].
+pub(crate) fn endpoint(name: &str, url: &str) -> Endpoint {
+    Endpoint { name: name.to_owned(), url: url.to_owned(), keys: vec![public_key(name)] }
+}
+
+/// Builds a component whose key is derived by [`key`].
+pub(crate) fn component(id: &str, role: Role) -> Component {
+    let public_key = public_key(id);
+    Component { id: id.to_owned(), name: id.to_owned(), role, public_key, next_public_key: None }
+}
+
+/// Builds agent credentials for a fleet with one component per role, named after the role, and the
+/// agents alpha and beta.
 pub(crate) fn credentials(fleet: &str, fileserver: &str) -> Credentials {
+    let roles = Role::ALL.iter().map(|role| component(role.as_str(), *role));
     Credentials {
         fleet: fleet.to_owned(),
         component: component(fileserver, Role::Agent),
         secret_key: STANDARD.encode(key(fileserver).as_bytes()),
-        components: Role::ALL.iter().map(|role| component(role.as_str(), *role)).collect(),
+        previous_secret_key: None,
+        components: roles.chain(["alpha", "beta"].map(|id| component(id, Role::Agent))).collect(),
         checksum_key: Some(ChecksumKey { id: 1, secret: [7; 32] }),
     }
 }
@@ -39,9 +59,10 @@ pub(crate) fn grant(
     Grant {
         fleet: "fleet".to_owned(),
         component: role.as_str().to_owned(),
+        holder: None,
         action,
         repository,
-        destination: Endpoint { name: destination.to_owned(), url: String::new() },
+        destination: endpoint(destination, ""),
         source: None,
         epoch: None,
         expires_at: i64::MAX,

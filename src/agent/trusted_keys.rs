@@ -6,139 +6,177 @@
 
 use super::durable::{self, Durability};
 use super::layout::RootLayout;
-use ed25519_dalek::VerifyingKey;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::io;
+use tokio::sync::watch;
 use trued_model::grant::{Component, Credentials, Role};
-use trued_model::wire::{RpcError, RpcErrorCode, TrustedComponents};
+use trued_model::key::PublicKey;
+use trued_model::wire::{RpcError, RpcErrorCode, SignedKeyList, TrustedComponents};
 
 /// Exceeds the size of any fleet. Limits the memory that one request can consume.
 const MAX_COMPONENTS: usize = 20_000;
 
-/// Roles and public keys of the components that may sign grants.
+/// Roles and public keys of the fleet's components.
 #[derive(Debug)]
 pub(super) struct TrustedKeys {
     layout: RootLayout,
+    fileserver: String,
     credentials_digest: String,
     index: RwLock<KeyIndex>,
+    /// All keys in the index, for the listener.
+    keys: watch::Sender<HashSet<PublicKey>>,
 }
 
-/// A component list with its digest and its parsed keys by component ID.
-#[derive(Debug, Default)]
+/// A component list, indexed by component ID.
+#[derive(Debug)]
 struct KeyIndex {
-    list: Vec<Component>,
+    list: TrustedComponents,
     digest: String,
-    keys: HashMap<String, (Role, VerifyingKey)>,
+    version: u64,
+    components: HashMap<String, (Role, Vec<PublicKey>)>,
 }
 
-/// Contents of `parts.json`.
+/// Contents of `trusted-keys.json`.
 #[derive(Debug, Serialize, Deserialize)]
 struct PersistedKeys {
-    #[serde(rename = "enrolment")]
     credentials_digest: String,
-    #[serde(rename = "parts")]
+    version: u64,
     components: Vec<Component>,
 }
 
 impl TrustedKeys {
     /// Loads the list last received, or falls back to the one in the credentials.
     pub(super) fn load(layout: &RootLayout, credentials: &Credentials) -> io::Result<Self> {
-        let initial = sorted(credentials.components.clone());
-        let digest = initial.digest();
+        let initial = KeyIndex::new(credentials.components.clone(), 0);
+        let credentials_digest = initial.digest.clone();
         let persisted: Option<PersistedKeys> = match std::fs::read(layout.trusted_keys_file()) {
             Ok(bytes) => Some(serde_json::from_slice(&bytes)?),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => return Err(error),
         };
-        let list = match persisted {
-            Some(persisted) if persisted.credentials_digest == digest => {
-                sorted(persisted.components)
-            }
-            _ => initial,
-        };
-        let index = RwLock::new(KeyIndex::from_list(&list));
-        Ok(Self { layout: layout.clone(), credentials_digest: digest, index })
+        let index = persisted
+            .filter(|persisted| persisted.credentials_digest == credentials_digest)
+            .map_or(initial, |persisted| KeyIndex::new(persisted.components, persisted.version));
+        Ok(Self {
+            layout: layout.clone(),
+            fileserver: credentials.component.name.clone(),
+            credentials_digest,
+            keys: watch::Sender::new(index.keys()),
+            index: RwLock::new(index),
+        })
     }
 
-    /// Returns a component's role and public key.
-    pub(super) fn find(&self, component: &str) -> Option<(Role, VerifyingKey)> {
-        self.index.read().keys.get(component).copied()
+    /// Returns a component's role and public keys.
+    pub(super) fn find(&self, component: &str) -> Option<(Role, Vec<PublicKey>)> {
+        self.index.read().components.get(component).cloned()
     }
 
-    /// Returns the digest of the current list.
-    pub(super) fn digest(&self) -> String {
-        self.index.read().digest.clone()
+    /// Returns the set of all trusted keys, which is updated with the list.
+    pub(super) fn subscribe(&self) -> watch::Receiver<HashSet<PublicKey>> {
+        self.keys.subscribe()
+    }
+
+    /// Returns the digest and the version of the current list.
+    pub(super) fn revision(&self) -> (String, u64) {
+        let index = self.index.read();
+        (index.digest.clone(), index.version)
     }
 
     /// Returns the current list.
     pub(super) fn list(&self) -> TrustedComponents {
-        TrustedComponents { components: self.index.read().list.clone() }
+        self.index.read().list.clone()
     }
 
     /// Replaces and persists the list.
-    pub(super) fn replace(&self, list: TrustedComponents) -> Result<(), RpcError> {
-        let bad_request = |reason: String| RpcError::new(RpcErrorCode::BadRequest, reason);
-        if list.components.len() > MAX_COMPONENTS {
-            return Err(bad_request(format!(
-                "{} components exceed the limit of {MAX_COMPONENTS}",
-                list.components.len()
-            )));
-        }
-        if let Some(component) = list.components.iter().find(|component| component.key().is_none())
-        {
-            return Err(bad_request(format!("the key of component {} is malformed", component.id)));
-        }
-        if !list.components.iter().any(|component| component.role == Role::Controller) {
-            return Err(bad_request(
-                "the list must contain a controller, or it could never be replaced".to_owned(),
-            ));
-        }
-        let list = sorted(list.components);
-        let index = KeyIndex::from_list(&list);
-        if index.digest == self.digest() {
-            return Ok(());
-        }
-        let persisted = PersistedKeys {
-            credentials_digest: self.credentials_digest.clone(),
-            components: list.components,
-        };
+    ///
+    /// # Errors
+    /// Returns `Forbidden` unless a trusted controller signed the list for this fileserver,
+    /// `StaleEpoch` unless it has the next version, and `BadRequest` for invalid contents.
+    pub(super) fn replace(&self, signed: &SignedKeyList) -> Result<(), RpcError> {
         let mut current = self.index.write();
-        serde_json::to_vec(&persisted)
-            .map_err(io::Error::from)
-            .and_then(|text| {
-                durable::write(&self.layout.trusted_keys_file(), &text, Durability::Durable)
+        let list = signed
+            .verify(|signer| match current.components.get(signer) {
+                Some((Role::Controller, keys)) => keys.clone(),
+                _ => Vec::new(),
             })
             .map_err(|error| {
-                RpcError::new(
-                    RpcErrorCode::Failed,
-                    format!("cannot persist the trusted keys: {error}"),
-                )
+                RpcError::new(RpcErrorCode::Forbidden, format!("key list rejected: {error}"))
             })?;
+        if list.fileserver != self.fileserver {
+            let message = format!("the key list is for fileserver {}", list.fileserver);
+            return Err(RpcError::new(RpcErrorCode::Forbidden, message));
+        }
+        let expected = current.version + 1;
+        if list.version != expected {
+            let message = format!("the key list has version {}, not {expected}", list.version);
+            return Err(RpcError::new(RpcErrorCode::StaleEpoch, message));
+        }
+        validate(&list.trusted.components)
+            .map_err(|reason| RpcError::new(RpcErrorCode::BadRequest, reason))?;
+        let index = KeyIndex::new(list.trusted.components, list.version);
+        self.persist(&index).map_err(|error| {
+            RpcError::new(RpcErrorCode::Failed, format!("cannot persist the trusted keys: {error}"))
+        })?;
+        self.keys.send_replace(index.keys());
         *current = index;
         Ok(())
     }
-}
 
-impl KeyIndex {
-    fn from_list(list: &TrustedComponents) -> Self {
-        let keys = list.components.iter().filter_map(|component| {
-            Some((component.id.clone(), (component.role, component.key()?)))
-        });
-        Self { list: list.components.clone(), digest: list.digest(), keys: keys.collect() }
+    fn persist(&self, index: &KeyIndex) -> io::Result<()> {
+        let text = serde_json::to_vec(&PersistedKeys {
+            credentials_digest: self.credentials_digest.clone(),
+            version: index.version,
+            components: index.list.components.clone(),
+        })?;
+        durable::write(&self.layout.trusted_keys_file(), &text, Durability::Durable)
     }
 }
 
-fn sorted(mut components: Vec<Component>) -> TrustedComponents {
-    components.sort_by(|a, b| a.id.cmp(&b.id));
-    TrustedComponents { components }
+fn validate(components: &[Component]) -> Result<(), String> {
+    if components.len() > MAX_COMPONENTS {
+        return Err(format!(
+            "{} components exceed the limit of {MAX_COMPONENTS}",
+            components.len()
+        ));
+    }
+    if !components.iter().any(|component| component.role == Role::Controller) {
+        return Err("the list must contain a controller, or it could never be replaced".to_owned());
+    }
+    Ok(())
+}
+
+impl KeyIndex {
+    fn new(mut components: Vec<Component>, version: u64) -> Self {
+        components.sort_by(|a, b| a.id.cmp(&b.id));
+        let list = TrustedComponents { components };
+        let entry = |entry: &Component| (entry.id.clone(), (entry.role, entry.keys()));
+        let components = list.components.iter().map(entry).collect();
+        Self { digest: list.digest(), list, version, components }
+    }
+
+    fn keys(&self) -> HashSet<PublicKey> {
+        self.list.components.iter().flat_map(Component::keys).collect()
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::{component, credentials};
+    use super::super::testing::{component, credentials, key};
     use super::*;
+    use trued_model::wire::KeyList;
+
+    fn only_controller(version: u64) -> KeyList {
+        KeyList {
+            controller: "controller".to_owned(),
+            fileserver: "alpha".to_owned(),
+            version,
+            trusted: TrustedComponents {
+                components: vec![component("controller", Role::Controller)],
+            },
+        }
+    }
 
     #[test]
     fn received_list_persists_until_credentials_change() {
@@ -148,12 +186,12 @@ mod tests {
         let keys = TrustedKeys::load(&layout, &own_credentials).unwrap();
         assert!(keys.find("worker").is_some());
 
-        let list =
-            TrustedComponents { components: vec![component("controller", Role::Controller)] };
-        keys.replace(list.clone()).unwrap();
+        let list = only_controller(1);
+        keys.replace(&list.sign(&key("controller"))).unwrap();
         assert!(keys.find("worker").is_none());
-        assert_eq!(keys.digest(), list.digest());
-        assert!(TrustedKeys::load(&layout, &own_credentials).unwrap().find("worker").is_none());
+        assert_eq!(*keys.subscribe().borrow(), HashSet::from([(&key("controller")).into()]));
+        let restarted = TrustedKeys::load(&layout, &own_credentials).unwrap();
+        assert_eq!(restarted.revision(), (list.trusted.digest(), 1));
 
         own_credentials.components.push(component("second-controller", Role::Controller));
         let keys = TrustedKeys::load(&layout, &own_credentials).unwrap();
@@ -161,15 +199,33 @@ mod tests {
     }
 
     #[test]
-    fn rejects_list_without_controller() {
+    fn rejects_forged_replayed_and_invalid_lists() {
         let directory = tempfile::tempdir().unwrap();
-        let keys =
-            TrustedKeys::load(&RootLayout::new(directory.path()), &credentials("fleet", "alpha"))
-                .unwrap();
-        let error = keys
-            .replace(TrustedComponents { components: vec![component("worker", Role::Worker)] })
-            .unwrap_err();
-        assert_eq!(error.code, RpcErrorCode::BadRequest);
-        assert!(keys.find("controller").is_some());
+        let layout = RootLayout::new(directory.path());
+        let keys = TrustedKeys::load(&layout, &credentials("fleet", "alpha")).unwrap();
+        let unchanged = KeyList { trusted: keys.list(), ..only_controller(1) };
+        keys.replace(&unchanged.sign(&key("controller"))).unwrap();
+        let (before, next) = (keys.revision(), only_controller(2));
+        let no_controller =
+            TrustedComponents { components: vec![component("worker", Role::Worker)] };
+        for (list, signer, code) in [
+            (next.clone(), "impostor", RpcErrorCode::Forbidden),
+            (
+                KeyList { controller: "worker".into(), ..next.clone() },
+                "worker",
+                RpcErrorCode::Forbidden,
+            ),
+            (
+                KeyList { fileserver: "beta".into(), ..next.clone() },
+                "controller",
+                RpcErrorCode::Forbidden,
+            ),
+            (only_controller(1), "controller", RpcErrorCode::StaleEpoch),
+            (only_controller(3), "controller", RpcErrorCode::StaleEpoch),
+            (KeyList { trusted: no_controller, ..next }, "controller", RpcErrorCode::BadRequest),
+        ] {
+            assert_eq!(keys.replace(&list.sign(&key(signer))).unwrap_err().code, code, "{list:?}");
+            assert_eq!(keys.revision(), before);
+        }
     }
 }

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use axum::body::{Body, Bytes};
 use flate2::write::GzDecoder;
-use futures::future::FusedFuture as _;
+use futures::future::{Either, FusedFuture as _};
 use futures::{FutureExt as _, Stream, StreamExt as _, stream};
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -31,6 +31,7 @@ use trued_model::wire::read::{
 };
 use trued_model::wire::{RpcError, RpcErrorCode};
 use trued_runtime::body::{ByteStream, drain, with_idle_timeout};
+use trued_runtime::fair_share::FairPermit;
 use trued_runtime::shutdown::Shutdown;
 
 use super::pins::PackPin;
@@ -62,16 +63,19 @@ pub(super) struct ActiveReads {
     pub(super) tests: Arc<ReadTests>,
 }
 
+/// A permit for a peer's read or a client's read.
+type ReadPermit = Either<OwnedSemaphorePermit, FairPermit>;
+
 /// Registers a running read until dropped.
 #[derive(Debug)]
 pub(super) struct ReadGuard {
     reads: Arc<ActiveReads>,
     read_id: u64,
-    _permit: OwnedSemaphorePermit,
+    _permit: ReadPermit,
 }
 
 impl ActiveReads {
-    pub(super) fn begin(self: &Arc<Self>, permit: OwnedSemaphorePermit) -> ReadGuard {
+    pub(super) fn begin(self: &Arc<Self>, permit: ReadPermit) -> ReadGuard {
         let mut started = self.started.lock();
         let read_id = started.last().map_or(0, |(read_id, _)| read_id + 1);
         started.push((read_id, Instant::now()));

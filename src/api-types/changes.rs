@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use trued_model::fleet::{Intent, ObjectFormat};
 use trued_model::grant::{Endpoint, Role, SignedReceipt};
 use trued_model::id::RepositoryId;
+use trued_model::key::PublicKey;
 use trued_model::labels::Labels;
 use utoipa::ToSchema;
 
@@ -19,7 +20,7 @@ pub struct AddFileserverRequest {
     /// URL of the fileserver's agent.
     pub url: String,
     /// The agent's public key. The CLI generates the key pair; the private key is never sent.
-    pub public_key: String,
+    pub public_key: PublicKey,
     /// Reason for the audit log.
     #[serde(default)]
     pub reason: Option<String>,
@@ -37,7 +38,7 @@ pub struct AddComponentRequest {
     /// The component's role.
     pub role: Role,
     /// The component's public key.
-    pub public_key: String,
+    pub public_key: PublicKey,
     /// Reason for the audit log.
     #[serde(default)]
     pub reason: Option<String>,
@@ -52,6 +53,23 @@ pub struct AddComponentRequest {
 pub struct RevokeComponentRequest {
     /// Reason for the audit log. Required.
     pub reason: String,
+    /// Validate the request without changing anything.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// Request to register a component's next key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RotateKeyRequest {
+    /// The new public key. The CLI generates the key pair; the private key is never sent.
+    pub public_key: PublicKey,
+    /// Revoke the old key now instead of when the component first uses the new one.
+    #[serde(default)]
+    pub revoke_old: bool,
+    /// Reason for the audit log.
+    #[serde(default)]
+    pub reason: Option<String>,
     /// Validate the request without changing anything.
     #[serde(default)]
     pub dry_run: bool,
@@ -203,6 +221,8 @@ pub struct PlanImportRequest {
     pub replication_factor: Option<u32>,
     /// Estimated size of one replica.
     pub bytes: i64,
+    /// The key that the uploading client presents to agents. The grants are valid only with it.
+    pub client_key: PublicKey,
     /// Fileservers that ran out of space during the upload and must be replaced.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub full: Vec<String>,

@@ -22,8 +22,8 @@ mod work;
 pub use changes::{
     AddComponentRequest, AddFileserverRequest, ApproveRequest, ChangeResponse,
     DefaultReplicationFactor, FinishImportRequest, FleetMembership, ImportPlan, ImportTarget,
-    LabelRequest, PlanImportRequest, RevokeComponentRequest, ScrubRequest, SetIntentRequest,
-    SetReplicationFactorRequest, SetUrlRequest, SetWeightRequest,
+    LabelRequest, PlanImportRequest, RevokeComponentRequest, RotateKeyRequest, ScrubRequest,
+    SetIntentRequest, SetReplicationFactorRequest, SetUrlRequest, SetWeightRequest,
 };
 pub use work::{
     AttemptList, BacklogIds, BulkActionRequest, BulkActionResponse, CancelAttemptRequest,

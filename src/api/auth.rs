@@ -36,7 +36,7 @@ use axum::Form;
 use axum::body::{Body, Bytes};
 use axum::extract::{ConnectInfo, FromRequestParts, Request, State};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, Method, header};
+use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Redirect, Response};
 use bytes::BytesMut;
@@ -46,6 +46,7 @@ use trued_db::tokens;
 use trued_model::DurationMs;
 use trued_model::operator::{Operator, OperatorRole};
 use trued_runtime::body::BodyDeadline;
+use trued_runtime::listener::ClientAddress;
 use trued_runtime::origin;
 
 use super::error::ApiError;
@@ -111,7 +112,15 @@ pub async fn authenticate(State(api): State<ApiState>, request: Request, next: N
     {
         Ok(Some(identity)) => identity,
         Ok(None) => return unauthenticated_response(&request),
-        Err(problem) => return problem.into_response(),
+        Err(problem) => {
+            let response = problem.into_response();
+            if response.status() == StatusCode::UNAUTHORIZED
+                && let Some(client) = request.extensions().get::<ClientAddress>()
+            {
+                tracing::info!(%client, "API token rejected");
+            }
+            return response;
+        }
     };
     let logged_in = matches!(auth_method, AuthMethod::Cookie(_));
     let form_token = match &auth_method {

@@ -26,16 +26,3 @@ pub mod status;
 pub mod tokens;
 pub mod why;
 pub mod work;
-
-use axum::body::Body;
-use std::time::Duration;
-use trued_runtime::body::{ByteStream, with_idle_timeout};
-
-/// Idle timeout of the request body. Git may count objects for minutes, but that happens before the
-/// request starts.
-const BODY_IDLE_TIMEOUT: Duration = Duration::from_mins(2);
-
-/// Converts a request body to a stream that fails when the client stalls.
-fn stream(body: Body) -> ByteStream {
-    with_idle_timeout(body.into_data_stream(), BODY_IDLE_TIMEOUT)
-}

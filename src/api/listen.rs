@@ -10,13 +10,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
-use trued_runtime::listener::{self, ListenerLimits};
+use trued_runtime::listener::{self, ListenerSettings, TrustedProxies, UploadLimit};
 use trued_runtime::shutdown::Shutdown;
 use trued_runtime::tls::ServerCertificate;
 
-/// Connection limits of the API listener.
-const CONNECTION_LIMITS: ListenerLimits =
-    ListenerLimits { connections: 1_024, send_timeout: Duration::from_mins(1) };
+/// Longest pause in a request body. Git may count objects for minutes, but that happens before the
+/// request starts.
+const MAX_UPLOAD_PAUSE: Duration = Duration::from_mins(2);
 
 /// Failure to bind a listen address.
 #[derive(Debug, thiserror::Error)]
@@ -106,10 +106,13 @@ pub async fn bind_anywhere(address: SocketAddr, given: &str) -> Result<TcpListen
 pub async fn serve(
     listener: TcpListener,
     certificate: Option<Arc<ServerCertificate>>,
+    trusted_proxies: TrustedProxies,
     api: ApiState,
     tasks: Shutdown,
 ) {
-    listener::serve(listener, certificate, CONNECTION_LIMITS, super::router(api), tasks).await;
+    let upload = Some(UploadLimit { max_pause: MAX_UPLOAD_PAUSE, ..UploadLimit::default() });
+    let settings = ListenerSettings { upload, trusted_proxies, ..ListenerSettings::default() };
+    listener::serve(listener, certificate.into(), settings, super::router(api), tasks).await;
 }
 
 #[cfg(test)]

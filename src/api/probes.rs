@@ -10,6 +10,8 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use trued_db::Database;
 use trued_queue::{Outbox, TransportStatus};
+use trued_runtime::listener::{self, ListenerSettings, Transport};
+use trued_runtime::shutdown::Shutdown;
 use trued_runtime::telemetry::metrics::Metrics;
 
 /// State of the probe endpoints.
@@ -21,8 +23,6 @@ pub struct ProbeState {
     pub outbox: Option<Outbox>,
     /// Cancelled when shutdown is requested, while requests are still served.
     pub shutdown_requested: CancellationToken,
-    /// Cancelled when the process stops serving.
-    pub stopping: CancellationToken,
     /// The component's metrics.
     pub metrics: Arc<Metrics>,
     /// Decides readiness while the database is unavailable. If `None`, the component is then not
@@ -34,17 +34,13 @@ pub struct ProbeState {
 pub type ReadinessCheck = dyn Fn() -> Option<String> + Send + Sync;
 
 /// Serves the endpoints until shutdown.
-///
-/// # Errors
-/// Fails if the listener fails.
-pub async fn serve(listener: TcpListener, state: ProbeState) -> std::io::Result<()> {
-    let stopping = state.stopping.clone();
+pub async fn serve(socket: TcpListener, state: ProbeState, tasks: Shutdown) {
     let router = Router::new()
         .route("/livez", get(super::health::livez))
         .route("/readyz", get(readyz))
         .route("/metrics", get(metrics))
         .with_state(state);
-    axum::serve(listener, router).with_graceful_shutdown(stopping.cancelled_owned()).await
+    listener::serve(socket, Transport::Plain, ListenerSettings::default(), router, tasks).await;
 }
 
 /// Readiness probe. Succeeds if the database is usable and shutdown has not been requested.

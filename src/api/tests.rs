@@ -5,8 +5,6 @@ use super::{ApiState, router};
 use axum::body::{Body, to_bytes};
 use axum::extract::ConnectInfo;
 use axum::http::{Request, StatusCode};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use ed25519_dalek::SigningKey;
 use serde_json::{Value, json};
 use std::net::SocketAddr;
@@ -20,8 +18,10 @@ use trued_db::{components, fileservers, goals};
 use trued_goals::session::GoalEvaluator;
 use trued_model::checksum::{Checksum, ChecksumKey};
 use trued_model::fleet::Health;
-use trued_model::grant::{Component, Receipt, Role};
+use trued_model::grant::{Receipt, Role};
+use trued_model::key::PublicKey;
 use trued_model::wire::AgentStatus;
+use trued_runtime::testing::component;
 
 mod auth;
 mod connection_loss;
@@ -35,6 +35,8 @@ mod reporting;
 mod work;
 
 const FLEET: &str = "fleet";
+/// The key of the client that uploads imports.
+const CLIENT_KEY: PublicKey = PublicKey([200; 32]);
 
 struct ApiFixture {
     scratch: ScratchDatabase,
@@ -68,7 +70,10 @@ fn fixture_on(scratch: ScratchDatabase) -> ApiFixture {
                 set_head: Arc::new(|_, _| Box::pin(async { Ok(()) })),
                 is_empty: Arc::new(|_| Box::pin(async { Ok(false) })),
                 populate: Arc::new(|_, _, _| Box::pin(async { Ok(()) })),
-                sign_import: Arc::new(|id, to, _| format!("grant of {id} for {}", to.name)),
+                sign_import: Arc::new(|id, to, holder, _| {
+                    assert_eq!(holder, CLIENT_KEY);
+                    format!("grant of {id} for {}", to.name)
+                }),
                 raise: Arc::new(|_| {}),
                 evaluate: Arc::new(move |names: &[String]| {
                     recorded.lock().unwrap().extend_from_slice(names);
@@ -128,8 +133,10 @@ async fn waits_for_late_body_and_keeps_connection() {
             );
         }
     };
+    let proxies = trued_runtime::listener::TrustedProxies::default();
+    let server = super::serve(listener, None, proxies, fixture.api.clone(), tasks.clone());
     tokio::select! {
-        () = super::serve(listener, None, fixture.api.clone(), tasks.clone()) => panic!("the server stopped"),
+        () = server => panic!("the server stopped"),
         () = client => {}
     }
     assert!(tasks.finish(std::time::Duration::from_secs(20)).await);
@@ -145,28 +152,28 @@ fn key(number: u8) -> SigningKey {
     SigningKey::from_bytes(&[number; 32])
 }
 
+fn public_key(number: u8) -> PublicKey {
+    PublicKey::from(&key(number))
+}
+
 impl ApiFixture {
     /// Adds online fileservers `fs-1`, `fs-2`, … with free space.
     async fn add_fileservers(&self, count: u8) {
         for number in 1..=count {
             let name = format!("fs-{number}");
-            let component = Component {
-                id: name.clone(),
-                name: name.clone(),
-                role: Role::Agent,
-                public_key: STANDARD.encode(key(number).verifying_key().as_bytes()),
-            };
+            let component = component(&name, Role::Agent, number);
             let rack = format!("rack-{number}");
             let id = fileservers::add(
                 &self.api.admin.db,
                 &name,
                 &rack,
-                "http://127.0.0.1:1",
+                "https://127.0.0.1:1",
                 &component,
             )
             .await
             .unwrap();
-            fileservers::record_status(&self.api.admin.db, id, &status(&name), 1).await.unwrap();
+            let status = status(&name, number);
+            fileservers::record_status(&self.api.admin.db, id, &status, 1).await.unwrap();
             let verdict = fileservers::HealthAssessment {
                 id,
                 health: Health::Online,
@@ -195,8 +202,10 @@ impl ApiFixture {
     }
 
     async fn plan(&self, name: &str) -> ImportPlan {
-        let payload =
-            json!({ "name": name, "object_format": "sha1", "replication_factor": 3, "bytes": 10 });
+        let payload = json!({
+            "name": name, "object_format": "sha1", "replication_factor": 3,
+            "bytes": 10, "client_key": CLIENT_KEY,
+        });
         let (status, plan) = self.send("POST", "/api/v1/imports", Some(payload)).await;
         assert_eq!(status, StatusCode::OK, "{plan}");
         serde_json::from_value(plan).unwrap()
@@ -220,7 +229,7 @@ impl ApiFixture {
     }
 }
 
-fn status(name: &str) -> AgentStatus {
+fn status(name: &str, number: u8) -> AgentStatus {
     AgentStatus {
         fileserver: name.into(),
         start_id: "s".into(),
@@ -238,9 +247,12 @@ fn status(name: &str) -> AgentStatus {
         inventory_generation: 1,
         inventory_complete: true,
         components_digest: String::new(),
+        components_version: 0,
+        public_key: public_key(number),
         locks_removed: 0,
         highest_repair_epoch: 0,
         highest_push_epoch: 0,
+        saturation: None,
         self_test_error: None,
     }
 }
@@ -466,10 +478,11 @@ async fn health_metrics_and_why_work_on_empty_fleet() {
 #[tokio::test]
 async fn adds_component_once_by_public_key() {
     let fixture = fixture().await;
-    let payload = |number| {
-        let public_key = STANDARD.encode(key(number).verifying_key().as_bytes());
-        Some(json!({ "name": "w-1", "role": "worker", "public_key": public_key }))
-    };
+    let payload =
+        |number| Some(json!({ "name": "w-1", "role": "worker", "public_key": public_key(number) }));
+    let short_key = json!({ "name": "w-2", "role": "worker", "public_key": "AAAA" });
+    let (status, error) = fixture.send("POST", "/api/v1/components", Some(short_key)).await;
+    assert!(status.is_client_error() && error.to_string().contains("32-byte"), "{error}");
     let (status, enrolled) = fixture.send("POST", "/api/v1/components", payload(5)).await;
     assert_eq!((status, &enrolled["fleet"]), (StatusCode::OK, &json!(FLEET)));
     assert_eq!(components::list(&fixture.api.admin.db).await.unwrap().len(), 1);

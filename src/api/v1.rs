@@ -253,6 +253,7 @@ fn add_access_routes(routes: RouteTable) -> RouteTable {
         .get("/components", Viewer, "List components with their public keys", components::list)
         .post("/components", Admin, "Add a controller, worker or router", components::add)
         .post("/components/{name}/revoke", Admin, "Revoke a component", components::revoke)
+        .post("/components/{name}/rotate", Admin, "Rotate a component's key", components::rotate)
         .get("/audit", Viewer, "List the audit log, newest first", history::changes)
         .get("/tokens", Admin, "List tokens, without their secrets", tokens::list)
         .post("/tokens", Admin, "Create a token; the secret is returned only once", tokens::create)

@@ -415,7 +415,7 @@ pub enum InventorySubcommand {
         /// Database and fileservers to use.
         #[command(flatten)]
         sources: InventoryArgs,
-        /// Agent credentials file from which an empty database takes the fleet's checksum key.
+        /// Agent credentials file that supplies the checksum key and the first trusted agent key.
         #[arg(long, value_name = "FILE")]
         key_from: Option<PathBuf>,
         /// Show the rows that would be created without creating them.

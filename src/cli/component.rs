@@ -1,4 +1,6 @@
-//! `trued component`: adds, lists and revokes components.
+//! `trued component`: adds, lists and revokes components, and rotates their keys.
+
+mod rotate;
 
 use super::args::{
     ChangeArgs, ComponentCommand, ComponentRoleArg, ComponentSubcommand, GlobalArgs,
@@ -26,6 +28,9 @@ pub async fn run(global: &GlobalArgs, args: ComponentCommand) -> anyhow::Result<
             add(global, role, &name, database_url, change).await
         }
         ComponentSubcommand::List => list(global).await,
+        ComponentSubcommand::Rotate { name, credentials, revoke_old, database_url, change } => {
+            rotate::run(global, &name, &credentials, revoke_old, database_url, change).await
+        }
         ComponentSubcommand::Revoke { name, yes, change } => {
             revoke(global, &name, yes, change).await
         }
@@ -71,7 +76,7 @@ async fn add(
         let request = AddComponentRequest {
             name: name.to_owned(),
             role,
-            public_key: component.public_key.clone(),
+            public_key: component.public_key,
             reason: change.reason,
             dry_run: change.dry_run,
         };
@@ -94,9 +99,17 @@ async fn list(global: &GlobalArgs) -> anyhow::Result<Exit> {
     let membership: FleetMembership = ApiClient::new(global)?.get(&["components"], &[]).await?;
     output::print_value(global.output, &membership, || {
         let rows = membership.components.iter().map(|component| {
-            vec![component.id.clone(), component.role.to_string(), component.public_key.clone()]
+            let rotation = match component.next_public_key {
+                None => "-".to_owned(),
+                Some(next) if next == component.public_key => {
+                    "awaiting restart; old key revoked".to_owned()
+                }
+                Some(next) => format!("awaiting restart with {next}"),
+            };
+            let key = component.public_key.to_string();
+            vec![component.id.clone(), component.role.to_string(), key, rotation]
         });
-        output::table(&["NAME", "ROLE", "PUBLIC KEY"], rows)
+        output::table(&["NAME", "ROLE", "PUBLIC KEY", "ROTATION"], rows)
     })?;
     Ok(Exit::Done)
 }

@@ -8,6 +8,7 @@ use super::output::{
 };
 use super::{drain, label, settings};
 use trued_admin::components::check_name;
+use trued_admin::fileservers::normalize_url;
 use trued_api_types::{
     AddFileserverRequest, ChangeResponse, FileserverDetails, FileserverList, FileserverSummary,
     FleetMembership, SetIntentRequest, SetUrlRequest, SetWeightRequest,
@@ -141,11 +142,12 @@ async fn add(
     let database_url =
         database_url.map(|url| settings::database_url(global, Some(&url))).transpose()?;
     let membership: FleetMembership = if let Some(url) = database_url {
-        check_name("a fileserver", &new.name)
+        let agent_url = check_name("a fileserver", &new.name)
+            .and_then(|()| normalize_url(&new.url))
             .map_err(|problem| CliError::usage(problem.message))?;
         let (db, fleet) = database::open_current(&url).await?;
         if !change.dry_run {
-            let detail = serde_json::json!({ "rack": new.rack, "url": new.url });
+            let detail = serde_json::json!({ "rack": new.rack, "url": agent_url });
             let (reason, subject) = (change.reason.as_deref(), new.name.as_str());
             let audit_entry =
                 AuditEvent { actor: "local", action: "fileserver.add", subject, reason, detail };
@@ -153,7 +155,7 @@ async fn add(
                 &db.with_audit(&audit_entry),
                 &new.name,
                 &new.rack,
-                &new.url,
+                agent_url,
                 &component,
             )
             .await?;
@@ -169,7 +171,7 @@ async fn add(
             name: new.name.clone(),
             rack: new.rack.clone(),
             url: new.url.clone(),
-            public_key: component.public_key.clone(),
+            public_key: component.public_key,
             reason: change.reason,
             dry_run: change.dry_run,
         };

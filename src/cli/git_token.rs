@@ -4,10 +4,9 @@ use super::args::{GitTokenCommand, GitTokenSubcommand, GlobalArgs};
 use super::client::ApiClient;
 use super::failure::{CliError, Exit};
 use super::output::{self, format_optional_timestamp};
-use super::token::format_validity;
+use super::token::{format_validity, revoke};
 use trued_api_types::{
-    ChangeResponse, CreateGitTokenRequest, CreateGitTokenResponse, GitTokenDetails, GitTokenList,
-    RevokeTokenRequest,
+    CreateGitTokenRequest, CreateGitTokenResponse, GitTokenDetails, GitTokenList,
 };
 use trued_config::value;
 use trued_model::Timestamp;
@@ -28,14 +27,7 @@ pub async fn run(global: &GlobalArgs, args: GitTokenCommand) -> anyhow::Result<E
         }
         GitTokenSubcommand::List => list(global).await,
         GitTokenSubcommand::Revoke { name, change } => {
-            let reason = change
-                .reason
-                .ok_or_else(|| CliError::missing_reason("revoking a token requires --reason"))?;
-            let args = RevokeTokenRequest { reason, dry_run: change.dry_run };
-            let changed: ChangeResponse =
-                ApiClient::new(global)?.post(&["git-tokens", &name, "revoke"], &args).await?;
-            output::print_value(global.output, &changed, || changed.message.clone())?;
-            Ok(Exit::Done)
+            revoke(global, "git-tokens", &name, change).await
         }
     }
 }

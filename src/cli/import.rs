@@ -154,6 +154,7 @@ pub async fn create(
         object_format: format,
         replication_factor,
         bytes: 0,
+        client_key: importer.public_key(),
         full: Vec::new(),
         dry_run,
     };
@@ -207,6 +208,7 @@ impl ImportSession<'_> {
             object_format: content.format,
             replication_factor: self.args.replicas,
             bytes: source.bytes(),
+            client_key: self.importer.public_key(),
             full: Vec::new(),
             dry_run: self.args.change.dry_run,
         };

@@ -38,13 +38,12 @@ pub async fn run(global: &GlobalArgs, command: InventoryCommand) -> anyhow::Resu
             let controller = controller_credentials(global, &args)?;
             let (url, config) = database_settings(global, &args)?;
             let db = database::open(&url).await?;
-            let context = InventoryContext::new(db.clone(), controller.clone(), true).await?;
+            let context = InventoryContext::new(db.clone(), controller, true).await?;
             create_missing_goals_role(&db, &config).await?;
-            let checksum_key = match key_from {
-                Some(path) => credentials::read(&path, Role::Agent)?.checksum_key,
-                None => controller.checksum_key,
-            };
-            let report = rebuild::run(&context, &args.fileservers, checksum_key, dry_run).await?;
+            let key_from =
+                key_from.map(|path| credentials::read(&path, Role::Agent)).transpose()?;
+            let report =
+                rebuild::run(&context, &args.fileservers, key_from.as_ref(), dry_run).await?;
             output::print_value(global.output, &report, || render_import(&report))?;
             context.close().await;
             Ok(Exit::Done)

@@ -29,9 +29,15 @@ const WIDTH: usize = 80;
 const HEIGHT: usize = 23;
 
 /// Health codes that are printed in detail because no other line covers them: dependencies,
-/// configuration and pushes.
-const DETAILED_CODES: [&str; 5] =
-    ["DATABASE_DOWN", "REDIS_DOWN", "REPAIR_INVALID", "OVERRIDE_INVALID", "PUSHES_FAILING"];
+/// configuration and Git traffic.
+const DETAILED_CODES: [&str; 6] = [
+    "DATABASE_DOWN",
+    "REDIS_DOWN",
+    "REPAIR_INVALID",
+    "OVERRIDE_INVALID",
+    "PUSHES_FAILING",
+    "SATURATED",
+];
 
 /// Runs `trued status`.
 ///

@@ -1,17 +1,16 @@
 //! `trued token`: manages API tokens.
 
-use super::args::{GlobalArgs, TokenCommand, TokenSubcommand};
+use super::args::{ChangeArgs, GlobalArgs, TokenCommand, TokenSubcommand};
 use super::client::ApiClient;
 use super::failure::{CliError, Exit};
 use super::output::{self, format_optional_timestamp, format_timestamp};
 use super::settings;
-use trued_admin::tokens::issue_token;
+use trued_admin::tokens;
 use trued_api_types::{
     ChangeResponse, CreateTokenRequest, CreateTokenResponse, RevokeTokenRequest, TokenDetails,
     TokenList,
 };
 use trued_config::value;
-use trued_db::audit::{self, AuditEvent};
 use trued_model::Timestamp;
 use trued_model::operator::Operator;
 use trued_server::database;
@@ -35,16 +34,7 @@ pub async fn run(global: &GlobalArgs, args: TokenCommand) -> anyhow::Result<Exit
             create(global, &args, database_url.as_deref()).await
         }
         TokenSubcommand::List => list(global).await,
-        TokenSubcommand::Revoke { name, change } => {
-            let reason = change
-                .reason
-                .ok_or_else(|| CliError::missing_reason("revoking a token requires --reason"))?;
-            let args = RevokeTokenRequest { reason, dry_run: change.dry_run };
-            let changed: ChangeResponse =
-                ApiClient::new(global)?.post(&["tokens", &name, "revoke"], &args).await?;
-            output::print_value(global.output, &changed, || changed.message.clone())?;
-            Ok(Exit::Done)
-        }
+        TokenSubcommand::Revoke { name, change } => revoke(global, "tokens", &name, change).await,
     }
 }
 
@@ -54,8 +44,12 @@ async fn create(
     database_url: Option<&str>,
 ) -> anyhow::Result<Exit> {
     let created: CreateTokenResponse = match database_url {
+        // This bootstraps API access. Write access to the database is sufficient authorization.
         Some(url) => {
-            create_in_database(&settings::database_url(global, Some(url))?, request).await?
+            let url = settings::database_url(global, Some(url))?;
+            let (db, _) = database::open_current(&url).await?;
+            let created = tokens::create(&db, &Operator::local(), request).await;
+            created.map_err(|problem| CliError::usage(problem.message))?
         }
         None => ApiClient::new(global)?.post(&["tokens"], request).await?,
     };
@@ -69,29 +63,6 @@ async fn create(
         created.name, created.role
     );
     Ok(Exit::Done)
-}
-
-/// Creates a token directly in the database, to bootstrap API access. Write access to the database
-/// is sufficient authorization.
-async fn create_in_database(
-    url: &str,
-    request: &CreateTokenRequest,
-) -> anyhow::Result<CreateTokenResponse> {
-    let (db, _) = database::open_current(url).await?;
-    let operator = Operator::local();
-    let created = issue_token(&db, &operator, request)
-        .await
-        .map_err(|problem| CliError::usage(problem.message))?;
-    if created.token.is_some() {
-        let detail = serde_json::json!({ "role": request.role, "expires_at": created.expires_at });
-        let (subject, reason) = (request.name.as_str(), request.reason.as_deref());
-        audit::append(
-            &db,
-            &AuditEvent { actor: &operator.name, action: "token.create", subject, reason, detail },
-        )
-        .await?;
-    }
-    Ok(created)
 }
 
 async fn list(global: &GlobalArgs) -> anyhow::Result<Exit> {
@@ -110,6 +81,23 @@ async fn list(global: &GlobalArgs) -> anyhow::Result<Exit> {
         let columns = ["NAME", "ROLE", "CREATED", "BY", "VALID", "LAST USED"];
         output::table(&columns, all.tokens.iter().map(|row| table_row(row, all.now)))
     })?;
+    Ok(Exit::Done)
+}
+
+/// Revokes a token in an API collection: `tokens` or `git-tokens`.
+pub(crate) async fn revoke(
+    global: &GlobalArgs,
+    collection: &str,
+    name: &str,
+    change: ChangeArgs,
+) -> anyhow::Result<Exit> {
+    let reason = change
+        .reason
+        .ok_or_else(|| CliError::missing_reason("revoking a token requires --reason"))?;
+    let request = RevokeTokenRequest { reason, dry_run: change.dry_run };
+    let changed: ChangeResponse =
+        ApiClient::new(global)?.post(&[collection, name, "revoke"], &request).await?;
+    output::print_value(global.output, &changed, || changed.message.clone())?;
     Ok(Exit::Done)
 }
 

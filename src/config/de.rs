@@ -9,6 +9,7 @@ use serde::de::{Deserialize as _, Deserializer, Error as _};
 use trued_model::DurationMs;
 use trued_model::hidden_refs::HiddenRefs;
 use trued_model::wire::read::CloneFilter;
+use trued_runtime::listener::TrustedProxies;
 
 use crate::value;
 
@@ -117,6 +118,10 @@ pub fn optional_address<'de, D: Deserializer<'de>>(
     input: D,
 ) -> Result<Option<SocketAddr>, D::Error> {
     parse(input, ADDRESS, |text| (!text.is_empty()).then(|| value::address(text)).transpose())
+}
+
+pub fn proxies<'de, D: Deserializer<'de>>(input: D) -> Result<TrustedProxies, D::Error> {
+    parse(input, "addresses or CIDR blocks, such as 10.0.0.0/8 ::1", str::parse)
 }
 
 pub fn schedule<'de, D: Deserializer<'de>>(input: D) -> Result<cron::Schedule, D::Error> {

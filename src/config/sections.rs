@@ -15,6 +15,7 @@ use trued_model::DurationMs;
 use trued_model::hidden_refs::HiddenRefs;
 use trued_model::wire::read::CloneFilter;
 use trued_runtime::http::TrustedRoots;
+use trued_runtime::listener::TrustedProxies;
 
 use crate::layers::{ConfigError, ConfigLayers, ConfiguredGoalOverride, WebhookConfig};
 use crate::{de, value};
@@ -127,6 +128,8 @@ pub struct HttpConfig {
     pub certificate: Option<PathBuf>,
     #[serde(deserialize_with = "de::optional_path")]
     pub certificate_key: Option<PathBuf>,
+    #[serde(deserialize_with = "de::proxies")]
+    pub trusted_proxies: TrustedProxies,
     /// Whether local requests without a token get the admin role.
     #[serde(rename = "loopback", deserialize_with = "de::is_admin")]
     pub trusts_loopback: bool,
@@ -266,15 +269,17 @@ pub struct PushConfig {
     #[serde(deserialize_with = "de::words")]
     pub protected: Vec<String>,
     #[serde(deserialize_with = "de::text")]
-    pub policy: String,
+    pub pre_receive_hook: String,
     #[serde(deserialize_with = "de::duration")]
-    pub policy_timeout: Duration,
+    pub pre_receive_timeout: Duration,
     #[serde(deserialize_with = "de::boolean")]
-    pub policy_objects: bool,
+    pub pre_receive_objects: bool,
     #[serde(deserialize_with = "de::size")]
     pub max_pack_size: i64,
     #[serde(deserialize_with = "de::size")]
     pub max_object_size: i64,
+    #[serde(deserialize_with = "de::size")]
+    pub max_inflated_size: i64,
     #[serde(deserialize_with = "de::size")]
     pub max_memory: i64,
     #[serde(deserialize_with = "de::size")]
@@ -299,6 +304,8 @@ pub struct RouterConfig {
     pub certificate: Option<PathBuf>,
     #[serde(deserialize_with = "de::optional_path")]
     pub certificate_key: Option<PathBuf>,
+    #[serde(deserialize_with = "de::proxies")]
+    pub trusted_proxies: TrustedProxies,
     #[serde(deserialize_with = "de::optional_address")]
     pub metrics_listen: Option<SocketAddr>,
     #[serde(deserialize_with = "de::base_url")]

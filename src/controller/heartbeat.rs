@@ -3,7 +3,7 @@
 //! Every controller polls, so that its circuit breakers use its own observations. Only the lease
 //! holder writes. Each fileserver is polled independently, so a slow one does not delay the others.
 //!
-//! The lease holder also sends trusted keys to agents and starts inventory comparisons.
+//! The lease holder also starts inventory comparisons. Every controller distributes trusted keys.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -20,12 +20,13 @@ use trued_model::fleet::{Fileserver, Health, Intent};
 use trued_model::goal::GoalEvent;
 use trued_model::grant::Endpoint;
 use trued_model::id::FileserverId;
-use trued_model::wire::{AgentStatus, TrustedComponents};
+use trued_model::wire::AgentStatus;
 use trued_rpc::CallError;
 
 use super::assessment::{MAX_REPORT_AGE, assess, consensus, is_compared, root_changed};
 use super::detector::{FailureDetector, HeartbeatOutcome};
 use super::inventory::{self, InventorySummary};
+use super::key_distribution::{ExpectedKeys, KeyDistributor};
 use super::lease::LeaderLease;
 use super::metrics::add;
 use super::{ControllerContext, millis};
@@ -54,7 +55,7 @@ struct MonitoredFileserver {
     comparing: Option<AbortHandle>,
     /// Time at which the quarantine was last listed.
     quarantine_listed_at: Option<Instant>,
-    /// The self-test error that was logged last.
+    /// The self-test or authentication error that was logged last.
     problem: Option<String>,
 }
 
@@ -65,7 +66,8 @@ struct HeartbeatMonitor {
     /// Whether this controller holds the lease and writes results.
     is_leader: bool,
     monitored: BTreeMap<FileserverId, MonitoredFileserver>,
-    components: TrustedComponents,
+    expected_keys: ExpectedKeys,
+    distributor: KeyDistributor,
     /// Recent observations by other components.
     peer_reports: Vec<PeerReport>,
     heartbeats: JoinSet<(FileserverId, Result<AgentStatus, CallError>)>,
@@ -81,10 +83,15 @@ struct HeartbeatMonitor {
 pub(super) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken) {
     let mut monitor = HeartbeatMonitor {
         lease: LeaderLease::new(&shared.database, "observe", &shared.holder, LEASE_TTL),
+        distributor: KeyDistributor {
+            database: shared.database.clone(),
+            agents: shared.agents.clone(),
+            previous_agents: shared.previous_agents.clone(),
+        },
         shared,
         is_leader: false,
         monitored: BTreeMap::new(),
-        components: TrustedComponents { components: Vec::new() },
+        expected_keys: ExpectedKeys::default(),
         peer_reports: Vec::new(),
         heartbeats: JoinSet::new(),
         key_updates: JoinSet::new(),
@@ -134,14 +141,29 @@ impl HeartbeatMonitor {
             Ok((rows, components, now, peer_reports)) => {
                 self.peer_reports = peer_reports;
                 self.shared.set_clock(now);
-                self.components = TrustedComponents { components };
                 self.sync_fileservers(rows);
+                self.set_expected_keys(ExpectedKeys::new(components));
             }
             Err(error) => {
                 // The peer reports are now stale.
                 self.peer_reports.clear();
                 let error = &error as &dyn std::error::Error;
                 tracing::warn!(error, "failed to read fileservers; polling the known ones");
+            }
+        }
+    }
+
+    /// Polls online agents early when the keys change, so that a revocation does not wait for the
+    /// heartbeat interval. The other agents are polled more often anyway.
+    fn set_expected_keys(&mut self, expected: ExpectedKeys) {
+        if self.expected_keys == expected {
+            return;
+        }
+        self.expected_keys = expected;
+        let now = Instant::now();
+        for monitored in self.monitored.values_mut() {
+            if monitored.detector.health == Health::Online {
+                monitored.poll_at = monitored.poll_at.min(now);
             }
         }
     }
@@ -191,16 +213,11 @@ impl HeartbeatMonitor {
         for (id, monitored) in self.monitored.iter_mut().filter(|(_, entry)| due(entry)) {
             monitored.in_flight = true;
             monitored.poll_at = now;
-            let (id, target, agents) = (*id, endpoint(&monitored.row), self.shared.agents.clone());
+            let (id, target, distributor) =
+                (*id, monitored.row.endpoint(), self.distributor.clone());
             add(&self.shared.metrics.heartbeats, 1);
-            self.heartbeats.spawn(async move {
-                let request = agents.status(&target, config.timeout);
-                // The outer timeout guards against the client exceeding its own.
-                let response = tokio::time::timeout(config.timeout * 2, request).await;
-                let timed_out =
-                    CallError::TimedOut { fileserver: target.name.clone(), after: config.timeout };
-                (id, response.unwrap_or(Err(timed_out)))
-            });
+            self.heartbeats
+                .spawn(async move { (id, distributor.poll(&target, config.timeout).await) });
         }
     }
 
@@ -243,6 +260,14 @@ impl HeartbeatMonitor {
         if changed {
             log_health_change(monitored, previous, &response, self.is_leader);
         }
+        if let Ok(status) = &response
+            && self.expected_keys.needs_update(&monitored.row.name, status)
+        {
+            let (distributor, target, status) =
+                (self.distributor.clone(), monitored.row.endpoint(), status.clone());
+            // Spawned so that a slow agent does not delay the others.
+            self.key_updates.spawn(async move { distributor.update(&target, &status).await });
+        }
         let written = match response {
             Ok(status) if self.is_leader => self.write_status(id, status, now).await,
             Ok(status) => {
@@ -271,7 +296,9 @@ impl HeartbeatMonitor {
         };
         let empty_since = self.empty_since(&row, &status, now).await?;
         fileservers::record_status(&self.shared.database, id, &status, now).await?;
-        self.send_trusted_keys(&row, &status);
+        if let Some(saturation) = &status.saturation {
+            components::record_saturation(&self.shared.database, &row.name, saturation).await?;
+        }
         if let Some(monitored) = self.monitored.get_mut(&id) {
             monitored.status = Some(status);
         }
@@ -336,40 +363,6 @@ impl HeartbeatMonitor {
         Ok(())
     }
 
-    /// Sends the trusted keys to an agent whose list differs.
-    fn send_trusted_keys(&mut self, row: &Fileserver, status: &AgentStatus) {
-        if self.components.components.is_empty()
-            || status.components_digest == self.components.digest()
-        {
-            return;
-        }
-        let (agents, target, components) =
-            (self.shared.agents.clone(), endpoint(row), self.components.clone());
-        // Spawned so that a slow agent does not delay the others.
-        self.key_updates.spawn(async move {
-            let put = tokio::time::timeout(
-                Duration::from_secs(5),
-                agents.put_components(&target, &components),
-            )
-            .await;
-            match put {
-                Ok(Ok(())) => tracing::debug!(fileserver.name = target.name, "trusted keys sent"),
-                Ok(Err(error)) => {
-                    let error = &error as &dyn std::error::Error;
-                    tracing::warn!(
-                        fileserver.name = target.name,
-                        error,
-                        "failed to update the agent's trusted keys"
-                    );
-                }
-                Err(_) => tracing::warn!(
-                    fileserver.name = target.name,
-                    "timed out updating the agent's trusted keys"
-                ),
-            }
-        });
-    }
-
     /// Starts a comparison if the agent has restarted, its inventory has changed, or a quarantine
     /// listing is due.
     fn start_comparison(&mut self, id: FileserverId) {
@@ -398,7 +391,7 @@ impl HeartbeatMonitor {
             if list_quarantine { Some(Instant::now()) } else { monitored.quarantine_listed_at };
         let since = if is_full { None } else { Some(monitored.row.inventory_generation) };
         let (shared, target, start) =
-            (Arc::clone(&self.shared), endpoint(&monitored.row), status.start_id.clone());
+            (Arc::clone(&self.shared), monitored.row.endpoint(), status.start_id.clone());
         let task = self.comparisons.spawn(async move {
             if list_quarantine {
                 sync_quarantine(&shared, id, &target).await;
@@ -462,10 +455,6 @@ impl HeartbeatMonitor {
     }
 }
 
-fn endpoint(row: &Fileserver) -> Endpoint {
-    Endpoint { name: row.name.clone(), url: row.url.clone() }
-}
-
 /// Records quarantined replicas. A failure can wait for the next hourly listing, because entries
 /// are kept for a week.
 async fn sync_quarantine(shared: &ControllerContext, id: FileserverId, target: &Endpoint) {
@@ -506,23 +495,23 @@ fn record_reachability(
     });
 }
 
-/// Logs the problem that an agent reports, once per distinct message.
+/// Logs a failed self-test or authentication, once per distinct message.
 fn log_agent_problem(
     monitored: &mut MonitoredFileserver,
     response: &Result<AgentStatus, CallError>,
 ) {
-    let self_test_error = response.as_ref().ok().and_then(|status| status.self_test_error.clone());
-    if let Some(message) = self_test_error.as_ref().filter(|_| self_test_error != monitored.problem)
-    {
-        tracing::warn!(
-            fileserver.name = monitored.row.name,
-            problem = message,
-            "agent reports a problem"
-        );
+    let (problem, summary) = match response {
+        Ok(status) => (status.self_test_error.clone(), "agent reports a problem"),
+        // The fileserver may be offline already, so no health change would report this.
+        Err(error) if error.is_authentication_failure() => {
+            (Some(error.to_string()), "agent is running, but authentication failed")
+        }
+        Err(_) => return,
+    };
+    if let Some(message) = problem.as_ref().filter(|_| problem != monitored.problem) {
+        tracing::warn!(fileserver.name = monitored.row.name, problem = message, "{summary}");
     }
-    if response.is_ok() {
-        monitored.problem = self_test_error;
-    }
+    monitored.problem = problem;
 }
 
 /// Logs a health change. Only the lease holder emits an event.

@@ -44,6 +44,7 @@ pub mod goal_sync;
 mod goals;
 mod heartbeat;
 mod inventory;
+mod key_distribution;
 mod lease;
 mod metrics;
 mod oscillation;
@@ -173,6 +174,9 @@ pub struct Controller {
     pub repairs: RepairRegistry,
     /// Client for agent RPCs.
     pub agents: AgentClient,
+    /// Client with this controller's key before its last rotation. Used only to send the trusted
+    /// keys to agents that reject the current key.
+    pub previous_agents: Option<AgentClient>,
     /// Notifies workers of new attempts.
     pub notifier: AttemptNotifier,
     /// Delivers events and requests for an evaluation or a dispatch round.
@@ -199,6 +203,7 @@ struct ControllerContext {
     goals: watch::Sender<Arc<goals::ActiveGoals>>,
     repairs: RepairRegistry,
     agents: AgentClient,
+    previous_agents: Option<AgentClient>,
     notifier: AttemptNotifier,
     trigger: ReconcileTrigger,
     metrics: Arc<ControllerMetrics>,
@@ -284,6 +289,7 @@ impl Controller {
             goals: watch::Sender::new(Arc::default()),
             repairs: self.repairs,
             agents: self.agents,
+            previous_agents: self.previous_agents,
             notifier: self.notifier,
             trigger: self.trigger,
             metrics: self.metrics,

@@ -5,8 +5,7 @@ use axum::Router;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
-use axum::routing::get;
-use base64::Engine as _;
+use axum::routing::{get, put};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
@@ -19,13 +18,20 @@ use trued_goals::library::GoalLibrary;
 use trued_goals::session::GoalEvaluator;
 use trued_model::checksum::Checksum;
 use trued_model::fleet::{Fileserver, Health, Intent, ObjectFormat};
-use trued_model::grant::{Component, Credentials, Role};
+use trued_model::grant::Role;
 use trued_model::id::{FileserverId, RackId, RepositoryId};
+use trued_model::key::PublicKey;
 use trued_model::rng::Rng;
-use trued_model::wire::{AgentStatus, InventoryEntry, InventoryPage};
+use trued_model::wire::{
+    AgentStatus, InventoryEntry, InventoryPage, SignedKeyList, TrustedComponents,
+};
 use trued_planner::RepairSet;
 use trued_queue::{AttemptNotifier, ReconcileTrigger};
 use trued_rpc::AgentClient;
+use trued_runtime::testing::{component, credentials, identity, stub_agent};
+
+/// Seed of the controller's key. The agent `fs-N` has seed N.
+pub(super) const CONTROLLER_SEED: u8 = 200;
 
 /// Builds a serving, online, countable fileserver in its own rack.
 pub(crate) fn fileserver(id: i64) -> Fileserver {
@@ -34,7 +40,8 @@ pub(crate) fn fileserver(id: i64) -> Fileserver {
         name: format!("fs-{id}"),
         rack_id: RackId(id),
         rack: format!("rack-{id}"),
-        url: format!("http://127.0.0.1:{}", 10_000 + id),
+        url: format!("https://127.0.0.1:{}", 10_000 + id),
+        keys: Vec::new(),
         intent: Intent::Serve,
         health: Health::Online,
         health_since: 0,
@@ -69,6 +76,11 @@ struct FakeAgent {
     root: String,
     generation: i64,
     entries: BTreeMap<RepositoryId, InventoryEntry>,
+    /// The key that the agent reports.
+    public_key: PublicKey,
+    /// The last key list that the agent accepted, and its version.
+    trusted: TrustedComponents,
+    components_version: u64,
 }
 
 type FakeAgents = Arc<Mutex<BTreeMap<String, FakeAgent>>>;
@@ -120,15 +132,18 @@ pub(super) async fn setup(scratch: ScratchDatabase, count: u8) -> ControllerFixt
             root,
             generation: 1,
             entries: BTreeMap::new(),
+            public_key: identity(number).public_key(),
+            trusted: TrustedComponents { components: Vec::new() },
+            components_version: 0,
         };
         agents.lock().unwrap().insert(name.clone(), agent);
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let url = format!("http://{}", listener.local_addr().unwrap());
         let router = Router::new()
             .route("/v1/status", get(status))
             .route("/v1/inventory", get(inventory))
+            .route("/v1/trusted-keys", put(replace_keys))
             .with_state((name.clone(), Arc::clone(&agents)));
-        running.spawn(async move { axum::serve(listener, router).await.unwrap() });
+        let (url, server) = stub_agent(number, router).await;
+        running.spawn(server);
         ids.push(add(scratch.database(), &name, number, &url).await);
     }
     let directory = tempfile::tempdir().unwrap();
@@ -150,9 +165,7 @@ pub(super) async fn setup(scratch: ScratchDatabase, count: u8) -> ControllerFixt
 }
 
 async fn add(db: &Database, name: &str, number: u8, url: &str) -> FileserverId {
-    let public_key = base64::engine::general_purpose::STANDARD.encode([number; 32]);
-    let component =
-        Component { id: name.to_owned(), name: name.to_owned(), role: Role::Agent, public_key };
+    let component = component(name, Role::Agent, number);
     let id = fileservers::add(db, name, &format!("rack-{number}"), url, &component).await.unwrap();
     let health = Health::Online;
     let assessment = fileservers::HealthAssessment {
@@ -280,7 +293,8 @@ impl ControllerFixture {
             source,
             goals,
             repairs: repairs.into(),
-            agents: AgentClient::new(&credentials()).unwrap(),
+            agents: AgentClient::new(&credentials("c", Role::Controller, CONTROLLER_SEED)).unwrap(),
+            previous_agents: None,
             notifier: AttemptNotifier::in_process(),
             rate: Arc::clone(&self.rate),
             trigger: self.trigger.clone(),
@@ -350,15 +364,21 @@ impl ControllerFixture {
     }
 }
 
-fn credentials() -> Credentials {
-    let base64 = base64::engine::general_purpose::STANDARD;
-    let secret = [7; 32];
-    let key = ed25519_dalek::SigningKey::from_bytes(&secret);
-    let public_key = base64.encode(key.verifying_key().to_bytes());
-    let component =
-        Component { id: "c".into(), name: "c".into(), role: Role::Controller, public_key };
-    let (fleet, secret_key) = ("fleet".into(), base64.encode(secret));
-    Credentials { fleet, component, secret_key, components: vec![], checksum_key: None }
+/// Accepts the next version of the key list if the fixture's controller signed it for this agent.
+async fn replace_keys(
+    State((name, agents)): State<(String, FakeAgents)>,
+    axum::Json(signed): axum::Json<SignedKeyList>,
+) -> StatusCode {
+    let Ok(list) = signed.verify(|_| vec![identity(CONTROLLER_SEED).public_key()]) else {
+        return StatusCode::FORBIDDEN;
+    };
+    let mut agents = agents.lock().unwrap();
+    let agent = agents.get_mut(&name).unwrap();
+    if list.fileserver != name || list.version != agent.components_version + 1 {
+        return StatusCode::CONFLICT;
+    }
+    (agent.trusted, agent.components_version) = (list.trusted, list.version);
+    StatusCode::NO_CONTENT
 }
 
 async fn status(State((name, agents)): State<(String, FakeAgents)>) -> Response {
@@ -382,10 +402,13 @@ async fn status(State((name, agents)): State<(String, FakeAgents)>) -> Response 
         git_version: "2".into(),
         inventory_generation: agent.generation,
         inventory_complete: true,
-        components_digest: String::new(),
+        components_digest: agent.trusted.digest(),
+        components_version: agent.components_version,
+        public_key: agent.public_key,
         locks_removed: 0,
         highest_repair_epoch: 0,
         highest_push_epoch: 0,
+        saturation: None,
         self_test_error: agent.problem,
     };
     axum::Json(status).into_response()

@@ -1,13 +1,14 @@
 //! Components and their public keys.
 //!
-//! The ID of a revoked component is never reused.
+//! The ID of a revoked component is never reused. `next_public_key` is a key that was registered
+//! but not used yet. It equals `public_key` if the old key was revoked without waiting for that.
 use super::transaction::{Tx, within};
 use super::values::parse_enum;
 use super::{Database, DatabaseError, Result, SqlContext, on, on_writer};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
+
 use trued_model::Timestamp;
 use trued_model::grant::{Component, Role};
+use trued_model::key::PublicKey;
 
 /// The columns of `components` that the model uses.
 #[derive(sqlx::FromRow)]
@@ -16,14 +17,24 @@ struct ComponentRow {
     role: String,
     name: String,
     public_key: Vec<u8>,
+    next_public_key: Option<Vec<u8>>,
 }
 
 impl TryFrom<ComponentRow> for Component {
     type Error = DatabaseError;
 
     fn try_from(row: ComponentRow) -> Result<Self> {
-        let public_key = STANDARD.encode(row.public_key);
-        Ok(Self { id: row.id, name: row.name, role: parse_enum(&row.role)?, public_key })
+        let parse_key = |bytes: &[u8]| {
+            PublicKey::try_from(bytes)
+                .map_err(|error| DatabaseError::Rejected(format!("component {}: {error}", row.id)))
+        };
+        Ok(Self {
+            public_key: parse_key(&row.public_key)?,
+            next_public_key: row.next_public_key.as_deref().map(parse_key).transpose()?,
+            role: parse_enum(&row.role)?,
+            id: row.id,
+            name: row.name,
+        })
     }
 }
 
@@ -33,8 +44,8 @@ impl TryFrom<ComponentRow> for Component {
 /// Fails on a database error.
 pub async fn list(db: &Database) -> Result<Vec<Component>> {
     let rows: Vec<ComponentRow> = on!(db, p => sqlx::query_as(
-        "/* components::list */ SELECT id, role, name, public_key FROM components \
-         WHERE revoked_at IS NULL",
+        "/* components::list */ SELECT id, role, name, public_key, next_public_key \
+         FROM components WHERE revoked_at IS NULL",
     )
     .fetch_all(p).await)
     .sql_context("reading components")?;
@@ -111,20 +122,15 @@ pub(super) async fn delete_unused(tx: &mut Tx, component: &Component) -> Result<
 /// Like [`add`], within a transaction.
 pub(super) async fn insert(tx: &mut Tx, component: &Component) -> Result<()> {
     let context = "adding a component";
-    let key =
-        STANDARD.decode(&component.public_key).ok().filter(|key| key.len() == 32).ok_or_else(
-            || {
-                DatabaseError::Rejected(format!(
-                    "the public key of component {} is not 32 bytes in base64",
-                    component.id
-                ))
-            },
-        )?;
+    let key = component.public_key.0.to_vec();
+    let next_key = component.next_public_key.map(|key| key.0.to_vec());
     let inserted = within!(tx, c => sqlx::query(
-        "/* components::insert */ INSERT INTO components (id, role, name, public_key, created_at) \
-         SELECT $1, $2, $3, $4, now FROM clock WHERE true ON CONFLICT (id) DO NOTHING",
+        "/* components::insert */ INSERT INTO components (id, role, name, public_key, \
+         next_public_key, created_at) SELECT $1, $2, $3, $4, $5, now FROM clock WHERE true \
+         ON CONFLICT (id) DO NOTHING",
     )
     .bind(&component.id).bind(component.role.as_str()).bind(&component.name).bind(&key)
+    .bind(&next_key)
     .execute(c).await.map(|result| result.rows_affected()))
     .sql_context(context)?;
     if inserted == 1 {
@@ -132,7 +138,8 @@ pub(super) async fn insert(tx: &mut Tx, component: &Component) -> Result<()> {
     }
     let matching: i64 = within!(tx, c => sqlx::query_scalar(
         "/* components::same */ SELECT count(*) FROM components \
-          WHERE id = $1 AND role = $2 AND public_key = $3 AND revoked_at IS NULL",
+          WHERE id = $1 AND role = $2 AND $3 IN (public_key, next_public_key) \
+         AND revoked_at IS NULL",
     )
     .bind(&component.id).bind(component.role.as_str()).bind(&key)
     .fetch_one(c).await)
@@ -175,6 +182,110 @@ pub async fn is_revoked(db: &Database, id: &str) -> Result<bool> {
     .bind(id).fetch_one(p).await)
     .sql_context("checking whether a component was revoked")?;
     Ok(found > 0)
+}
+
+/// Registers a component's next key, in place of any earlier one. The current key stays valid until
+/// [`promote`], unless `revoke_old` is set. Idempotent.
+///
+/// # Errors
+/// Fails if the component is unknown or revoked, or on a database error.
+pub async fn rotate(db: &Database, id: &str, key: PublicKey, revoke_old: bool) -> Result<()> {
+    let key = key.0.to_vec();
+    let mut tx = Tx::begin(db).await?;
+    let updated = within!(&mut tx, c => sqlx::query(
+        "/* components::rotate */ UPDATE components \
+         SET public_key = CASE WHEN $3 THEN $2 ELSE public_key END, \
+         next_public_key = CASE WHEN public_key = $2 AND NOT $3 THEN next_public_key ELSE $2 END \
+         WHERE id = $1 AND revoked_at IS NULL",
+    )
+    .bind(id).bind(&key).bind(revoke_old).execute(c).await.map(|result| result.rows_affected()))
+    .sql_context("rotating a component's key")?;
+    if updated == 0 {
+        return Err(DatabaseError::Rejected(format!("component {id} is unknown or revoked")));
+    }
+    tx.commit().await
+}
+
+/// Completes a rotation: makes `key` the component's only key, if it is the next key. Returns
+/// whether it was.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn promote(db: &Database, id: &str, key: PublicKey) -> Result<bool> {
+    let key = key.0.to_vec();
+    let updated = on_writer!(db, p => sqlx::query(
+        "/* components::promote */ UPDATE components SET public_key = $2, next_public_key = NULL \
+         WHERE id = $1 AND next_public_key = $2 AND revoked_at IS NULL",
+    )
+    .bind(id).bind(&key).execute(p).await.map(|result| result.rows_affected()))
+    .sql_context("completing a key rotation")?;
+    Ok(updated > 0)
+}
+
+/// How a key relates to a component's registration.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum KeyStatus {
+    /// The component is not registered. The database may be older than the component.
+    Unknown,
+    /// The key is the component's current key.
+    Current,
+    /// The key is registered and awaits [`promote`].
+    Next,
+    /// The component is registered with other keys.
+    Replaced,
+    /// The component was revoked.
+    Revoked,
+}
+
+/// Returns the status of `key` as a key of component `id`.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn key_status(db: &Database, id: &str, key: PublicKey) -> Result<KeyStatus> {
+    type Row = (Vec<u8>, Option<Vec<u8>>, Option<Timestamp>);
+    let row: Option<Row> = on!(db, p => sqlx::query_as(
+        "/* components::key_status */ SELECT public_key, next_public_key, revoked_at \
+         FROM components WHERE id = $1",
+    )
+    .bind(id).fetch_optional(p).await)
+    .sql_context("checking a component's key")?;
+    Ok(match row {
+        None => KeyStatus::Unknown,
+        Some((_, _, Some(_))) => KeyStatus::Revoked,
+        Some((_, Some(next), _)) if next == key.0 => KeyStatus::Next,
+        Some((current, _, _)) if current == key.0 => KeyStatus::Current,
+        Some(_) => KeyStatus::Replaced,
+    })
+}
+
+/// Records that the router or agent `name` is rejecting Git clients because of the described limit.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn record_saturation(db: &Database, name: &str, saturation: &str) -> Result<()> {
+    // The text can come from an agent, and is printed on terminals.
+    let saturation: String = saturation.chars().filter(|c| !c.is_control()).take(256).collect();
+    on_writer!(db, p => sqlx::query(
+        "/* components::record_saturation */ UPDATE components SET saturation = $2, \
+         saturated_at = (SELECT now FROM clock) WHERE name = $1 AND revoked_at IS NULL",
+    )
+    .bind(name).bind(&saturation)
+    .execute(p).await.map(drop))
+    .sql_context("recording a component's saturation")
+}
+
+/// Returns the name and the limit of each component that reported saturation after `since`, ordered
+/// by name.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn saturated(db: &Database, since: Timestamp) -> Result<Vec<(String, String)>> {
+    on!(db, p => sqlx::query_as(
+        "/* components::saturated */ SELECT name, saturation FROM components \
+         WHERE saturated_at > $1 AND revoked_at IS NULL ORDER BY name LIMIT 1000",
+    )
+    .bind(since).fetch_all(p).await)
+    .sql_context("reading saturated components")
 }
 
 /// Records a heartbeat, and the start time if `started` is set.

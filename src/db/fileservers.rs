@@ -24,7 +24,8 @@ pub async fn all(db: &Database) -> Result<Vec<Fileserver>> {
          f.health, f.health_since, f.offline_ms, f.counts_for_replication, f.empty_since, \
          f.compared_start_id, f.start_id, f.root_id, f.root, f.capacity, f.disk_used, \
          f.disk_free, f.load, f.processes, f.long_reads, f.weight, f.agent_version, \
-         f.git_version, f.inventory_generation, f.seen_at FROM fileservers f \
+         f.git_version, f.inventory_generation, f.seen_at, c.public_key, c.next_public_key \
+         FROM fileservers f LEFT JOIN components c ON c.id = f.name AND c.revoked_at IS NULL \
          JOIN racks r ON r.id = f.rack_id ORDER BY f.name",
     )
     .fetch_all(p).await)
@@ -43,14 +44,16 @@ pub async fn by_ids(db: &Database, ids: &[FileserverId]) -> Result<Vec<Fileserve
          f.health_since, f.offline_ms, f.counts_for_replication, f.empty_since, \
          f.compared_start_id, f.start_id, f.root_id, f.root, f.capacity, f.disk_used, \
          f.disk_free, f.load, f.processes, f.long_reads, f.weight, f.agent_version, \
-         f.git_version, f.inventory_generation, f.seen_at FROM fileservers f \
+         f.git_version, f.inventory_generation, f.seen_at, c.public_key, c.next_public_key \
+         FROM fileservers f LEFT JOIN components c ON c.id = f.name AND c.revoked_at IS NULL \
          JOIN racks r ON r.id = f.rack_id WHERE f.id IN (SELECT value FROM json_each($1))",
         "/* fileservers::by_ids, postgres */ \
          SELECT f.id, f.name, f.rack_id, r.name AS rack, f.url, f.intent, f.health, \
          f.health_since, f.offline_ms, f.counts_for_replication, f.empty_since, \
          f.compared_start_id, f.start_id, f.root_id, f.root, f.capacity, f.disk_used, \
          f.disk_free, f.load, f.processes, f.long_reads, f.weight, f.agent_version, \
-         f.git_version, f.inventory_generation, f.seen_at FROM fileservers f \
+         f.git_version, f.inventory_generation, f.seen_at, c.public_key, c.next_public_key \
+         FROM fileservers f LEFT JOIN components c ON c.id = f.name AND c.revoked_at IS NULL \
          JOIN racks r ON r.id = f.rack_id WHERE f.id = ANY($1)",
     );
     let ids = Ids(ids.iter().map(|id| id.0).collect());

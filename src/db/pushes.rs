@@ -101,6 +101,8 @@ struct PushReplicaRow {
     fileserver_id: FileserverId,
     name: String,
     url: String,
+    #[sqlx(flatten)]
+    keys: rows::KeyColumns,
     rack_id: RackId,
     state: String,
     in_sync: bool,
@@ -116,7 +118,7 @@ impl TryFrom<PushReplicaRow> for PushReplica {
     fn try_from(row: PushReplicaRow) -> Result<Self> {
         Ok(Self {
             id: row.fileserver_id,
-            endpoint: Endpoint { name: row.name, url: row.url },
+            endpoint: Endpoint { name: row.name, url: row.url, keys: row.keys.into() },
             rack: row.rack_id,
             state: parse_enum(&row.state)?,
             in_sync: row.in_sync,
@@ -135,9 +137,11 @@ impl TryFrom<PushReplicaRow> for PushReplica {
 pub async fn replicas(db: &Database, repository: RepositoryId) -> Result<Vec<PushReplica>> {
     let rows: Vec<PushReplicaRow> = on!(db, p => sqlx::query_as(
         "/* pushes::replicas */ SELECT r.fileserver_id, f.name, f.url, f.rack_id, r.state, \
-         r.in_sync, f.intent, f.health, f.counts_for_replication, f.empty_since FROM replicas r \
-         JOIN fileservers f ON f.id = r.fileserver_id WHERE r.repository_id = $1 \
-         ORDER BY r.fileserver_id",
+         r.in_sync, f.intent, f.health, f.counts_for_replication, f.empty_since, \
+         c.public_key, c.next_public_key FROM replicas r \
+         JOIN fileservers f ON f.id = r.fileserver_id \
+         LEFT JOIN components c ON c.id = f.name AND c.revoked_at IS NULL \
+         WHERE r.repository_id = $1 ORDER BY r.fileserver_id",
     )
     .bind(repository).fetch_all(p).await)
     .sql_context("reading a repository's replicas")?;
@@ -147,9 +151,11 @@ pub async fn replicas(db: &Database, repository: RepositoryId) -> Result<Vec<Pus
 async fn replicas_in_tx(tx: &mut Tx, repository: RepositoryId) -> Result<Vec<PushReplica>> {
     let rows: Vec<PushReplicaRow> = within!(tx, c => sqlx::query_as(
         "/* pushes::replicas_in_tx */ SELECT r.fileserver_id, f.name, f.url, f.rack_id, r.state, \
-         r.in_sync, f.intent, f.health, f.counts_for_replication, f.empty_since FROM replicas r \
-         JOIN fileservers f ON f.id = r.fileserver_id WHERE r.repository_id = $1 \
-         ORDER BY r.fileserver_id",
+         r.in_sync, f.intent, f.health, f.counts_for_replication, f.empty_since, \
+         c.public_key, c.next_public_key FROM replicas r \
+         JOIN fileservers f ON f.id = r.fileserver_id \
+         LEFT JOIN components c ON c.id = f.name AND c.revoked_at IS NULL \
+         WHERE r.repository_id = $1 ORDER BY r.fileserver_id",
     )
     .bind(repository).fetch_all(c).await)
     .sql_context("reading a repository's replicas")?;

@@ -51,11 +51,24 @@ pub async fn pending(
     db: &Database,
     ids: RangeInclusive<RepositoryId>,
 ) -> Result<Vec<PendingMarker>> {
-    type Row = (RepositoryId, FileserverId, String, String, bool, Timestamp, i64);
+    #[derive(sqlx::FromRow)]
+    struct Row {
+        repository_id: RepositoryId,
+        fileserver_id: FileserverId,
+        name: String,
+        url: String,
+        #[sqlx(flatten)]
+        keys: super::rows::KeyColumns,
+        removed: bool,
+        changed_at: Timestamp,
+        version: i64,
+    }
     let rows: Vec<Row> = on!(db, p => sqlx::query_as(
         "/* removal_markers::pending */ WITH deliverable AS NOT MATERIALIZED ( \
          SELECT m.repository_id, m.fileserver_id, f.name, f.url, m.removed, m.changed_at, \
-         m.version FROM removal_markers m JOIN fileservers f ON f.id = m.fileserver_id \
+         m.version, c.public_key, c.next_public_key \
+         FROM removal_markers m JOIN fileservers f ON f.id = m.fileserver_id \
+         LEFT JOIN components c ON c.id = f.name AND c.revoked_at IS NULL \
          WHERE m.repository_id BETWEEN $1 AND $2 AND f.health = 'online' \
          AND f.empty_since IS NULL) SELECT * FROM deliverable \
          WHERE repository_id <= (SELECT max(repository_id) FROM (SELECT DISTINCT repository_id \
@@ -63,12 +76,16 @@ pub async fn pending(
     )
     .bind(*ids.start()).bind(*ids.end()).bind(BATCH_SIZE).fetch_all(p).await)
     .sql_context("reading pending removal markers")?;
-    let markers = rows.into_iter().map(
-        |(repository, fileserver, name, url, removed, changed_at, version)| {
-            let marker = RemovalMarker { removed, changed_at, version };
-            PendingMarker { repository, fileserver, agent: Endpoint { name, url }, marker }
+    let markers = rows.into_iter().map(|row| PendingMarker {
+        repository: row.repository_id,
+        fileserver: row.fileserver_id,
+        agent: Endpoint { name: row.name, url: row.url, keys: row.keys.into() },
+        marker: RemovalMarker {
+            removed: row.removed,
+            changed_at: row.changed_at,
+            version: row.version,
         },
-    );
+    });
     Ok(markers.collect())
 }
 

@@ -50,6 +50,8 @@ struct RouteRow {
     state: Option<String>,
     fileserver: Option<String>,
     url: Option<String>,
+    #[sqlx(flatten)]
+    keys: super::rows::KeyColumns,
     rack: Option<String>,
     intent: Option<String>,
     health: Option<String>,
@@ -64,9 +66,11 @@ struct RouteRow {
 pub async fn by_name(db: &Database, name: &str, fallback: &str) -> Result<Option<Route>> {
     let rows: Vec<RouteRow> = on!(db, p => sqlx::query_as(
         "/* routing::by_name */ SELECT r.id, r.name, p.fileserver_id, p.state, f.name AS \
-         fileserver, f.url, k.name AS rack, f.intent, f.health, f.empty_since, f.load \
+         fileserver, f.url, k.name AS rack, f.intent, f.health, f.empty_since, f.load, \
+         c.public_key, c.next_public_key \
          FROM repositories r LEFT JOIN replicas p ON p.repository_id = r.id AND p.in_sync \
          AND p.state IN ('live', 'leaving') LEFT JOIN fileservers f ON f.id = p.fileserver_id \
+         LEFT JOIN components c ON c.id = f.name AND c.revoked_at IS NULL \
          LEFT JOIN racks k ON k.id = f.rack_id WHERE r.name IN ($1, $2) AND r.removed_at IS NULL \
          ORDER BY r.id, p.fileserver_id",
     )
@@ -114,6 +118,7 @@ fn replica_from_row(row: RouteRow) -> Result<Option<ReadReplica>> {
         state,
         fileserver,
         url,
+        keys,
         rack,
         intent,
         health,
@@ -128,7 +133,7 @@ fn replica_from_row(row: RouteRow) -> Result<Option<ReadReplica>> {
     };
     Ok(Some(ReadReplica {
         fileserver: id,
-        endpoint: Endpoint { name, url },
+        endpoint: Endpoint { name, url, keys: keys.into() },
         rack: rack.unwrap_or_default(),
         intent: parse_enum(&intent)?,
         health: parse_enum(&health)?,

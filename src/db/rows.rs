@@ -11,6 +11,7 @@ use trued_model::finding::{Deferral, Finding, PlanHints, PriorityClass, Subject}
 use trued_model::fleet::{Fileserver, Replica, Repository};
 use trued_model::goal::GoalStatus;
 use trued_model::id::{AttemptId, EvaluationId, FileserverId, FindingId, RackId, RepositoryId};
+use trued_model::key::PublicKey;
 use trued_model::{DurationMs, Timestamp};
 
 /// Converts all rows to model types.
@@ -102,6 +103,20 @@ impl TryFrom<ReplicaRow> for Replica {
     }
 }
 
+/// The keys of an agent, from an outer join with `components`.
+#[derive(Debug, sqlx::FromRow)]
+pub(crate) struct KeyColumns {
+    public_key: Option<Vec<u8>>,
+    next_public_key: Option<Vec<u8>>,
+}
+
+impl From<KeyColumns> for Vec<PublicKey> {
+    fn from(columns: KeyColumns) -> Self {
+        let keys = [columns.public_key, columns.next_public_key].into_iter().flatten();
+        keys.filter_map(|key| key.as_slice().try_into().ok()).collect()
+    }
+}
+
 /// The columns of `fileservers` that the model uses, with the rack name as `rack`.
 #[derive(Debug, sqlx::FromRow)]
 pub(crate) struct FileserverRow {
@@ -110,6 +125,8 @@ pub(crate) struct FileserverRow {
     rack_id: RackId,
     rack: String,
     url: String,
+    #[sqlx(flatten)]
+    keys: KeyColumns,
     intent: String,
     health: String,
     health_since: Timestamp,
@@ -143,6 +160,7 @@ impl TryFrom<FileserverRow> for Fileserver {
             rack_id: row.rack_id,
             rack: row.rack,
             url: row.url,
+            keys: row.keys.into(),
             intent: parse_enum(&row.intent)?,
             health: parse_enum(&row.health)?,
             health_since: row.health_since,

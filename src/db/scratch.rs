@@ -10,11 +10,11 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
-use base64::Engine as _;
 use sqlx::{Connection, PgConnection};
 use tempfile::TempDir;
 use tokio::sync::Mutex;
 use trued_model::grant::{Component, Role};
+use trued_model::key::PublicKey;
 use trued_runtime::clock;
 
 use super::{Database, Result};
@@ -243,10 +243,10 @@ pub struct SyntheticBacklog {
 }
 
 /// Builds a dummy public key. It is never used for signatures.
-fn dummy_public_key(number: i64) -> String {
+fn dummy_public_key(number: i64) -> PublicKey {
     let mut bytes = [0; 32];
     bytes[..8].copy_from_slice(&number.to_le_bytes());
-    base64::engine::general_purpose::STANDARD.encode(bytes)
+    PublicKey(bytes)
 }
 
 impl SyntheticBacklog {
@@ -263,9 +263,10 @@ impl SyntheticBacklog {
                 name: name.clone(),
                 role: Role::Agent,
                 public_key: dummy_public_key(number),
+                next_public_key: None,
             };
             let rack = format!("rack-{}", number % (self.fileservers / 3).max(1));
-            fileservers::add(db, &name, &rack, "http://127.0.0.1:1", &component).await?;
+            fileservers::add(db, &name, &rack, "https://127.0.0.1:1", &component).await?;
         }
         let context = "populating a test database";
         on_writer!(db, p => sqlx::query(

@@ -13,7 +13,7 @@ use sqlx::sqlite::{
 use sqlx::{ConnectOptions, Connection, Executor as _};
 use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -30,6 +30,8 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 const SHORT_INTERVAL: Duration = Duration::from_secs(1);
 /// WAL size in pages (64 MB) above which a write runs a checkpoint itself and waits for the disk.
 const WAL_AUTOCHECKPOINT_PAGES: &str = "16384";
+/// Name of the threads on which sqlx runs this database's connections.
+const THREAD_NAME: &str = "trued-sqlite";
 
 /// An open SQLite database. SQLite allows one writer at a time, so this process's writers queue in
 /// the pool rather than on the file lock.
@@ -59,7 +61,9 @@ impl SqliteBackend {
             .foreign_keys(true)
             .pragma("wal_autocheckpoint", WAL_AUTOCHECKPOINT_PAGES)
             .busy_timeout(CONNECTION_TIMEOUT)
+            .thread_name(|_| THREAD_NAME.to_owned())
             .disable_statement_logging();
+        abort_on_connection_panic();
         create_private_file(path);
         initialize_file(&options).await?;
         // Renewing the deadline is a round trip to the connection's thread, so it replaces the
@@ -200,6 +204,22 @@ async fn initialize_file(options: &SqliteConnectOptions) -> Result<()> {
     }
 }
 
+/// Aborts the process if a connection's thread panics, because sqlx would return the rows read so
+/// far as a complete result. The thread panics if it cannot copy a row, which can happen while a
+/// goal exhausts SQLite's process-wide memory limit.
+fn abort_on_connection_panic() {
+    static INSTALLED: Once = Once::new();
+    INSTALLED.call_once(|| {
+        let report = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |panic| {
+            report(panic);
+            if std::thread::current().name() == Some(THREAD_NAME) {
+                std::process::abort();
+            }
+        }));
+    });
+}
+
 /// Creates a missing database file with mode 0600, which SQLite copies to its WAL files. An
 /// existing file keeps its mode. SQLite reports any failure when it opens the path.
 fn create_private_file(path: &str) {
@@ -216,6 +236,29 @@ mod tests {
     use crate::Pools;
     use crate::scratch::ScratchDatabase;
     use crate::transaction::Tx;
+
+    #[tokio::test]
+    async fn process_aborts_instead_of_returning_a_partial_result() {
+        use std::os::unix::process::ExitStatusExt as _;
+        const CHILD_DATABASE: &str = "SQLITE_ABORT_TEST_DATABASE";
+        const SIGABRT: i32 = 6;
+        if let Ok(path) = std::env::var(CHILD_DATABASE) {
+            let backend = SqliteBackend::open(&path).await.unwrap();
+            // A blob that is not a constant is first allocated when sqlx copies the row.
+            let sql = "PRAGMA hard_heap_limit = 50000000; \
+                 SELECT zeroblob(column1) FROM (VALUES (1), (60000000))";
+            drop(sqlx::raw_sql(sql).fetch_all(&backend.read).await);
+            return;
+        }
+        let directory = tempfile::tempdir().unwrap();
+        let child = std::process::Command::new(std::env::current_exe().unwrap())
+            .arg("process_aborts_instead_of_returning_a_partial_result")
+            .env(CHILD_DATABASE, directory.path().join("db"))
+            .current_dir(directory.path())
+            .output()
+            .unwrap();
+        assert_eq!(child.status.signal(), Some(SIGABRT), "{child:?}");
+    }
 
     #[tokio::test]
     async fn new_files_are_private_and_existing_files_keep_their_mode() {

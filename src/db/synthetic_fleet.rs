@@ -13,6 +13,7 @@
 //! readings.
 use trued_model::Timestamp;
 use trued_model::id::RepositoryId;
+use trued_model::key::PublicKey;
 
 use super::transaction::{Tx, within};
 use super::{Database, DatabaseError, Engine, Pools, Result, SqlContext, on, on_writer, timeouts};
@@ -128,7 +129,7 @@ impl SyntheticFleet {
              root_id, seen_root_id, agent_version, git_version, capacity, disk_used, disk_free, \
              seen_at) WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n \
              WHERE i < $1) SELECT 'fs-' || CAST(i AS TEXT), (SELECT min(id) \
-             FROM racks) + (i - 1) % $2, 'http://127.0.0.1:1', 'online', $3 - 2592000000, TRUE, \
+             FROM racks) + (i - 1) % $2, 'https://127.0.0.1:1', 'online', $3 - 2592000000, TRUE, \
              's', 's', 'r', 'r', '0.1.0', '2.39.5', $4 * 2, $4 + $4 / 100 * (i % 5), $4 - $4 / \
              100 * (i % 5), $3 FROM n ORDER BY i",
         )
@@ -253,10 +254,10 @@ async fn drop_indexes(tx: &mut Tx) -> Result<Vec<String>> {
         }
     }
     let text = tx.engine().sql(
-        "/* synthetic_fleet::aside, sqlite */ SELECT 'DROP ' || type || ' ' || name, sql \
+        "/* synthetic_fleet::drop_indexes, sqlite */ SELECT 'DROP ' || type || ' ' || name, sql \
          FROM sqlite_master WHERE type IN ('index', 'trigger') \
          AND tbl_name IN ('repositories', 'replicas') AND sql IS NOT NULL",
-        "/* synthetic_fleet::aside, postgres */ \
+        "/* synthetic_fleet::drop_indexes, postgres */ \
          SELECT 'DROP INDEX ' || CAST(i.indexrelid AS regclass), pg_get_indexdef(i.indexrelid) \
          FROM pg_index i WHERE i.indrelid = CAST('replicas' AS regclass) AND i.indpred IS NULL \
          AND NOT i.indisunique",
@@ -304,11 +305,18 @@ pub async fn strip_indexes(db: &Database) -> Result<()> {
     tx.commit().await
 }
 
-/// Points every fileserver at `url/NAME` and resets it to online.
+/// Points every fileserver at `url/NAME`, registers `key` for its agent and resets it to online.
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn set_agent_urls(db: &Database, url: &str) -> Result<()> {
+pub async fn register_agents(db: &Database, url: &str, key: PublicKey) -> Result<()> {
+    on_writer!(db, p => sqlx::query(
+        "/* synthetic_fleet::set_agent_keys */ INSERT INTO components (id, role, name, public_key, \
+         created_at) SELECT name, 'agent', name, $1, now FROM fileservers, clock WHERE true \
+         ON CONFLICT (id) DO UPDATE SET public_key = excluded.public_key",
+    )
+    .bind(key.0.as_slice()).execute(p).await.map(drop))
+    .sql_context("setting the keys of synthetic fileservers")?;
     on_writer!(db, p => sqlx::query(
         "/* synthetic_fleet::set_agent_urls */ UPDATE fileservers \
          SET url = $1 || '/' || name, health = 'online', counts_for_replication = TRUE, \

@@ -2,7 +2,6 @@
 
 use super::testing::postgres;
 use super::{Database, fileservers, repositories};
-use base64::Engine as _;
 use trued_model::Timestamp;
 use trued_model::checksum::Checksum;
 use trued_model::finding::{PlanHints, Subject, Violation};
@@ -10,6 +9,7 @@ use trued_model::fleet::{ObjectFormat, Repository};
 use trued_model::goal::SubjectKind;
 use trued_model::grant::{Component, Role};
 use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::key::PublicKey;
 
 mod attempts;
 mod candidates;
@@ -22,6 +22,7 @@ mod findings;
 mod floods;
 mod history;
 mod inventory;
+mod key_rotation;
 mod migrating;
 mod operator_actions;
 mod overrides;
@@ -62,8 +63,8 @@ macro_rules! on_each_engine {
 pub(super) use on_each_engine;
 
 fn component(name: &str, byte: u8) -> Component {
-    let public_key = base64::engine::general_purpose::STANDARD.encode([byte; 32]);
-    Component { id: name.to_owned(), name: name.to_owned(), role: Role::Agent, public_key }
+    let (id, public_key) = (name.to_owned(), PublicKey([byte; 32]));
+    Component { name: id.clone(), id, role: Role::Agent, public_key, next_public_key: None }
 }
 
 /// Adds online, countable fileservers, each in its own rack.
@@ -72,7 +73,7 @@ async fn fileservers(db: &Database, count: u8) -> Vec<FileserverId> {
     for number in 1..=count {
         let name = format!("fs{number}");
         let (rack, component) = (format!("rack{number}"), component(&name, number));
-        let id = fileservers::add(db, &name, &rack, "http://127.0.0.1:1", &component).await;
+        let id = fileservers::add(db, &name, &rack, "https://127.0.0.1:1", &component).await;
         ids.push(id.unwrap());
     }
     let verdicts: Vec<_> = ids.iter().map(|&id| online(id)).collect();

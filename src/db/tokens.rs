@@ -65,24 +65,21 @@ struct TokenOwnerRow {
 /// # Errors
 /// Fails if the name was used before or the token limit is reached, or on a database error.
 pub async fn create(db: &Database, new: &NewToken<'_>) -> Result<Option<Timestamp>> {
-    let context = "creating a token";
-    let created: Option<Option<Timestamp>> = on_writer!(db, p => sqlx::query_scalar(
+    let mut tx = Tx::begin(db).await?;
+    let created: Option<Option<Timestamp>> = within!(&mut tx, c => sqlx::query_scalar(
         "/* tokens::create */ INSERT INTO tokens (name, hash, role, created_at, created_by, \
          expires_at) SELECT $1, $2, $3, now, $4, now + $5 FROM clock WHERE (SELECT count(*) \
          FROM tokens) < $6 ON CONFLICT (name) DO NOTHING RETURNING expires_at",
     )
     .bind(new.name).bind(new.hash.as_slice()).bind(new.role.as_str()).bind(new.created_by).bind(new.ttl).bind(MAX_TOKENS)
-    .fetch_optional(p).await)
-    .sql_context(context)?;
+    .fetch_optional(c).await)
+    .sql_context("creating a token")?;
     if let Some(expires_at) = created {
+        tx.commit().await?;
         return Ok(expires_at);
     }
-    let taken: i64 = on!(db, p => sqlx::query_scalar(
-        "/* tokens::is_taken */ SELECT count(*) FROM tokens WHERE name = $1",
-    )
-    .bind(new.name).fetch_one(p).await)
-    .sql_context(context)?;
-    Err(DatabaseError::Rejected(if taken > 0 {
+    drop(tx);
+    Err(DatabaseError::Rejected(if by_name(db, new.name).await?.is_some() {
         format!(
             "token name {} was already used; names identify actors in the audit log and cannot be \
              reused",

@@ -49,7 +49,6 @@ const SETTINGS: &[&str] = &[
     "submodule.recurse=false",
     "protocol.version=2",
     "protocol.allow=never",
-    "protocol.http.allow=always",
     "protocol.https.allow=always",
     "http.followRedirects=false",
     "http.lowSpeedLimit=1",

@@ -79,6 +79,14 @@ async fn ignores_outer_config_and_overrides_repository_config() {
 }
 
 #[tokio::test]
+async fn refuses_plain_http() {
+    let (_root, git) = git();
+    let output = run(&git, None, &["ls-remote", "http://127.0.0.1:1/a"]).await;
+    let message = output.error_message();
+    assert!(message.contains("transport 'http' not allowed"), "{message}");
+}
+
+#[tokio::test]
 async fn trusts_any_owner_and_disables_hooks() {
     let (root, git) = git();
     let path = repository(&git, root.path()).await;

@@ -93,9 +93,6 @@ pub fn parse_query(
     for (index, token) in all.iter().enumerate() {
         check_token(source, &all, index, token)?;
         check_attribute(source, &all, index)?;
-        if engine == SqlEngine::Sqlite {
-            check_replace(source, &all, index)?;
-        }
     }
     bind_parameters(source, &all, engine, known)
 }
@@ -342,36 +339,6 @@ fn check_attribute(source: &str, all: &[Token], index: usize) -> Result<(), Diag
         )),
         _ => Ok(()),
     }
-}
-
-/// Rejects a `replace` that can lengthen its input. SQLite runs in this process, and nested calls
-/// multiply the length.
-fn check_replace(source: &str, all: &[Token], index: usize) -> Result<(), Diagnostic> {
-    let Some([token, open, rest @ ..]) = all.get(index..) else { return Ok(()) };
-    if !open.is_symbol(source, "(") || token.name(source) != "replace" {
-        return Ok(());
-    }
-    let mut depth = 1;
-    let close = rest.iter().position(|next| {
-        depth += i32::from(next.is_symbol(source, "(")) - i32::from(next.is_symbol(source, ")"));
-        depth == 0
-    });
-    let length = |comma: &Token, literal: &Token| {
-        (comma.is_symbol(source, ",") && literal.kind == TokenKind::Text)
-            .then(|| unquoted(literal.text(source)).replace("''", "'").len())
-    };
-    if let Some([.., first_comma, from, second_comma, to]) = close.and_then(|end| rest.get(..end))
-        && let (Some(from), Some(to)) = (length(first_comma, from), length(second_comma, to))
-        && to <= from
-    {
-        return Ok(());
-    }
-    Err(Diagnostic::with_code(
-        token.start,
-        "this replace() is not allowed on SQLite: it can build a huge value",
-        FORBIDDEN,
-        "replace a string literal with a literal that is no longer",
-    ))
 }
 
 /// Whether a string reads the clock: `'now'` anywhere, or `'today'` and similar when cast to a date

@@ -52,7 +52,6 @@ pub struct ContentsPage {
     /// Start ID of the agent process that produced the page.
     pub start_id: String,
     /// The replicas on this page.
-    #[serde(rename = "held")]
     pub replicas: Vec<StoredReplica>,
     /// The last repository ID that the page covers, whether or not a replica of it exists.
     pub through: RepositoryId,

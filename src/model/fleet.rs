@@ -1,7 +1,9 @@
 //! Database records of racks, fileservers, repositories and replicas.
 
 use super::checksum::Checksum;
+use super::grant::Endpoint;
 use super::id::{FileserverId, RackId, RepositoryId};
+use super::key::PublicKey;
 use super::{DurationMs, Timestamp};
 use crate::words;
 use serde::{Deserialize, Serialize};
@@ -104,6 +106,8 @@ pub struct Fileserver {
     pub rack: String,
     /// Base URL of the agent, without a trailing slash.
     pub url: String,
+    /// Keys that the agent may present: one, two during a rotation, or none if it was revoked.
+    pub keys: Vec<PublicKey>,
     /// The state requested by the operator.
     pub intent: Intent,
     /// The last observed state.
@@ -146,6 +150,14 @@ pub struct Fileserver {
     pub inventory_generation: i64,
     /// When the last status was received.
     pub seen_at: Option<Timestamp>,
+}
+
+impl Fileserver {
+    /// Returns the address and keys for calling the agent.
+    #[must_use]
+    pub fn endpoint(&self) -> Endpoint {
+        Endpoint { name: self.name.clone(), url: self.url.clone(), keys: self.keys.clone() }
+    }
 }
 
 /// The database record of a repository.

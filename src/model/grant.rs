@@ -2,15 +2,17 @@
 //!
 //! A grant names the fleet, the signing component, the action, the repository, both endpoints of a
 //! copy, an epoch and an expiry. An agent knows every component's public key and the actions
-//! allowed for each role. It takes peer addresses only from grants. This module also defines the
-//! credentials that hold those keys, and the receipts that agents sign.
+//! allowed for each role. It takes peer addresses only from grants, and accepts a grant only from
+//! the TLS peer that it was issued to. This module also defines the credentials that hold those
+//! keys, and the receipts that agents sign.
 
 use super::Timestamp;
 use super::id::RepositoryId;
+use crate::key::{self, PublicKey, SignatureError};
 use crate::words;
 use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use ed25519_dalek::{Signature, Signer as _, SigningKey, VerifyingKey};
+use base64::engine::general_purpose::STANDARD;
+use ed25519_dalek::SigningKey;
 use serde::{Deserialize, Serialize};
 
 words!(
@@ -89,13 +91,15 @@ impl Role {
     }
 }
 
-/// The source or destination of a copy.
+/// The address and identity of an agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Endpoint {
     /// Fileserver name.
     pub name: String,
     /// Base URL of its agent.
     pub url: String,
+    /// Keys that the agent may present: one, or two during a rotation.
+    pub keys: Vec<PublicKey>,
 }
 
 /// A time-limited authorization for a request to an agent.
@@ -104,8 +108,10 @@ pub struct Grant {
     /// Fleet ID. Agents of other fleets reject the grant.
     pub fleet: String,
     /// ID of the requesting component, which signs the grant.
-    #[serde(rename = "part")]
     pub component: String,
+    /// The key of a client that is not a component, such as `trued repo import`, to which the
+    /// grant is delegated. Only that client can present the grant.
+    pub holder: Option<PublicKey>,
     /// The authorized action.
     pub action: Action,
     /// The repository, or `None` for requests about the fileserver itself.
@@ -123,47 +129,23 @@ pub struct Grant {
 /// The HTTP header that carries a grant.
 pub const GRANT_HEADER: &str = "trued-grant";
 
-/// Why a grant was rejected.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum GrantError {
-    /// The text is not of the form `payload.signature`.
-    #[error("malformed grant")]
-    Malformed,
-    /// The component is unknown or was revoked.
-    #[error("unknown component {0}")]
-    UnknownComponent(String),
-    /// The signature does not match the component's key.
-    #[error("grant signature does not match the named component")]
-    BadSignature,
-}
-
 impl Grant {
     /// Returns the header value: payload and signature in URL-safe base64, joined by a dot.
     #[must_use]
     pub fn sign(&self, key: &SigningKey) -> String {
-        let payload = URL_SAFE_NO_PAD.encode(serde_json::to_vec(self).unwrap_or_default());
-        let signature = URL_SAFE_NO_PAD.encode(key.sign(payload.as_bytes()).to_bytes());
-        format!("{payload}.{signature}")
+        key::sign(self, key)
     }
 
-    /// Parses a header value and verifies its signature with the named component's key. The caller
-    /// must check fleet, role, repository, epoch and expiry.
+    /// Parses a header value and verifies its signature with the named component's keys. The caller
+    /// must check peer, fleet, role, repository, epoch and expiry.
     ///
     /// # Errors
-    /// Fails if the grant is malformed, the component is unknown or the signature is invalid.
+    /// Fails if the grant is malformed, the component has no keys or the signature is invalid.
     pub fn verify(
         text: &str,
-        lookup_key: impl FnOnce(&str) -> Option<VerifyingKey>,
-    ) -> Result<Self, GrantError> {
-        let (payload, signature) = text.split_once('.').ok_or(GrantError::Malformed)?;
-        let bytes = URL_SAFE_NO_PAD.decode(payload).map_err(|_| GrantError::Malformed)?;
-        let grant: Self = serde_json::from_slice(&bytes).map_err(|_| GrantError::Malformed)?;
-        let signature = URL_SAFE_NO_PAD.decode(signature).map_err(|_| GrantError::Malformed)?;
-        let signature = Signature::from_slice(&signature).map_err(|_| GrantError::Malformed)?;
-        let key = lookup_key(&grant.component)
-            .ok_or_else(|| GrantError::UnknownComponent(grant.component.clone()))?;
-        key.verify_strict(payload.as_bytes(), &signature).map_err(|_| GrantError::BadSignature)?;
-        Ok(grant)
+        lookup_keys: impl FnOnce(&str) -> Vec<PublicKey>,
+    ) -> Result<Self, SignatureError> {
+        key::verify(text, |grant: &Self| &grant.component, lookup_keys)
     }
 }
 
@@ -176,16 +158,18 @@ pub struct Component {
     pub name: String,
     /// Component role.
     pub role: Role,
-    /// Public key: 32 bytes in base64.
-    pub public_key: String,
+    /// The current public key.
+    pub public_key: PublicKey,
+    /// During a rotation, the key that replaces `public_key` when the component first uses it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next_public_key: Option<PublicKey>,
 }
 
 impl Component {
-    /// Returns the key that verifies this component's grants, or `None` if it is malformed.
+    /// Returns the keys that identify this component: one, or two during a rotation.
     #[must_use]
-    pub fn key(&self) -> Option<VerifyingKey> {
-        let bytes = base64::engine::general_purpose::STANDARD.decode(&self.public_key).ok()?;
-        VerifyingKey::from_bytes(&bytes.try_into().ok()?).ok()
+    pub fn keys(&self) -> Vec<PublicKey> {
+        std::iter::once(self.public_key).chain(self.next_public_key).collect()
     }
 }
 
@@ -196,12 +180,14 @@ pub struct Credentials {
     /// Fleet ID.
     pub fleet: String,
     /// The component's own identity.
-    #[serde(rename = "part")]
     pub component: Component,
     /// Secret key: 32 bytes in base64.
     pub secret_key: String,
+    /// A controller's secret key before its last rotation. It delivers the new key to agents that
+    /// were unreachable during the rotation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub previous_secret_key: Option<String>,
     /// The other components, with their roles and public keys.
-    #[serde(rename = "parts")]
     pub components: Vec<Component>,
     /// The fleet's checksum key. Only agents need it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -212,7 +198,7 @@ impl Credentials {
     /// Returns the signing key, or `None` if it is malformed.
     #[must_use]
     pub fn signing_key(&self) -> Option<SigningKey> {
-        let bytes = base64::engine::general_purpose::STANDARD.decode(&self.secret_key).ok()?;
+        let bytes = STANDARD.decode(&self.secret_key).ok()?;
         Some(SigningKey::from_bytes(&bytes.try_into().ok()?))
     }
 }
@@ -250,32 +236,22 @@ pub struct Receipt {
 pub struct SignedReceipt(pub String);
 
 impl Receipt {
-    /// Signs the receipt: payload and signature in URL-safe base64, joined by a dot.
+    /// Signs the receipt.
     #[must_use]
     pub fn sign(&self, key: &SigningKey) -> SignedReceipt {
-        let payload = URL_SAFE_NO_PAD.encode(serde_json::to_vec(self).unwrap_or_default());
-        let signature = URL_SAFE_NO_PAD.encode(key.sign(payload.as_bytes()).to_bytes());
-        SignedReceipt(format!("{payload}.{signature}"))
+        SignedReceipt(key::sign(self, key))
     }
 }
 
 impl SignedReceipt {
-    /// Parses the receipt and verifies its signature with the named fileserver's key.
+    /// Parses the receipt and verifies its signature with the named fileserver's keys.
     ///
     /// # Errors
     /// Same as [`Grant::verify`].
     pub fn verify(
         &self,
-        lookup_key: impl FnOnce(&str) -> Option<VerifyingKey>,
-    ) -> Result<Receipt, GrantError> {
-        let (payload, signature) = self.0.split_once('.').ok_or(GrantError::Malformed)?;
-        let bytes = URL_SAFE_NO_PAD.decode(payload).map_err(|_| GrantError::Malformed)?;
-        let receipt: Receipt = serde_json::from_slice(&bytes).map_err(|_| GrantError::Malformed)?;
-        let signature = URL_SAFE_NO_PAD.decode(signature).map_err(|_| GrantError::Malformed)?;
-        let signature = Signature::from_slice(&signature).map_err(|_| GrantError::Malformed)?;
-        let key = lookup_key(&receipt.fileserver)
-            .ok_or_else(|| GrantError::UnknownComponent(receipt.fileserver.clone()))?;
-        key.verify_strict(payload.as_bytes(), &signature).map_err(|_| GrantError::BadSignature)?;
-        Ok(receipt)
+        lookup_keys: impl FnOnce(&str) -> Vec<PublicKey>,
+    ) -> Result<Receipt, SignatureError> {
+        key::verify(&self.0, |receipt: &Receipt| &receipt.fileserver, lookup_keys)
     }
 }

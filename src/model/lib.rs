@@ -7,6 +7,7 @@
 pub mod attempt;
 pub mod checksum;
 pub mod circuit_breaker;
+pub mod client;
 pub mod contents;
 pub mod cron;
 pub mod event;
@@ -20,6 +21,7 @@ pub mod hidden_refs;
 pub mod hmac;
 pub mod humanize;
 pub mod id;
+pub mod key;
 pub mod keyword;
 pub mod labels;
 pub mod operator;

@@ -1,12 +1,11 @@
 //! Request and response types of the agent RPC protocol. Bodies are JSON unless noted. The agent
-//! and its RPC client share only these types.
+//! and its RPC client share only these types. All connections use mutual TLS.
 //!
 //! | Method and path | Grant | Response |
 //! | --- | --- | --- |
-//! | `GET /livez` | none | 200, text |
 //! | `GET /v1/status` | observe | [`AgentStatus`] |
-//! | `GET /v1/parts` | observe | [`TrustedComponents`] |
-//! | `PUT /v1/parts` (body [`TrustedComponents`]) | configure | 204 |
+//! | `GET /v1/trusted-keys` | observe | [`TrustedComponents`] |
+//! | `PUT /v1/trusted-keys` (body [`SignedKeyList`]) | configure | 204 |
 //! | `GET /v1/inventory?since=G&after=ID&limit=N` | observe | [`InventoryPage`] |
 //! | `POST /v1/repositories/{id}/checksum` (body [`ChecksumRequest`]) | verify | [`ChecksumResponse`] |
 //! | `POST /v1/repositories/{id}/verify` (body [`ChecksumRequest`]) | verify | stream of [`StreamMessage`]`<`[`VerifyResponse`]`>` |
@@ -30,11 +29,11 @@
 //! | `POST /v1/repositories/{id}/pushes/{ingest}/finish` (body [`FinishRequest`](push::FinishRequest)) | push, with epoch | [`FinishResponse`](push::FinishResponse) |
 //! | `DELETE /v1/repositories/{id}/pushes/{ingest}` | push | 204 |
 //! | `POST /v1/repositories/{id}/fence` (body [`FenceRequest`](push::FenceRequest)) | recover-push, with epoch | [`FenceResponse`](push::FenceResponse) |
-//! | `POST /v1/repositories/{id}/bring` (body [`ResyncRequest`]) | recover-push, with source and epoch | stream of [`StreamMessage`]`<`[`CopyResponse`]`>` |
-//! | `GET /v1/repositories/{id}/references` | read | text, see below |
-//! | `POST /v1/repositories/{id}/hold` | read | [`Manifest`] |
+//! | `POST /v1/repositories/{id}/catch-up` (body [`ResyncRequest`]) | recover-push, with source and epoch | stream of [`StreamMessage`]`<`[`CopyResponse`]`>` |
+//! | `GET /v1/repositories/{id}/refs` | read | text, see below |
+//! | `POST /v1/repositories/{id}/pins` | read | [`Manifest`] |
 //! | `GET /v1/repositories/{id}/files/{path}` with `Range` | read | contents of a manifest file |
-//! | `DELETE /v1/repositories/{id}/hold/{hold}`, with `?damaged=true` if the data was corrupt | read | 204 |
+//! | `DELETE /v1/repositories/{id}/pins/{pin}`, with `?corrupt=true` if the data was corrupt | read | 204 |
 //! | `GET /v1/repositories/{id}/git/info/refs?service=git-upload-pack`, `POST …/git/git-upload-pack`, `POST …/git/git-upload-archive` | read | Git smart HTTP, or [`read::Frame`]s |
 //! | `POST /v1/repositories/{id}/read-failures` (body [`read::FailureReport`]) | read | empty |
 //!
@@ -61,6 +60,7 @@ use super::checksum::{Checksum, RefTarget};
 use super::fleet::ObjectFormat;
 use super::grant::{Component, SignedReceipt};
 use super::id::RepositoryId;
+use super::key::{self, PublicKey, SignatureError};
 use crate::words;
 
 words!(
@@ -69,7 +69,7 @@ words!(
         /// The grant is missing, malformed, expired, from another fleet or insufficient.
         Forbidden = "forbidden",
         /// The agent has seen a higher epoch for this repository.
-        StaleEpoch = "old-epoch",
+        StaleEpoch = "stale-epoch",
         /// The agent has no replica of this repository.
         NotFound = "not-found",
         /// The target path already exists.
@@ -78,21 +78,23 @@ words!(
         DiskFull = "disk-full",
         /// The limit on concurrent copies or git processes has been reached.
         Busy = "busy",
+        /// The Git client has reached its share of a limit. The agent still serves other clients.
+        OverShare = "over-share",
         /// The request is malformed.
         BadRequest = "bad-request",
         /// The pushed data was rejected. The message contains git's output.
         Rejected = "rejected",
         /// The local replica is corrupt.
-        Corrupt = "damaged",
+        Corrupt = "corrupt",
         /// The source rejected the request or became unreachable.
         SourceFailed = "source-failed",
         /// The data from the source is corrupt. The source has been notified.
-        SourceCorrupt = "source-damaged",
+        SourceCorrupt = "source-corrupt",
         /// A newer epoch took over, or the agent is shutting down.
         Cancelled = "cancelled",
         /// The replica's journal has a higher version than the caller's, so the database was rolled
         /// back.
-        DatabaseBehind = "history-lost",
+        DatabaseBehind = "database-behind",
         /// The request arrived after the caller's deadline.
         Expired = "expired",
         /// Any other failure. See the message.
@@ -175,8 +177,11 @@ pub struct AgentStatus {
     /// Whether the first inventory scan since startup is complete.
     pub inventory_complete: bool,
     /// Digest of the trusted component list. See [`TrustedComponents::digest`].
-    #[serde(rename = "parts_digest")]
     pub components_digest: String,
+    /// Version of that list. See [`KeyList::version`].
+    pub components_version: u64,
+    /// The key that the agent uses.
+    pub public_key: PublicKey,
     /// Stale git lock files removed since startup.
     #[serde(default)]
     pub locks_removed: i64,
@@ -187,15 +192,15 @@ pub struct AgentStatus {
     #[serde(default)]
     pub highest_push_epoch: i64,
     /// The self-test failure, if any, such as a failing sync or a missing root directory.
-    #[serde(rename = "trouble")]
     pub self_test_error: Option<String>,
+    /// The limit that last caused the rejection of a client's request, if within the last minute.
+    pub saturation: Option<String>,
 }
 
 /// The components that agents trust.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrustedComponents {
     /// All components that have not been revoked, sorted by ID.
-    #[serde(rename = "parts")]
     pub components: Vec<Component>,
 }
 
@@ -203,19 +208,49 @@ impl TrustedComponents {
     /// Returns a digest for comparing two lists.
     #[must_use]
     pub fn digest(&self) -> String {
-        let mut hasher = blake3::Hasher::new();
-        for component in &self.components {
-            for field in [
-                component.id.as_str(),
-                component.name.as_str(),
-                component.role.as_str(),
-                component.public_key.as_str(),
-            ] {
-                hasher.update(field.as_bytes());
-                hasher.update(b"\0");
-            }
-        }
-        hasher.finalize().to_hex().to_string()
+        let json = serde_json::to_vec(self).unwrap_or_default();
+        blake3::hash(&json).to_hex().to_string()
+    }
+}
+
+/// A controller's replacement of one agent's trusted components.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyList {
+    /// ID of the controller that signs the list.
+    pub controller: String,
+    /// Name of the fileserver that the list is for.
+    pub fileserver: String,
+    /// One more than the version that the agent reported before the controller read the list from
+    /// the database. The agent rejects any other version, so a delayed or replayed list cannot undo
+    /// a revocation. Each agent counts separately, starting at 0 with its credentials file.
+    pub version: u64,
+    /// The new list.
+    pub trusted: TrustedComponents,
+}
+
+/// A signed [`KeyList`], encoded like a grant header.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct SignedKeyList(pub String);
+
+impl KeyList {
+    /// Signs the list.
+    #[must_use]
+    pub fn sign(&self, key: &ed25519_dalek::SigningKey) -> SignedKeyList {
+        SignedKeyList(key::sign(self, key))
+    }
+}
+
+impl SignedKeyList {
+    /// Parses the list and verifies its signature with the named controller's keys.
+    ///
+    /// # Errors
+    /// Fails if the list is malformed, the controller has no keys or the signature is invalid.
+    pub fn verify(
+        &self,
+        lookup_keys: impl FnOnce(&str) -> Vec<PublicKey>,
+    ) -> Result<KeyList, SignatureError> {
+        key::verify(&self.0, |list: &KeyList| &list.controller, lookup_keys)
     }
 }
 
@@ -264,7 +299,6 @@ pub struct ChecksumResponse {
     /// The ref checksum.
     pub checksum: Checksum,
     /// Number of refs.
-    #[serde(rename = "references")]
     pub refs: i64,
     /// The highest version in the replica's journal, or 0 if none.
     pub journal_version: i64,
@@ -321,7 +355,6 @@ pub struct ReplicaIdentity {
     /// Hash algorithm of the object IDs.
     pub object_format: ObjectFormat,
     /// The replication factor.
-    #[serde(rename = "wanted")]
     pub replication_factor: u32,
     /// The highest version committed on this replica.
     pub version: i64,
@@ -378,7 +411,6 @@ pub struct CopyResponse {
     /// Bytes on disk.
     pub bytes: i64,
     /// Number of refs created, updated or deleted.
-    #[serde(rename = "references_changed")]
     pub refs_changed: i64,
     /// Whether the replica was quarantined and rebuilt.
     pub rebuilt: bool,
@@ -407,7 +439,6 @@ pub struct ImportRequest {
     /// The target of `HEAD`.
     pub head: RefTarget,
     /// All refs in this module's listing format, base64-encoded because names are bytes.
-    #[serde(rename = "references")]
     pub refs: String,
 }
 
@@ -426,7 +457,7 @@ pub struct ImportResponse {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
     /// Pin ID.
-    pub hold: String,
+    pub pin: String,
     /// When the pin expires unless it is renewed.
     pub until: Timestamp,
     /// Hash algorithm of the object IDs.
@@ -493,7 +524,6 @@ pub struct QuarantinePage {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PurgeRequest {
     /// The replica to delete.
-    #[serde(rename = "what")]
     pub target: PurgeTarget,
     /// The highest version known to the database. A replica with a higher version is left
     /// untouched. `None` if the repository was permanently deleted.
@@ -507,7 +537,7 @@ pub struct PurgeRequest {
 pub enum PurgeTarget {
     /// The replica at its normal path. It is quarantined first, so a partly deleted replica is
     /// never visible.
-    Place {
+    Active {
         /// Human-readable reason.
         reason: String,
     },

@@ -100,7 +100,7 @@ pub(crate) mod tests {
     pub(crate) fn test_replica(id: i64, rack: &str) -> ReadReplica {
         ReadReplica {
             fileserver: FileserverId(id),
-            endpoint: Endpoint { name: format!("fs-{id}"), url: String::new() },
+            endpoint: Endpoint { name: format!("fs-{id}"), url: String::new(), keys: Vec::new() },
             rack: rack.to_owned(),
             intent: Intent::Serve,
             health: Health::Online,

@@ -17,6 +17,7 @@ use trued_db::pushes::PushReplica;
 use trued_db::{Database, repairs, repositories};
 use trued_model::DurationMs;
 use trued_model::checksum::ChecksumKey;
+use trued_model::client::Client;
 use trued_model::hidden_refs::HiddenRefs;
 use trued_model::id::RepositoryId;
 use trued_model::rng::Rng;
@@ -63,6 +64,8 @@ pub struct PushSettings {
     pub max_pack_size: u64,
     /// Maximum inflated size of a pushed object in bytes. 0 means unlimited.
     pub max_object_size: i64,
+    /// Maximum total inflated size of the objects of a push in bytes. 0 means unlimited.
+    pub max_inflated_size: i64,
     /// Maximum memory in bytes of a git process that checks a push. 0 means unlimited.
     pub max_memory: i64,
     /// Size in bytes that a push may not grow a repository beyond. 0 means unlimited.
@@ -96,6 +99,7 @@ impl Default for PushSettings {
             hidden_refs: HiddenRefs::default(),
             max_pack_size: 10 << 30,
             max_object_size: 100 << 20,
+            max_inflated_size: 50 << 30,
             max_memory: 2 << 30,
             max_repository_size: 0,
             max_ref_updates: 100_000,
@@ -223,8 +227,8 @@ impl PushCoordinator {
 pub struct PushContext {
     /// The target repository.
     pub repository: RepositoryId,
-    /// The user name returned by the authorizer.
-    pub pusher: String,
+    /// The authorized user and its address.
+    pub client: Client,
 }
 
 /// The reply to a `git-receive-pack` request. Rejected refs are part of the report, not errors.
@@ -257,6 +261,9 @@ pub enum PushError {
     /// The request stream failed before its end.
     #[error("the push was interrupted")]
     Interrupted,
+    /// The client uploaded too slowly. The message names the limit.
+    #[error("{0}")]
+    TooSlow(String),
     /// The request is not a valid `git-receive-pack` request.
     #[error("{0}")]
     Malformed(String),
@@ -266,6 +273,16 @@ pub enum PushError {
     /// Pushes are temporarily unavailable, and the client may retry.
     #[error("{0}")]
     Unavailable(String),
+}
+
+impl PushError {
+    /// Converts the failure of a request body.
+    fn from_body(error: &std::io::Error) -> Self {
+        match error.kind() {
+            std::io::ErrorKind::TimedOut => Self::TooSlow(error.to_string()),
+            _ => Self::Interrupted,
+        }
+    }
 }
 
 #[cfg(any(test, feature = "test-util"))]

@@ -85,6 +85,12 @@ pub enum ReadError {
     /// The retry budget is exhausted.
     #[error("too many reads are being retried")]
     RetryBudgetExhausted,
+    /// The client has reached its share of a limit on the agents. Contains an agent's message.
+    #[error("{0}")]
+    OverShare(String),
+    /// The agents have no capacity for any client.
+    #[error("the fileservers are busy (agent.max_concurrent_reads); try again later")]
+    Busy,
 }
 
 /// A read whose response has started.
@@ -174,9 +180,16 @@ struct PendingRead<'a> {
     replay: Option<ReplayableBody>,
     deadline: Instant,
     tries: u32,
+    /// The error to report if an agent rejected the read because of a limit.
+    limit_error: Option<ReadError>,
 }
 
 impl PendingRead<'_> {
+    /// Returns the error for a read that no replica served.
+    fn give_up(&mut self, id: RepositoryId) -> ReadError {
+        self.limit_error.take().unwrap_or_else(|| no_replica_error(id, self.tries))
+    }
+
     fn may_try_at(&self, time: Instant) -> bool {
         self.tries < MAX_TRIES && time < self.deadline
     }
@@ -204,6 +217,7 @@ impl ReadRouter {
             replay,
             deadline: Instant::now() + self.settings.deadline,
             tries: 0,
+            limit_error: None,
         };
         let mut backoff = INITIAL_BACKOFF;
         loop {
@@ -212,7 +226,7 @@ impl ReadRouter {
             }
             let pause = self.rng.jitter(backoff);
             if !read.may_try_at(Instant::now() + pause) {
-                return Err(no_replica_error(route.id, read.tries));
+                return Err(read.give_up(route.id));
             }
             tokio::time::sleep(pause).await;
             if read.tries > 0 {
@@ -288,17 +302,18 @@ impl ReadRouter {
                     return Err(fatal_read_error(error));
                 }
                 TryOutcome::CallFailed(error) => {
+                    if let Some(message) = error.over_share_message() {
+                        read.limit_error = Some(ReadError::OverShare(message.to_owned()));
+                    } else if error.is_busy() {
+                        read.limit_error = Some(ReadError::Busy);
+                    }
                     retryable |= error.class() == ErrorClass::Retry;
                     is_retry = error.class() == ErrorClass::Retry || error.is_fileserver_fault();
                 }
             }
         }
         self.suspects.diagnose(route.id, &failures, false);
-        if rejection.is_some() || retryable {
-            Ok(rejection)
-        } else {
-            Err(no_replica_error(route.id, read.tries))
-        }
+        if rejection.is_some() || retryable { Ok(rejection) } else { Err(read.give_up(route.id)) }
     }
 
     /// Returns the replicas in the order to try them.
@@ -397,8 +412,7 @@ impl ReadRouter {
                     }
                     request_guard.end(RequestOutcome::Failure);
                 }
-                if matches!(&error, CallError::Rejected(rpc_error) if rpc_error.code == RpcErrorCode::Busy)
-                {
+                if error.is_busy() {
                     self.health_tracker.mark_busy(replica.fileserver, Instant::now());
                 }
                 TryOutcome::CallFailed(error)

@@ -6,22 +6,22 @@
 
 use bytes::Bytes;
 use futures::StreamExt as _;
-use std::sync::Arc;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use trued_model::client::Client;
 use trued_runtime::body::{BodyDeadline, ByteStream};
+use trued_runtime::fair_share::{FairPermit, FairSemaphore};
 
 /// Maximum buffered size of one request, enough for about 150,000 wants and haves.
 pub const MAX_REPLAY_BYTES: usize = 8 << 20;
 /// Maximum buffered size of all requests, in KiB.
 const TOTAL_BUDGET_KIB: usize = 64 << 10;
 
-/// The memory budget shared by all buffered requests.
+/// The memory budget of all buffered requests, shared fairly between clients.
 #[derive(Debug, Clone)]
-pub struct ReplayBudget(Arc<Semaphore>);
+pub struct ReplayBudget(FairSemaphore);
 
 impl Default for ReplayBudget {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(TOTAL_BUDGET_KIB)))
+        Self(FairSemaphore::new("the request buffer", TOTAL_BUDGET_KIB, 0))
     }
 }
 
@@ -41,7 +41,7 @@ pub struct ReplayableBody {
     buffered: Vec<Bytes>,
     rest: Option<(ByteStream, BodyDeadline)>,
     sent: bool,
-    _permits: Vec<OwnedSemaphorePermit>,
+    _permits: Vec<FairPermit>,
 }
 
 impl std::fmt::Debug for ReplayableBody {
@@ -58,6 +58,7 @@ impl ReplayableBody {
     pub async fn buffer(
         mut blocks: ByteStream,
         budget: &ReplayBudget,
+        client: &Client,
         max_bytes: usize,
         mut deadline: BodyDeadline,
     ) -> Result<Self, RequestBodyError> {
@@ -67,8 +68,7 @@ impl ReplayableBody {
                 return Ok(Self { buffered, rest: None, sent: false, _permits: permits });
             };
             size += block.len();
-            let kib = u32::try_from(block.len().div_ceil(1024)).unwrap_or(u32::MAX);
-            let permit = Arc::clone(&budget.0).try_acquire_many_owned(kib);
+            let permit = budget.0.try_acquire_many(client, block.len().div_ceil(1024));
             let full = size > max_bytes || permit.is_err();
             buffered.push(block);
             permits.extend(permit);
@@ -151,6 +151,7 @@ mod tests {
         let mut replay = ReplayableBody::buffer(
             body(3, 1_000),
             &budget,
+            &Client::default(),
             MAX_REPLAY_BYTES,
             BodyDeadline::default(),
         )
@@ -161,16 +162,21 @@ mod tests {
             assert_eq!(sent.as_bytes().map(<[u8]>::len), Some(3_000));
         }
         drop(replay);
-        assert_eq!(budget.0.available_permits(), TOTAL_BUDGET_KIB, "the budget is released");
+        assert_eq!(budget.0.available(), TOTAL_BUDGET_KIB, "the budget is released");
     }
 
     #[tokio::test]
     async fn large_request_is_streamed_once() {
         let budget = ReplayBudget::default();
-        let mut replay =
-            ReplayableBody::buffer(body(10, 1_000), &budget, 4_000, BodyDeadline::default())
-                .await
-                .unwrap();
+        let mut replay = ReplayableBody::buffer(
+            body(10, 1_000),
+            &budget,
+            &Client::default(),
+            4_000,
+            BodyDeadline::default(),
+        )
+        .await
+        .unwrap();
         let sent = replay.body().unwrap();
         assert!(sent.as_bytes().is_none(), "the body must be streamed");
         assert!(replay.body().is_none());
@@ -182,6 +188,7 @@ mod tests {
             let replay = ReplayableBody::buffer(
                 futures::stream::iter([Ok(Bytes::from(text))]).boxed(),
                 &ReplayBudget::default(),
+                &Client::default(),
                 MAX_REPLAY_BYTES,
                 BodyDeadline::default(),
             )
@@ -193,10 +200,11 @@ mod tests {
 
     #[tokio::test]
     async fn streams_when_budget_is_exhausted() {
-        let budget = ReplayBudget(Arc::new(Semaphore::new(1)));
+        let budget = ReplayBudget(FairSemaphore::new("test", 1, 0));
         let mut replay = ReplayableBody::buffer(
             body(2, 1_000),
             &budget,
+            &Client::default(),
             MAX_REPLAY_BYTES,
             BodyDeadline::default(),
         )
@@ -214,6 +222,7 @@ mod tests {
         let result = ReplayableBody::buffer(
             Box::pin(broken),
             &ReplayBudget::default(),
+            &Client::default(),
             MAX_REPLAY_BYTES,
             BodyDeadline::default(),
         )
@@ -231,6 +240,7 @@ mod tests {
         let result = ReplayableBody::buffer(
             Box::pin(slow),
             &ReplayBudget::default(),
+            &Client::default(),
             MAX_REPLAY_BYTES,
             deadline,
         )

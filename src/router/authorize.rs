@@ -9,6 +9,7 @@ pub(crate) mod tokens;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use forge::ForgeAuthorizer;
+use std::net::IpAddr;
 use tokens::{TokenCache, TokenStatus};
 use trued_db::git_tokens::ValidGitToken;
 use trued_model::git_token::{self, ANONYMOUS_USER};
@@ -92,18 +93,36 @@ impl Authorizer {
         Self { tokens: Some(tokens), ..self }
     }
 
-    /// Authorizes a request.
+    /// Returns whether the credentials are insufficient for every repository, so that the request
+    /// needs no route lookup.
+    pub async fn rejects_for_any_repository(
+        &self,
+        access: Access,
+        credentials: Option<&ClientCredentials>,
+        address: IpAddr,
+    ) -> bool {
+        if self.allows_anonymous(access) {
+            return false;
+        }
+        match (token_secret(credentials), &self.tokens) {
+            (Some(secret), Some(tokens)) => {
+                tokens.verify(secret, access, address).await == TokenStatus::Invalid
+            }
+            _ => self.forge.is_none(),
+        }
+    }
+
+    /// Authorizes a request from `address`.
     pub async fn authorize(
         &self,
         access: Access,
         target: AuthTarget<'_>,
         credentials: Option<&ClientCredentials>,
+        address: IpAddr,
     ) -> AuthDecision {
-        let secret = credentials
-            .map(|credentials| credentials.secret.as_str())
-            .filter(|secret| secret.starts_with(git_token::PREFIX));
+        let secret = token_secret(credentials);
         if let (Some(secret), Some(tokens)) = (secret, &self.tokens) {
-            match tokens.verify(secret, access).await {
+            match tokens.verify(secret, access, address).await {
                 TokenStatus::Valid(token) => {
                     return self.authorize_by_token(access, target.name, &token);
                 }
@@ -173,9 +192,15 @@ impl Authorizer {
     }
 }
 
+/// Returns the client's secret if it has the prefix of a Git token.
+fn token_secret(credentials: Option<&ClientCredentials>) -> Option<&str> {
+    let secret = credentials?.secret.as_str();
+    secret.starts_with(git_token::PREFIX).then_some(secret)
+}
+
 #[cfg(test)]
 mod tests {
-    use super::tokens::tests::{create_token, new_cache};
+    use super::tokens::tests::{ADDRESS, create_token, new_cache};
     use super::*;
     use trued_db::scratch::ScratchDatabase;
 
@@ -205,7 +230,9 @@ mod tests {
         secret: Option<&str>,
     ) -> AuthDecision {
         let credentials = secret.map(basic);
-        authorizer.authorize(access, AuthTarget { name, id: None }, credentials.as_ref()).await
+        authorizer
+            .authorize(access, AuthTarget { name, id: None }, credentials.as_ref(), ADDRESS)
+            .await
     }
 
     #[tokio::test]
@@ -271,6 +298,24 @@ mod tests {
             check(&anonymous_write, Access::Write, "x", Some(SECRET)).await,
             AuthDecision::Allowed("ci".into())
         );
+    }
+
+    #[tokio::test]
+    async fn only_usable_credentials_need_a_route() {
+        let (_scratch, authorizer) = authorizer(Some(Access::Read), Access::Write, "a").await;
+        let unknown = git_token::encode(&[9; 32]);
+        for (access, secret, expected) in [
+            (Access::Write, None, true),
+            (Access::Write, Some("guess"), true),
+            (Access::Write, Some(unknown.as_str()), true),
+            (Access::Write, Some(SECRET), false),
+            (Access::Read, None, false),
+        ] {
+            let credentials = secret.map(basic);
+            let rejected =
+                authorizer.rejects_for_any_repository(access, credentials.as_ref(), ADDRESS).await;
+            assert_eq!(rejected, expected, "{access:?} {secret:?}");
+        }
     }
 
     #[test]

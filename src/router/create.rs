@@ -14,7 +14,6 @@ use trued_db::repositories::{self, Import};
 use trued_db::{Database, DatabaseError, audit, fileservers, fleet_settings};
 use trued_model::checksum::Checksum;
 use trued_model::fleet::{Fileserver, ObjectFormat, is_repository_name, quorum};
-use trued_model::grant::Endpoint;
 use trued_model::id::FileserverId;
 use trued_model::rng::Rng;
 use trued_planner::placement;
@@ -228,7 +227,7 @@ impl RepositoryCreator {
     ) -> Vec<(FileserverId, Checksum)> {
         let requests =
             fleet.iter().filter(|server| targets.contains(&server.id)).map(async |server| {
-                let to = Endpoint { name: server.name.clone(), url: server.url.clone() };
+                let to = server.endpoint();
                 match self
                     .agents
                     .create(

@@ -2,8 +2,8 @@
 //! read or a push.
 //!
 //! The steps are the same for every name, so responses reveal nothing about repositories that the
-//! client may not read. Requests beyond the concurrency limit are rejected immediately with
-//! `Retry-After`.
+//! client may not read. Requests beyond the concurrency limit or the client's share of it are
+//! rejected immediately with `Retry-After`.
 //!
 //! Git LFS requests get HTTP 501.
 //!
@@ -15,20 +15,21 @@ mod push;
 pub mod responses;
 
 use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
-use axum::extract::{Request, State};
+use axum::extract::{Extension, Request, State};
 use axum::http::{HeaderMap, HeaderName, Method, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::net::TcpListener;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use trued_db::routing::Route;
+use trued_model::client::Client;
 use trued_model::wire::read::{FailureKind, ReadService};
 use trued_replication::push::{
     CreationFailure, PushContext, PushCoordinator, advertise, advertise_empty, receive_first_push,
@@ -37,7 +38,8 @@ use trued_replication::reads::{ReadError, ReadRouter, Remainder, ResponseStream,
 use trued_replication::replay::{MAX_REPLAY_BYTES, ReplayBudget, ReplayableBody};
 use trued_rpc::GitReadOptions;
 use trued_runtime::body::BodyDeadline;
-use trued_runtime::listener::{self, ListenerLimits};
+use trued_runtime::fair_share::{self, FairPermit, FairSemaphore, LimitReached};
+use trued_runtime::listener::{self, ClientAddress, ListenerSettings};
 use trued_runtime::shutdown::Shutdown;
 use trued_runtime::telemetry::metrics::router::RouterMetrics;
 use trued_runtime::tls::ServerCertificate;
@@ -61,7 +63,10 @@ pub struct HttpFrontend {
     reads: Arc<ReadRouter>,
     push_coordinator: Arc<PushCoordinator>,
     metrics: Arc<RouterMetrics>,
-    request_slots: Arc<Semaphore>,
+    /// Limits requests that await authorization. Shared by address.
+    authorization_slots: FairSemaphore,
+    /// Limits authorized requests. Shared by user and address.
+    request_slots: FairSemaphore,
     replay_budget: ReplayBudget,
 }
 
@@ -72,20 +77,23 @@ pub async fn serve(
     frontend: Arc<HttpFrontend>,
     tasks: Shutdown,
 ) {
-    let connections = frontend.settings.max_concurrent_requests * CONNECTIONS_PER_REQUEST;
-    let limits = ListenerLimits { connections, send_timeout: frontend.settings.send_timeout };
+    let settings = ListenerSettings {
+        connections: frontend.settings.max_concurrent_requests * CONNECTIONS_PER_REQUEST,
+        send_timeout: Some(frontend.settings.send_timeout),
+        trusted_proxies: frontend.settings.trusted_proxies.clone(),
+        ..ListenerSettings::default()
+    };
     let routes = Router::new().fallback(handle).with_state(Arc::clone(&frontend));
     let routes = local_only::protect(routes, &frontend.settings, &listener);
-    listener::serve(listener, certificate, limits, routes, tasks).await;
+    listener::serve(listener, certificate.into(), settings, routes, tasks).await;
 }
 
 /// An authorized request.
 struct AdmittedRequest {
     target: GitRequestTarget,
     route: Arc<Route>,
-    /// The authenticated user.
-    user: String,
-    permit: OwnedSemaphorePermit,
+    client: Client,
+    permit: FairPermit,
 }
 
 /// Why a request was not admitted.
@@ -93,9 +101,9 @@ enum AdmissionError {
     /// Rejected with this response.
     Rejected(Response),
     /// Temporarily unavailable, with a message for the client.
-    Unavailable(String, OwnedSemaphorePermit),
+    Unavailable(String, FairPermit),
     /// The repository does not exist, but this user may create it by pushing.
-    FirstPush(GitRequestTarget, String, OwnedSemaphorePermit),
+    FirstPush(GitRequestTarget, Client, FairPermit),
 }
 
 impl From<Response> for AdmissionError {
@@ -119,7 +127,9 @@ impl HttpFrontend {
         push_coordinator: Arc<PushCoordinator>,
         metrics: Arc<RouterMetrics>,
     ) -> Arc<Self> {
-        let request_slots = Arc::new(Semaphore::new(settings.max_concurrent_requests));
+        let [authorization_slots, request_slots] =
+            ["router.max_concurrent_requests (authorization)", "router.max_concurrent_requests"]
+                .map(|name| FairSemaphore::new(name, settings.max_concurrent_requests, 0));
         let settings = Arc::clone(settings);
         Arc::new(Self {
             settings,
@@ -129,9 +139,30 @@ impl HttpFrontend {
             reads,
             push_coordinator,
             metrics,
+            authorization_slots,
             request_slots,
             replay_budget: ReplayBudget::default(),
         })
+    }
+
+    /// Describes the limit that last caused a rejection, if within the last minute.
+    pub(crate) fn saturation(&self) -> Option<String> {
+        fair_share::saturation(&[&self.authorization_slots, &self.request_slots])
+    }
+
+    /// Counts and reports a request that exceeds a concurrency limit.
+    fn overloaded(&self, access: Access, reached: &LimitReached) -> Response {
+        self.count_rejection(access, "overloaded");
+        responses::unavailable(&reached.to_string(), 5)
+    }
+
+    /// Requests credentials.
+    fn challenge(&self, access: Access, credentials: Option<&ClientCredentials>) -> Response {
+        // Git always tries without credentials first, so do not count that as a rejection.
+        if credentials.is_some() {
+            self.count_rejection(access, "refused");
+        }
+        responses::unauthorized()
     }
 
     /// Resolves the repository and authorizes the request.
@@ -139,18 +170,9 @@ impl HttpFrontend {
         &self,
         target: GitRequestTarget,
         access: Access,
+        address: IpAddr,
         headers: &HeaderMap,
     ) -> Result<AdmittedRequest, AdmissionError> {
-        let Ok(permit) = Arc::clone(&self.request_slots).try_acquire_owned() else {
-            self.count_rejection(access, "overloaded");
-            return Err(responses::unavailable("too many concurrent requests", 5).into());
-        };
-        let found = self.route_cache.resolve(&target).await;
-        let route = found.as_ref().ok().and_then(Option::as_ref);
-        let auth_target = AuthTarget {
-            name: route.map_or(target.bare_name(), |route| route.name.as_str()),
-            id: route.map(|route| route.id.0),
-        };
         let client_credentials = match parse_credentials(headers) {
             Ok(client_credentials) => client_credentials,
             Err(AuthHeaderError::Malformed) => {
@@ -163,19 +185,27 @@ impl HttpFrontend {
                 .into());
             }
         };
-        let user = match self
-            .authorizer
-            .authorize(access, auth_target, client_credentials.as_ref())
-            .await
+        let credentials = client_credentials.as_ref();
+        let _authorizing = self
+            .authorization_slots
+            .try_acquire(&Client::unauthenticated(address))
+            .map_err(|reached| self.overloaded(access, &reached))?;
+        if self.authorizer.rejects_for_any_repository(access, credentials, address).await {
+            return Err(self.challenge(access, credentials).into());
+        }
+        // Access depends on the repository's current name, which only the route has.
+        let found = self.route_cache.resolve(&target).await;
+        let route = found.as_ref().ok().and_then(Option::as_ref);
+        let auth_target = AuthTarget {
+            name: route.map_or(target.bare_name(), |route| route.name.as_str()),
+            id: route.map(|route| route.id.0),
+        };
+        let user = match self.authorizer.authorize(access, auth_target, credentials, address).await
         {
             AuthDecision::Allowed(user) => user,
             AuthDecision::Hidden => return Err(self.reject(access, responses::not_found()).into()),
-            // Git always tries without credentials first, so do not count this as a rejection.
-            AuthDecision::Unauthenticated if client_credentials.is_none() => {
-                return Err(responses::unauthorized().into());
-            }
             AuthDecision::Unauthenticated => {
-                return Err(self.reject(access, responses::unauthorized()).into());
+                return Err(self.challenge(access, credentials).into());
             }
             AuthDecision::ReadOnly => {
                 let response = responses::forbidden(
@@ -191,10 +221,15 @@ impl HttpFrontend {
                 );
             }
         };
+        let client = Client::new(&user, address);
+        let permit = self
+            .request_slots
+            .try_acquire(&client)
+            .map_err(|reached| self.overloaded(access, &reached))?;
         match found {
-            Ok(Some(route)) => Ok(AdmittedRequest { target, route, user, permit }),
+            Ok(Some(route)) => Ok(AdmittedRequest { target, route, client, permit }),
             Ok(None) if access == Access::Write && self.creator.enabled => {
-                Err(AdmissionError::FirstPush(target, user, permit))
+                Err(AdmissionError::FirstPush(target, client, permit))
             }
             Ok(None) => Err(self.reject(access, responses::not_found()).into()),
             Err(DatabaseDown) => Err(AdmissionError::Unavailable(
@@ -209,8 +244,8 @@ impl HttpFrontend {
     async fn first_push(
         &self,
         target: GitRequestTarget,
-        user: String,
-        permit: OwnedSemaphorePermit,
+        client: Client,
+        permit: FairPermit,
         request: Request,
     ) -> Response {
         if matches!(target.endpoint, GitEndpoint::Advertisement(_)) {
@@ -221,7 +256,10 @@ impl HttpFrontend {
             return push::hold_permit(responses::push_advertisement(Ok(advertisement)), permit);
         }
         let create = Box::pin(async {
-            self.creator.create(target.bare_name(), &user).await.map_err(CreationFailure::from)?;
+            self.creator
+                .create(target.bare_name(), &client.user)
+                .await
+                .map_err(CreationFailure::from)?;
             match self.route_cache.resolve(&target).await {
                 Ok(Some(route)) => Ok(route.id),
                 _ => Err(CreationFailure::Unavailable(
@@ -229,8 +267,8 @@ impl HttpFrontend {
                 )),
             }
         });
-        let receive = |body| receive_first_push(&self.push_coordinator, &user, body, create);
-        push::receive_with(request, permit, self.settings.upload_idle_timeout, receive).await
+        let receive = |body| receive_first_push(&self.push_coordinator, &client, body, create);
+        push::receive_with(request, permit, receive).await
     }
 
     /// Counts a rejected request. Pushes are counted separately, so that read traffic does not hide
@@ -249,6 +287,7 @@ impl HttpFrontend {
 
     fn read_options(
         &self,
+        client: &Client,
         service: ReadService,
         headers: &HeaderMap,
         gzip: bool,
@@ -256,6 +295,7 @@ impl HttpFrontend {
         let (filters, hidden_refs) =
             (self.settings.filters.clone(), self.settings.hidden_refs.clone());
         GitReadOptions {
+            client: client.clone(),
             service,
             hidden_refs,
             protocol: requested_protocol(headers),
@@ -265,7 +305,8 @@ impl HttpFrontend {
     }
 
     async fn advertise(&self, admitted: AdmittedRequest, headers: &HeaderMap) -> Response {
-        let read_request = self.read_options(ReadService::UploadPack, headers, false);
+        let read_request =
+            self.read_options(&admitted.client, ReadService::UploadPack, headers, false);
         self.serve_read(admitted, &read_request, None, GitResponseKind::Advertisement).await
     }
 
@@ -295,6 +336,7 @@ impl HttpFrontend {
         let replay = match ReplayableBody::buffer(
             body,
             &self.replay_budget,
+            &admitted.client,
             MAX_REPLAY_BYTES,
             BodyDeadline::default(),
         )
@@ -310,7 +352,7 @@ impl HttpFrontend {
             ReadGuard::new(Arc::clone(&self.metrics), admitted.permit).end("served");
             return responses::git(GitResponseKind::Result(service), Body::empty());
         }
-        let read_request = self.read_options(service, &parts.headers, gzip);
+        let read_request = self.read_options(&admitted.client, service, &parts.headers, gzip);
         self.serve_read(admitted, &read_request, Some(replay), GitResponseKind::Result(service))
             .await
     }
@@ -342,7 +384,13 @@ impl HttpFrontend {
                 read_guard.end("refused");
                 responses::bad_request(&reason)
             }
-            Err(error @ (ReadError::NoReplica | ReadError::RetryBudgetExhausted)) => {
+            Err(ReadError::OverShare(reason)) => {
+                read_guard.end("overloaded");
+                responses::unavailable(&reason, 5)
+            }
+            Err(
+                error @ (ReadError::NoReplica | ReadError::RetryBudgetExhausted | ReadError::Busy),
+            ) => {
                 read_guard.end("unavailable");
                 responses::unavailable(&error.to_string(), 5)
             }
@@ -352,32 +400,29 @@ impl HttpFrontend {
     /// Dispatches an authorized push or its ref advertisement.
     async fn push(&self, admitted: AdmittedRequest, request: Request) -> Response {
         let database_down = self.route_cache.is_database_down();
-        let AdmittedRequest { target, route, user, permit } = admitted;
+        let AdmittedRequest { target, route, client, permit } = admitted;
         if matches!(target.endpoint, GitEndpoint::Advertisement(_)) {
             if database_down {
                 self.count_rejection(Access::Write, "unavailable");
                 return responses::unavailable(READ_ONLY_MESSAGE, 5);
             }
             let version = push_protocol_version(request.headers());
-            let advertisement = advertise(&self.push_coordinator, route.id, version).await;
+            let advertisement = advertise(&self.push_coordinator, route.id, &client, version).await;
             return push::hold_permit(responses::push_advertisement(advertisement), permit);
         }
-        let push_context = PushContext { repository: route.id, pusher: user };
+        let push_context = PushContext { repository: route.id, client };
         let push_context =
             if database_down { Err(READ_ONLY_MESSAGE.to_owned()) } else { Ok(push_context) };
-        push::receive(
-            &self.push_coordinator,
-            push_context,
-            request,
-            permit,
-            self.settings.upload_idle_timeout,
-        )
-        .await
+        push::receive(&self.push_coordinator, push_context, request, permit).await
     }
 }
 
 /// Handles one HTTP request.
-pub async fn handle(State(frontend): State<Arc<HttpFrontend>>, request: Request) -> Response {
+pub async fn handle(
+    State(frontend): State<Arc<HttpFrontend>>,
+    Extension(address): Extension<ClientAddress>,
+    request: Request,
+) -> Response {
     if is_lfs_path(request.uri().path()) {
         return reject_lfs(request.into_body()).await;
     }
@@ -408,23 +453,16 @@ pub async fn handle(State(frontend): State<Arc<HttpFrontend>>, request: Request)
     }
     let access = if service == GitService::ReceivePack { Access::Write } else { Access::Read };
     let endpoint = target.endpoint;
-    let admitted = match frontend.admit(target, access, headers).await {
+    let admitted = match frontend.admit(target, access, address.network(), headers).await {
         Ok(admitted) => admitted,
         Err(AdmissionError::Rejected(response)) => return response,
-        Err(AdmissionError::FirstPush(target, user, permit)) => {
-            return Box::pin(frontend.first_push(target, user, permit, request)).await;
+        Err(AdmissionError::FirstPush(target, client, permit)) => {
+            return Box::pin(frontend.first_push(target, client, permit, request)).await;
         }
         Err(AdmissionError::Unavailable(reason, permit))
             if endpoint == GitEndpoint::Request(GitService::ReceivePack) =>
         {
-            return push::receive(
-                &frontend.push_coordinator,
-                Err(reason),
-                request,
-                permit,
-                frontend.settings.upload_idle_timeout,
-            )
-            .await;
+            return push::receive(&frontend.push_coordinator, Err(reason), request, permit).await;
         }
         Err(AdmissionError::Unavailable(reason, _)) => {
             frontend.count_rejection(access, "unavailable");
@@ -524,13 +562,13 @@ const ABORT_DELAY: Duration = Duration::from_millis(200);
 pub struct ReadGuard {
     metrics: Arc<RouterMetrics>,
     ended: bool,
-    _permit: OwnedSemaphorePermit,
+    _permit: FairPermit,
 }
 
 impl ReadGuard {
     /// Counts the read as running.
     #[must_use]
-    pub fn new(metrics: Arc<RouterMetrics>, permit: OwnedSemaphorePermit) -> Self {
+    pub fn new(metrics: Arc<RouterMetrics>, permit: FairPermit) -> Self {
         metrics.adjust_running_reads(1);
         Self { metrics, ended: false, _permit: permit }
     }

@@ -17,7 +17,8 @@ use route_cache::RouteCache;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
-use trued_db::Database;
+use tokio_util::sync::CancellationToken;
+use trued_db::{Database, components};
 use trued_model::hidden_refs::HiddenRefs;
 use trued_model::rng::Rng;
 use trued_model::wire::read::CloneFilter;
@@ -26,9 +27,13 @@ use trued_replication::health_tracker::{self, HealthTracker};
 use trued_replication::push::PushCoordinator;
 use trued_replication::reads::{ReadRouter, ReadSettings};
 use trued_rpc::AgentClient;
+use trued_runtime::listener::TrustedProxies;
 use trued_runtime::shutdown::Shutdown;
 use trued_runtime::telemetry::metrics::router::RouterMetrics;
 use trued_runtime::tls::ServerCertificate;
+
+/// Interval between reports of a saturated router. Other routers write nothing.
+const SATURATION_REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Router configuration.
 #[derive(Debug, Clone)]
@@ -45,8 +50,8 @@ pub struct RouterSettings {
     pub per_try_timeout: Duration,
     /// Load average, in thousandths, at which a fileserver is tried last.
     pub max_load_average: i64,
-    /// How long a client may pause while uploading a push.
-    pub upload_idle_timeout: Duration,
+    /// Proxies whose `X-Forwarded-For` header is used.
+    pub trusted_proxies: TrustedProxies,
     /// How long reads may use cached routes while the database is down.
     pub route_cache_max_stale: Duration,
     /// Maximum number of cached routes.
@@ -139,6 +144,7 @@ impl Router {
         shutdown.spawn("heartbeat", move |stop| {
             health_tracker::run_heartbeats(Arc::clone(&heartbeat_tracker), Arc::clone(&rng), stop)
         });
+        let saturation_db = database.clone();
         let (name, rack) = (settings.name.clone(), settings.rack.clone());
         shutdown.spawn("report", move |stop| {
             health_tracker::run_reporter(
@@ -158,8 +164,35 @@ impl Router {
             push_coordinator,
             metrics,
         );
+        let (watched, name) = (Arc::clone(&frontend), settings.name.clone());
+        shutdown.spawn("saturation", move |stop| {
+            report_saturation(Arc::clone(&watched), saturation_db.clone(), name.clone(), stop)
+        });
         shutdown.spawn_once(http::serve(listener, certificate, frontend, shutdown.clone()));
         route_cache
+    }
+}
+
+/// Records in the database that the router is rejecting requests, for the `SATURATED` health code.
+async fn report_saturation(
+    frontend: Arc<http::HttpFrontend>,
+    db: Database,
+    name: String,
+    stop: CancellationToken,
+) {
+    let report = async {
+        loop {
+            tokio::time::sleep(SATURATION_REPORT_INTERVAL).await;
+            if let Some(saturation) = frontend.saturation()
+                && let Err(error) = components::record_saturation(&db, &name, &saturation).await
+            {
+                tracing::debug!(%error, "cannot record saturation");
+            }
+        }
+    };
+    tokio::select! {
+        () = stop.cancelled() => {}
+        () = report => {}
     }
 }
 

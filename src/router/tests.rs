@@ -7,9 +7,6 @@ use axum::body::{Body, Bytes};
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use ed25519_dalek::SigningKey;
 use futures::StreamExt as _;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
@@ -18,7 +15,7 @@ use trued_db::scratch::ScratchDatabase;
 use trued_db::{fileservers, repositories};
 use trued_model::checksum::{Checksum, ChecksumKey};
 use trued_model::fleet::ObjectFormat;
-use trued_model::grant::{Component, Credentials, GRANT_HEADER, Role};
+use trued_model::grant::{GRANT_HEADER, Role};
 use trued_model::hidden_refs::HiddenRefs;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::rng::Rng;
@@ -29,6 +26,7 @@ use trued_replication::push;
 use trued_rpc::AgentClient;
 use trued_runtime::shutdown::Shutdown;
 use trued_runtime::telemetry::metrics::Metrics;
+use trued_runtime::testing::{component, credentials, stub_agent};
 
 mod budget;
 mod cache_invalidation;
@@ -147,29 +145,19 @@ struct Fixture {
     scratch: ScratchDatabase,
 }
 
-fn component(name: &str, number: u8, role: Role) -> (Component, String) {
-    let key = SigningKey::from_bytes(&[number; 32]);
-    let public_key = STANDARD.encode(key.verifying_key().as_bytes());
-    (
-        Component { id: name.into(), name: name.into(), role, public_key },
-        STANDARD.encode([number; 32]),
-    )
-}
-
-async fn agent(shutdown: &Shutdown, name: &str, behaviour: AgentBehaviour) -> (FakeAgent, String) {
+async fn agent(shutdown: &Shutdown, number: u8, behaviour: AgentBehaviour) -> (FakeAgent, String) {
     let agent = FakeAgent {
-        name: name.into(),
+        name: format!("fs-{number}"),
         behaviour: Arc::new(Mutex::new(behaviour)),
         requests: Arc::default(),
         reports: Arc::default(),
     };
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let url = format!("http://{}", listener.local_addr().unwrap());
     let routes = axum::Router::new().fallback(handle_request).with_state(agent.clone());
+    let (url, server) = stub_agent(number, routes).await;
     let stop = shutdown.token();
     shutdown.spawn_once(async move {
         tokio::select! {
-            _ = std::future::IntoFuture::into_future(axum::serve(listener, routes)) => {}
+            () = server => {}
             () = stop.cancelled() => {}
         }
     });
@@ -184,7 +172,7 @@ pub(super) fn settings() -> RouterSettings {
         deadline: Duration::from_secs(4),
         per_try_timeout: Duration::from_millis(300),
         max_load_average: 32_000,
-        upload_idle_timeout: Duration::from_secs(1),
+        trusted_proxies: trued_runtime::listener::TrustedProxies::default(),
         route_cache_max_stale: Duration::from_mins(1),
         route_cache_capacity: 100,
         hidden_refs: HiddenRefs::default(),
@@ -211,8 +199,8 @@ impl Fixture {
         let (mut agents, mut ids): (Vec<_>, Vec<(FileserverId, i64)>) = (Vec::new(), Vec::new());
         for (behaviour, n) in behaviour.iter().zip(0_u8..) {
             let name = format!("fs-{n}");
-            let (agent, url) = agent(&shutdown, &name, *behaviour).await;
-            let (component, _) = component(&name, n + 1, Role::Agent);
+            let (agent, url) = agent(&shutdown, n, *behaviour).await;
+            let component = component(&name, Role::Agent, n);
             let id =
                 fileservers::add(&db, &name, &format!("rack-{n}"), &url, &component).await.unwrap();
             fileservers::mark_countable(&db, id).await.unwrap();
@@ -233,14 +221,7 @@ impl Fixture {
         .unwrap();
         let checksum = Checksum { key: 1, sum: [7; 32] };
         repositories::finish_import(&db, import.id, &checksum, &ids).await.unwrap();
-        let (component, secret_key) = component("rt-1", 99, Role::Router);
-        let credentials = Credentials {
-            fleet: "f".into(),
-            component,
-            secret_key,
-            components: Vec::new(),
-            checksum_key: None,
-        };
+        let credentials = credentials("rt-1", Role::Router, 99);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let (metrics, router_metrics) = Metrics::with_router();
@@ -346,7 +327,7 @@ async fn unreachable_fileserver_is_skipped_and_marked_offline() {
     let fixture = Fixture::open(&[AgentBehaviour::Serve, AgentBehaviour::Serve]).await;
     let db = fixture.scratch.database();
     // Nothing listens on this port.
-    fileservers::set_url(db, FileserverId(1), "http://127.0.0.1:1").await.unwrap();
+    fileservers::set_url(db, FileserverId(1), "https://127.0.0.1:1").await.unwrap();
     for _ in 0..6 {
         assert_eq!(fixture.get(REFS).await.1, "served by fs-1");
     }

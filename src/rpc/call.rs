@@ -1,15 +1,16 @@
 //! A single HTTP call to an agent, with time and size limits and error decoding.
 
 use super::{CallControl, CallError, operation};
-use anyhow::Context as _;
 use futures::StreamExt as _;
 use reqwest::{Method, RequestBuilder, Response};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use std::sync::Arc;
 use std::time::Duration;
 use trued_model::grant::{Endpoint, GRANT_HEADER};
 use trued_model::wire::read::DEADLINE_HEADER;
 use trued_model::wire::{RpcError, RpcErrorCode};
+use trued_runtime::mtls::{Identity, PinnedClients};
 use trued_runtime::telemetry::traces;
 
 /// Maximum response size of a short call, in bytes.
@@ -18,40 +19,41 @@ const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
 const MAX_REF_LIST_BYTES: usize = 1024 * 1024 * 1024;
 /// Time that a long-running operation gets to start its response.
 const START_TIMEOUT: Duration = Duration::from_mins(1);
-/// Idle timeout of pooled connections. It is below the agent's ten seconds, so that no call races
-/// with the agent closing the connection.
-const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for establishing a connection.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Idle timeout of pooled connections. It is below the agent's, so that no call races with the
+/// agent closing the connection, and above the heartbeat interval, which avoids handshakes.
+const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for the TCP and TLS handshakes together.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Builds the HTTP client for agents. It uses no proxy and follows no redirects.
-pub(super) fn build_client() -> anyhow::Result<reqwest::Client> {
-    trued_runtime::http::plain_client_builder()?
-        .connect_timeout(CONNECT_TIMEOUT)
-        .pool_idle_timeout(POOL_IDLE_TIMEOUT)
-        .pool_max_idle_per_host(8)
-        .tcp_keepalive(Duration::from_secs(15))
-        .tcp_nodelay(true)
-        .build()
-        .context("cannot create the HTTP client")
+/// Returns the HTTP clients that present `identity` to agents.
+pub(super) fn clients(identity: Identity) -> Arc<PinnedClients> {
+    Arc::new(PinnedClients::new(identity, |builder| {
+        builder
+            .connect_timeout(CONNECT_TIMEOUT)
+            .pool_idle_timeout(POOL_IDLE_TIMEOUT)
+            .pool_max_idle_per_host(32)
+            .tcp_keepalive(Duration::from_secs(15))
+            .tcp_nodelay(true)
+    }))
 }
 
 /// A request that has not been sent yet.
 pub(super) struct AgentCall<'a> {
     agent: &'a Endpoint,
-    request: RequestBuilder,
+    request: anyhow::Result<RequestBuilder>,
 }
 
 impl<'a> AgentCall<'a> {
     pub(super) fn new(
-        http: &reqwest::Client,
+        clients: &PinnedClients,
         agent: &'a Endpoint,
         grant: &str,
         method: Method,
         path: &str,
     ) -> Self {
         let url = format!("{}{path}", agent.url.trim_end_matches('/'));
-        let call = Self { agent, request: http.request(method, url).header(GRANT_HEADER, grant) };
+        let request = clients.get(&agent.keys).map(|http| http.request(method, url));
+        let call = Self { agent, request }.header(GRANT_HEADER, grant);
         match traces::current() {
             Some(trace) => call.header(traces::HEADER, &trace.to_string()),
             None => call,
@@ -59,17 +61,17 @@ impl<'a> AgentCall<'a> {
     }
 
     pub(super) fn json(mut self, body: &impl Serialize) -> Self {
-        self.request = self.request.json(body);
+        self.request = self.request.map(|request| request.json(body));
         self
     }
 
     pub(super) fn body(mut self, body: reqwest::Body) -> Self {
-        self.request = self.request.body(body);
+        self.request = self.request.map(|request| request.body(body));
         self
     }
 
     pub(super) fn header(mut self, name: &str, value: &str) -> Self {
-        self.request = self.request.header(name, value);
+        self.request = self.request.map(|request| request.header(name, value));
         self
     }
 
@@ -139,8 +141,8 @@ impl<'a> AgentCall<'a> {
 
     async fn send(self) -> Result<Response, CallError> {
         let agent = self.agent;
-        let response =
-            self.request.send().await.map_err(|error| unreachable_error(agent, &error))?;
+        let request = self.request.map_err(|error| unreachable_error(agent, error.as_ref()))?;
+        let response = request.send().await.map_err(|error| unreachable_error(agent, &error))?;
         if response.status().is_success() {
             Ok(response)
         } else {

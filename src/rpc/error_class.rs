@@ -3,6 +3,7 @@
 
 use super::CallError;
 use trued_model::wire::RpcErrorCode;
+use trued_runtime::mtls::WRONG_KEY_MESSAGE;
 
 /// Whether a failed RPC should be retried, sent to another replica, or abandoned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,6 +47,33 @@ impl CallError {
         }
     }
 
+    /// Whether the agent is running, but either side does not accept the other's key or grant.
+    #[must_use]
+    pub fn is_authentication_failure(&self) -> bool {
+        match self {
+            Self::Rejected(rejection) => rejection.code == RpcErrorCode::Forbidden,
+            Self::Unreachable { reason, .. } => reason.contains(WRONG_KEY_MESSAGE),
+            _ => false,
+        }
+    }
+
+    /// Returns the agent's message if the Git client has reached its share of a limit.
+    #[must_use]
+    pub fn over_share_message(&self) -> Option<&str> {
+        match self {
+            Self::Rejected(rejection) if rejection.code == RpcErrorCode::OverShare => {
+                Some(&rejection.message)
+            }
+            _ => None,
+        }
+    }
+
+    /// Whether the agent rejected the request because it has no capacity for any client.
+    #[must_use]
+    pub fn is_busy(&self) -> bool {
+        matches!(self, Self::Rejected(rejection) if rejection.code == RpcErrorCode::Busy)
+    }
+
     /// Returns the metric label for this error.
     #[must_use]
     pub const fn metric_label(&self) -> &'static str {
@@ -74,6 +102,7 @@ mod tests {
             RpcErrorCode::NotFound,
             RpcErrorCode::Corrupt,
             RpcErrorCode::Busy,
+            RpcErrorCode::OverShare,
             RpcErrorCode::Forbidden,
         ] {
             assert!(!rejected(code).is_fileserver_fault(), "{code}");

@@ -16,8 +16,10 @@ use trued_model::checksum::RefTarget;
 use trued_model::fleet::ObjectFormat;
 use trued_model::grant::{Action, Endpoint};
 use trued_model::id::RepositoryId;
+use trued_model::key::PublicKey;
 use trued_model::push::INITIAL_HEAD;
 use trued_model::wire::{ImportRequest, ImportResponse, PackResponse, ReplicaIdentity};
+use trued_runtime::mtls::{Identity, PinnedClients};
 
 /// Minimum assumed indexing rate in bytes per second. Determines how long an agent may take after
 /// the last byte of a pack.
@@ -25,19 +27,25 @@ const MIN_INDEX_BYTES_PER_SECOND: u64 = 1024 * 1024;
 /// Timeout for installing refs and walking objects. Matches the agent's own limit for git.
 const FINISH_TIMEOUT: Duration = Duration::from_hours(12);
 
-/// Streams an import to agents under grants signed by the API.
+/// Streams an import to agents under grants that the API delegates to this client's key.
 #[derive(Debug, Clone)]
 pub struct Importer {
-    http: reqwest::Client,
+    clients: Arc<PinnedClients>,
 }
 
 impl Importer {
-    /// Creates a client that has no signing key.
+    /// Creates a client with an ephemeral key.
     ///
     /// # Errors
-    /// Fails if the HTTP client cannot be created.
+    /// Fails if the key cannot be generated.
     pub fn new() -> anyhow::Result<Self> {
-        Ok(Self { http: call::build_client()? })
+        Ok(Self { clients: call::clients(Identity::ephemeral()?) })
+    }
+
+    /// Returns the key that grants must name as their holder.
+    #[must_use]
+    pub fn public_key(&self) -> PublicKey {
+        self.clients.identity().public_key()
     }
 
     /// Streams a pack to an agent's staging directory. Times out if the agent reads nothing for
@@ -61,7 +69,7 @@ impl Importer {
             ended: false,
         }));
         let body = reqwest::Body::wrap_stream(track_progress(pack, Arc::clone(&progress)));
-        let call = AgentCall::new(&self.http, agent, grant, Method::PUT, &path).body(body);
+        let call = AgentCall::new(&self.clients, agent, grant, Method::PUT, &path).body(body);
         tokio::select! {
             response = call.send_bytes() => serde_json::from_slice(&response?).map_err(|error| call::invalid_response(agent, &error)),
             after = wait_for_stall(&progress, idle_timeout) => Err(CallError::TimedOut { fileserver: agent.name.clone(), after }),
@@ -80,7 +88,7 @@ impl Importer {
         request: &ImportRequest,
     ) -> Result<ImportResponse, CallError> {
         let path = format!("/v1/repositories/{id}/import");
-        AgentCall::new(&self.http, agent, grant, Method::POST, &path)
+        AgentCall::new(&self.clients, agent, grant, Method::POST, &path)
             .json(request)
             .send_json(FINISH_TIMEOUT)
             .await

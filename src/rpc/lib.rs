@@ -1,4 +1,5 @@
-//! RPC client for agents: one function per signed call, with timeouts and typed errors.
+//! RPC client for agents: one function per signed call, with timeouts and typed errors. Connections
+//! use mutual TLS and accept only the keys in the [`Endpoint`].
 //!
 //! Some read-only calls are retried automatically. All other retries are left to the caller, which
 //! knows whether they are safe. Each call carries its own grant, signed for one agent, one action
@@ -31,12 +32,14 @@ use trued_model::DurationMs;
 use trued_model::contents::{ContentsPage, EpochsResponse, RemovalMarker};
 use trued_model::grant::{Action, Credentials, Endpoint, Grant};
 use trued_model::id::RepositoryId;
+use trued_model::key::PublicKey;
 use trued_model::wire::{
-    AgentStatus, ChecksumRequest, ChecksumResponse, CopyResponse, InventoryPage, OperationProgress,
-    RepackResponse, ReplicaIdentity, ReplicateRequest, ResyncRequest, RpcError, SalvageRequest,
-    TrustedComponents, VerifyResponse,
+    AgentStatus, ChecksumRequest, ChecksumResponse, CopyResponse, InventoryPage, KeyList,
+    OperationProgress, RepackResponse, ReplicaIdentity, ReplicateRequest, ResyncRequest, RpcError,
+    SalvageRequest, TrustedComponents, VerifyResponse,
 };
 use trued_runtime::clock;
+use trued_runtime::mtls::{Identity, PinnedClients};
 
 /// The reason an RPC to an agent failed.
 #[derive(Debug, thiserror::Error)]
@@ -88,7 +91,7 @@ const CHECKSUM_TIMEOUT: Duration = Duration::from_mins(10);
 /// Calls agents on behalf of one component.
 #[derive(Clone)]
 pub struct AgentClient {
-    http: reqwest::Client,
+    clients: Arc<PinnedClients>,
     fleet: Arc<str>,
     component: Arc<str>,
     key: Arc<ed25519_dalek::SigningKey>,
@@ -108,12 +111,13 @@ struct GrantSpec<'a> {
     repository: Option<RepositoryId>,
     source: Option<&'a Endpoint>,
     epoch: Option<i64>,
+    holder: Option<PublicKey>,
     ttl: DurationMs,
 }
 
 impl GrantSpec<'_> {
     const fn new(action: Action, repository: Option<RepositoryId>) -> Self {
-        Self { action, repository, source: None, epoch: None, ttl: SHORT_GRANT_TTL }
+        Self { action, repository, source: None, epoch: None, holder: None, ttl: SHORT_GRANT_TTL }
     }
 }
 
@@ -138,7 +142,7 @@ impl AgentClient {
         let key =
             credentials.signing_key().context("invalid secret key in the credentials file")?;
         Ok(Self {
-            http: call::build_client()?,
+            clients: call::clients(Identity::from_seed(&key.to_bytes())?),
             fleet: credentials.fleet.as_str().into(),
             component: credentials.component.id.as_str().into(),
             key: Arc::new(key),
@@ -173,18 +177,21 @@ impl AgentClient {
         self.call(agent, &grant, Method::GET, "/v1/status").send_json(timeout).await
     }
 
-    /// Replaces the agent's list of trusted components.
+    /// Replaces the agent's list of trusted components. See [`KeyList::version`] for `version`.
     ///
     /// # Errors
     /// See [`CallError`].
     pub async fn put_components(
         &self,
         agent: &Endpoint,
-        components: &TrustedComponents,
+        version: u64,
+        trusted: TrustedComponents,
     ) -> Result<(), CallError> {
+        let (controller, fileserver) = (self.component.to_string(), agent.name.clone());
+        let list = KeyList { controller, fileserver, version, trusted };
         let grant = self.sign(agent, &GrantSpec::new(Action::Configure, None));
-        self.call(agent, &grant, Method::PUT, "/v1/parts")
-            .json(components)
+        self.call(agent, &grant, Method::PUT, "/v1/trusted-keys")
+            .json(&list.sign(&self.key))
             .send_discarding(SHORT_TIMEOUT)
             .await
     }
@@ -256,7 +263,7 @@ impl AgentClient {
     /// See [`CallError`].
     pub async fn components(&self, agent: &Endpoint) -> Result<TrustedComponents, CallError> {
         let grant = self.sign(agent, &GrantSpec::new(Action::Observe, None));
-        self.call(agent, &grant, Method::GET, "/v1/parts").send_json(SHORT_TIMEOUT).await
+        self.call(agent, &grant, Method::GET, "/v1/trusted-keys").send_json(SHORT_TIMEOUT).await
     }
 
     /// Fetches one page of the replicas with IDs above `after`, each with its identity, checksum
@@ -448,7 +455,7 @@ impl AgentClient {
         method: Method,
         path: &str,
     ) -> AgentCall<'a> {
-        AgentCall::new(&self.http, agent, grant, method, path)
+        AgentCall::new(&self.clients, agent, grant, method, path)
     }
 
     /// Returns an encoded grant for `agent` that expires `spec.ttl` from now.
@@ -456,6 +463,7 @@ impl AgentClient {
         let grant = Grant {
             fleet: self.fleet.to_string(),
             component: self.component.to_string(),
+            holder: spec.holder,
             action: spec.action,
             repository: spec.repository,
             destination: agent.clone(),
@@ -474,6 +482,7 @@ const fn transfer_grant(source: &Endpoint, id: RepositoryId, epoch: i64) -> Gran
         repository: Some(id),
         source: Some(source),
         epoch: Some(epoch),
+        holder: None,
         ttl: LONG_GRANT_TTL,
     }
 }

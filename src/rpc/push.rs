@@ -17,14 +17,20 @@ use trued_model::wire::push::{
 };
 use trued_model::wire::{CopyResponse, ResyncRequest};
 use trued_runtime::body::ByteStream;
+use trued_runtime::mtls::{Identity, git_pin};
 
 /// Read access to the objects of an uncommitted push.
-#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, serde::Serialize)]
 pub struct PushedObjects {
     /// URL that git can fetch from.
     pub url: String,
     /// Complete authorization header, for `http.extraHeader`.
     pub header: String,
+    /// Client certificate and secret key in PEM form, for a file named by `http.sslCert`. The key
+    /// is generated for this push and is valid only with `header`.
+    pub certificate: String,
+    /// The agent's keys, for `http.pinnedPubkey`.
+    pub pinned_pubkey: String,
 }
 
 impl AgentClient {
@@ -87,23 +93,30 @@ impl AgentClient {
 
     /// Returns a URL and header with which git can read the replica and the push's staged objects
     /// for `lifetime`.
-    #[must_use]
+    ///
+    /// # Errors
+    /// Fails if a key cannot be generated.
     pub fn pushed_objects(
         &self,
         agent: &Endpoint,
         id: RepositoryId,
         ingest: &str,
         lifetime: Duration,
-    ) -> PushedObjects {
+    ) -> anyhow::Result<PushedObjects> {
+        let client = Identity::ephemeral()?;
+        let holder = Some(client.public_key());
         let ttl = DurationMs::try_from(lifetime.as_millis()).unwrap_or(SHORT_GRANT_TTL);
-        let grant = self.sign(agent, &GrantSpec { ttl, ..GrantSpec::new(Action::Read, Some(id)) });
-        PushedObjects {
+        let grant =
+            self.sign(agent, &GrantSpec { holder, ttl, ..GrantSpec::new(Action::Read, Some(id)) });
+        Ok(PushedObjects {
             url: format!(
                 "{}/v1/repositories/{id}/pushes/{ingest}/git",
                 agent.url.trim_end_matches('/')
             ),
             header: format!("{GRANT_HEADER}: {grant}"),
-        }
+            certificate: client.pem().to_owned(),
+            pinned_pubkey: git_pin(&agent.keys),
+        })
     }
 
     /// Prepares the accepted commands under the push's epoch and returns the replica's vote.
@@ -204,9 +217,10 @@ impl AgentClient {
             repository: Some(id),
             source: Some(source),
             epoch: Some(epoch),
+            holder: None,
             ttl: LONG_GRANT_TTL,
         };
-        let path = format!("/v1/repositories/{id}/bring");
+        let path = format!("/v1/repositories/{id}/catch-up");
         self.call(agent, &self.sign(agent, &spec), Method::POST, &path)
             .json(request)
             .send_operation(control)

@@ -6,6 +6,7 @@ use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
 use reqwest::Method;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio_util::io::StreamReader;
+use trued_model::client::{CLIENT_HEADER, Client};
 use trued_model::fleet::ObjectFormat;
 use trued_model::grant::{Action, Endpoint};
 use trued_model::hidden_refs::HiddenRefs;
@@ -27,6 +28,8 @@ const BODY_END_TIMEOUT: Duration = Duration::from_millis(100);
 /// Options of a client's read request, excluding its body.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct GitReadOptions {
+    /// The client whose share of the agent's limits the read uses.
+    pub client: Client,
     /// The git command to run.
     pub service: ReadService,
     /// Refs to omit from advertisements.
@@ -63,6 +66,7 @@ impl AgentClient {
             (Method::GET, format!("/v1/repositories/{id}/git/info/refs?service=git-upload-pack"))
         };
         let mut call = self.call(agent, &grant, method, &path).header(FRAMED_HEADER, "1");
+        call = call.header(CLIENT_HEADER, &options.client.to_header());
         if !options.hidden_refs.patterns().is_empty() {
             call = call.header(HIDE_REFS_HEADER, &options.hidden_refs.to_header());
         }
@@ -145,11 +149,14 @@ impl AgentClient {
         agent: &Endpoint,
         id: RepositoryId,
         format: ObjectFormat,
+        client: &Client,
         timeout: Duration,
     ) -> Result<RefListing, CallError> {
         let grant = self.sign(agent, &GrantSpec::new(Action::Read, Some(id)));
-        let path = format!("/v1/repositories/{id}/references");
-        let text = self.call(agent, &grant, Method::GET, &path).send_for_ref_list(timeout).await?;
+        let path = format!("/v1/repositories/{id}/refs");
+        let call = self.call(agent, &grant, Method::GET, &path);
+        let text =
+            call.header(CLIENT_HEADER, &client.to_header()).send_for_ref_list(timeout).await?;
         RefListing::parse(&text, format).map_err(|error| call::invalid_response(agent, &error))
     }
 }

@@ -7,34 +7,29 @@ use axum::body::{Body, Bytes};
 use axum::extract::{Path, RawQuery, State};
 use axum::http::{HeaderMap, Response, StatusCode};
 use axum::routing::{get, post, put};
-use base64::Engine as _;
 use futures::StreamExt as _;
 use std::sync::Mutex;
 use tokio::sync::watch;
 use trued_model::checksum::{Checksum, RefTarget};
+use trued_model::client::Client;
 use trued_model::fleet::ObjectFormat;
-use trued_model::grant::{Component, GRANT_HEADER, Role};
+use trued_model::grant::{GRANT_HEADER, Role};
 use trued_model::wire::{
     ImportRequest, PackResponse, QuarantineRequest, ReplicaIdentity, RpcErrorCode, StreamMessage,
 };
+use trued_runtime::testing;
 
 const ID: RepositoryId = RepositoryId(7);
+/// Seed of the stub agents' key.
+const AGENT_SEED: u8 = 1;
 
 fn credentials() -> Credentials {
-    let key = ed25519_dalek::SigningKey::from_bytes(&[3; 32]);
-    let text = |bytes: &[u8]| base64::engine::general_purpose::STANDARD.encode(bytes);
-    Credentials {
-        fleet: "fleet".to_owned(),
-        component: Component {
-            id: "worker-1".to_owned(),
-            name: "worker".to_owned(),
-            role: Role::Worker,
-            public_key: text(key.verifying_key().as_bytes()),
-        },
-        secret_key: text(&key.to_bytes()),
-        components: Vec::new(),
-        checksum_key: None,
-    }
+    testing::credentials("worker-1", Role::Worker, 3)
+}
+
+fn endpoint(name: &str, url: &str) -> Endpoint {
+    let keys = vec![testing::identity(AGENT_SEED).public_key()];
+    Endpoint { name: name.to_owned(), url: url.to_owned(), keys }
 }
 
 fn client() -> AgentClient {
@@ -55,14 +50,23 @@ struct StubAgent {
     _server: tokio::task::JoinSet<()>,
 }
 
+impl StubAgent {
+    async fn start(routes: axum::Router, observed: Observed) -> Self {
+        let (url, serve) = testing::stub_agent(AGENT_SEED, routes).await;
+        let mut server = tokio::task::JoinSet::new();
+        server.spawn(serve);
+        Self { endpoint: endpoint("fs1", &format!("{url}/")), observed, _server: server }
+    }
+}
+
 async fn agent() -> StubAgent {
     let observed = Observed::default();
     let routes = axum::Router::new()
         .route("/v1/status", get(|| async { (StatusCode::OK, "{\"not\": \"a status\"}") }))
-        .route("/v1/parts", put(reject))
+        .route("/v1/trusted-keys", put(reject))
         .route("/v1/inventory", get(inventory))
         .route("/v1/repositories/{id}/checksum", post(checksum))
-        .route("/v1/repositories/{id}/references", get(references))
+        .route("/v1/repositories/{id}/refs", get(list_refs))
         .route(
             "/v1/repositories/{id}/quarantine",
             post(|| async { (StatusCode::BAD_GATEWAY, "proxy") }),
@@ -70,18 +74,14 @@ async fn agent() -> StubAgent {
         .route("/v1/repositories/{id}/{work}", post(operation))
         .route("/v1/repositories/{id}/import/pack", put(pack))
         .with_state(observed.clone());
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let url = format!("http://{}/", listener.local_addr().unwrap());
-    let mut server = tokio::task::JoinSet::new();
-    server.spawn(async move { axum::serve(listener, routes).await.unwrap() });
-    StubAgent { endpoint: Endpoint { name: "fs1".to_owned(), url }, observed, _server: server }
+    StubAgent::start(routes, observed).await
 }
 
 impl Observed {
     fn record_grant(&self, headers: &HeaderMap) {
-        let key = credentials().component.key().unwrap();
-        let grant = Grant::verify(headers[GRANT_HEADER].to_str().unwrap(), |part| {
-            (part == "worker-1").then_some(key)
+        let grant = Grant::verify(headers[GRANT_HEADER].to_str().unwrap(), |signer| {
+            assert_eq!(signer, "worker-1");
+            credentials().component.keys()
         });
         self.grants.lock().unwrap().push(grant.unwrap());
     }
@@ -116,7 +116,7 @@ async fn checksum(
 }
 
 /// Returns 65 MiB of invalid ref list that ends in the middle of a line.
-async fn references() -> Body {
+async fn list_refs() -> Body {
     let piece = Bytes::from(vec![b'x'; 1 << 20]);
     Body::from_stream(futures::stream::iter(
         (0..65).map(move |_| Ok::<_, std::io::Error>(piece.clone())),
@@ -220,7 +220,7 @@ async fn replicate(
         replication_factor: 3,
         version: 1,
     };
-    let source = Endpoint { name: "fs2".to_owned(), url: "http://two".to_owned() };
+    let source = endpoint("fs2", "https://two");
     let request = ReplicateRequest { identity, bytes_per_second: 0 };
     client().replicate(&agent.endpoint, &source, RepositoryId(id), 8, &request, watch).await
 }
@@ -272,13 +272,13 @@ async fn errors_are_classified_by_kind() {
     assert_eq!(page.generation, 6);
     let status = client().status(&agent.endpoint, Duration::from_secs(5)).await.unwrap_err();
     assert!(matches!(status, CallError::InvalidResponse { .. }), "{status}");
-    let parts = client()
-        .put_components(&agent.endpoint, &TrustedComponents { components: Vec::new() })
+    let keys = client()
+        .put_components(&agent.endpoint, 1, TrustedComponents { components: Vec::new() })
         .await
         .unwrap_err();
     assert!(
-        matches!(&parts, CallError::Rejected(rejection) if rejection.code == RpcErrorCode::StaleEpoch),
-        "{parts}"
+        matches!(&keys, CallError::Rejected(rejection) if rejection.code == RpcErrorCode::StaleEpoch),
+        "{keys}"
     );
     let request = QuarantineRequest { reason: "x".to_owned(), version: None };
     let proxy = client().quarantine(&agent.endpoint, ID, 1, &request).await.unwrap_err();
@@ -293,8 +293,15 @@ async fn errors_are_classified_by_kind() {
 #[tokio::test]
 async fn large_ref_list_is_read_completely() {
     let agent = agent().await;
-    let listed =
-        client().list_refs(&agent.endpoint, ID, ObjectFormat::Sha1, Duration::from_mins(1)).await;
+    let listed = client()
+        .list_refs(
+            &agent.endpoint,
+            ID,
+            ObjectFormat::Sha1,
+            &Client::default(),
+            Duration::from_mins(1),
+        )
+        .await;
     let error = listed.unwrap_err();
     assert!(
         matches!(&error, CallError::InvalidResponse { reason, .. } if reason.contains("the last line is truncated")),
@@ -304,19 +311,42 @@ async fn large_ref_list_is_read_completely() {
 
 #[tokio::test]
 async fn reports_unreachable_and_unresponsive_agents() {
-    let unreachable = Endpoint { name: "fs9".to_owned(), url: "http://127.0.0.1:1".to_owned() };
+    let unreachable = endpoint("fs9", "https://127.0.0.1:1");
     let error = client().status(&unreachable, Duration::from_secs(5)).await.unwrap_err();
     assert!(
         matches!(&error, CallError::Unreachable { reason, .. } if reason.contains("refused")),
         "{error}"
     );
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let unresponsive = Endpoint {
-        name: "fs9".to_owned(),
-        url: format!("http://{}", listener.local_addr().unwrap()),
-    };
+    let unresponsive = endpoint("fs9", &format!("https://{}", listener.local_addr().unwrap()));
     let error = client().status(&unresponsive, Duration::from_millis(50)).await.unwrap_err();
     assert!(matches!(error, CallError::TimedOut { .. }), "{error}");
+}
+
+#[tokio::test]
+async fn impersonated_agent_receives_no_request() {
+    let (agent, client, request) = (agent().await, client(), ChecksumRequest { fence: Some(4) });
+    let (actual, other) = (agent.endpoint.keys[0], testing::identity(2).public_key());
+    let expecting = |keys| Endpoint { keys, ..agent.endpoint.clone() };
+    // This leaves a pooled connection to the same address, which the next calls must not reuse.
+    client.checksum(&expecting(vec![other, actual]), ID, &request).await.unwrap();
+    for keys in [vec![other], Vec::new()] {
+        let error = client.checksum(&expecting(keys), ID, &request).await.unwrap_err();
+        assert!(matches!(error, CallError::Unreachable { .. }), "{error}");
+        assert!(error.to_string().contains("is not registered"), "{error}");
+        assert!(error.is_authentication_failure());
+    }
+    assert_eq!(agent.observed.grants.lock().unwrap().len(), 1);
+}
+
+#[tokio::test]
+async fn never_connects_without_tls() {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let plain = endpoint("fs1", &format!("http://{}", listener.local_addr().unwrap()));
+    let error = client().status(&plain, Duration::from_secs(5)).await.unwrap_err();
+    assert!(matches!(error, CallError::Unreachable { .. }), "{error}");
+    assert_eq!(listener.accept().unwrap_err().kind(), std::io::ErrorKind::WouldBlock);
 }
 
 #[tokio::test]

@@ -1,5 +1,6 @@
 //! Time and size limits for request bodies.
 
+use axum::body::Body;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _};
@@ -58,6 +59,23 @@ impl BodyDeadline {
     }
 }
 
+/// Converts a request body whose rate the listener limits. An upload that is too slow fails with
+/// [`io::ErrorKind::TimedOut`]. The stream ends after any error.
+#[must_use]
+pub fn into_stream(body: Body) -> ByteStream {
+    futures::stream::try_unfold(body.into_data_stream(), |mut chunks| async move {
+        match chunks.next().await.transpose() {
+            Ok(chunk) => Ok(chunk.map(|chunk| (chunk, chunks))),
+            Err(error) => Err(error
+                .into_inner()
+                .downcast::<io::Error>()
+                .map_or_else(io::Error::other, |e| *e)),
+        }
+    })
+    .fuse()
+    .boxed()
+}
+
 /// Wraps a stream so that it fails after being idle for `timeout`. The stream ends after any error.
 pub fn with_idle_timeout<S, E>(chunks: S, timeout: Duration) -> ByteStream
 where
@@ -88,7 +106,7 @@ pub async fn drain(body: ByteStream) {
 }
 
 /// Discards up to `max_bytes` of a body (0 means unlimited) without a time limit, because git reads
-/// no response until it has sent everything. The body must have its own idle timeout.
+/// no response until it has sent everything. The body must have its own time limit.
 pub async fn drain_up_to(body: ByteStream, max_bytes: u64) {
     discard(body, if max_bytes == 0 { u64::MAX } else { max_bytes.max(MAX_DRAIN_BYTES) }).await;
 }

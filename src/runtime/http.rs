@@ -87,7 +87,7 @@ fn config_trusting(store: RootCertStore) -> anyhow::Result<ClientConfig> {
 }
 
 #[expect(clippy::disallowed_methods, reason = "this builder supplies the TLS configuration")]
-fn builder_with(tls: ClientConfig) -> ClientBuilder {
+pub(crate) fn builder_with(tls: ClientConfig) -> ClientBuilder {
     reqwest::Client::builder()
         .tls_backend_preconfigured(tls)
         .redirect(reqwest::redirect::Policy::none())

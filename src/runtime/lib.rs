@@ -3,8 +3,10 @@
 
 pub mod body;
 pub mod clock;
+pub mod fair_share;
 pub mod http;
 pub mod listener;
+pub mod mtls;
 pub mod origin;
 pub mod shutdown;
 pub mod subprocess;

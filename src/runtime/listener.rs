@@ -1,163 +1,192 @@
-//! HTTP listener shared by all servers. It limits the number of connections and the size and read
-//! time of request headers, and tracks every connection task. Handlers get the client address from
-//! `ConnectInfo<SocketAddr>`.
+//! The HTTP listener of every server: router, API, agent and probe endpoints.
+//!
+//! It limits the time that a client may spend in each protocol stage, shares its connections among
+//! clients, and tracks every connection task. Each request has these extensions:
+//!
+//! - [`ClientAddress`], the client's address after trusted proxies;
+//! - `ConnectInfo<SocketAddr>`, the address of the TCP peer;
+//! - with mutual TLS, the peer's [`PublicKey`].
+
+mod address;
+mod connection;
+mod shares;
+#[cfg(test)]
+mod tests;
+mod upload;
+
+pub use address::{ClientAddress, TrustedProxies};
+pub use upload::UploadLimit;
 
 use crate::shutdown::{Shutdown, failpoint, supervise};
 use crate::tls::ServerCertificate;
 use axum::Router;
-use axum::extract::ConnectInfo;
-use axum::http::Request;
-use hyper::body::Incoming;
-use hyper::server::conn::http1::Builder;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
-use rustix::net::sockopt;
-use std::net::SocketAddr;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use shares::{Party, Shares};
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
-use tokio_util::sync::CancellationToken;
-use tower::Service as _;
+use tokio::net::TcpListener;
+use tokio::sync::{Semaphore, watch};
+use tokio::time::Instant;
+use tokio_rustls::rustls::ServerConfig;
+use trued_model::key::PublicKey;
 
-/// Maximum size of a request's headers in bytes.
-const MAX_HEADER_BYTES: usize = 32 * 1024;
-const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Socket send buffer in bytes. Limits the kernel memory that a slow client holds.
-const SEND_BUFFER: usize = 256 * 1024;
+/// Length of the kernel's accept queue. With a short queue, a burst from one client makes the
+/// kernel drop the connection attempts of others.
+const BACKLOG: i32 = 4_096;
+/// File descriptors budgeted per connection. The others are for pipes, files, outgoing connections
+/// and the process's other listeners.
+const DESCRIPTORS_PER_CONNECTION: u64 = 4;
+/// The soft limit on file descriptors is raised to at least this, if the hard limit allows.
+const MIN_DESCRIPTORS: u64 = 65_536;
+/// Maximum number of displaced connections whose sockets are not closed yet.
+const MAX_CLOSING: usize = 32;
+/// Minimum interval between warnings about the connection limit.
+const WARNING_INTERVAL: Duration = Duration::from_mins(1);
 
-/// Connection limits of a listener.
-#[derive(Debug, Clone, Copy)]
-pub struct ListenerLimits {
-    /// Maximum number of concurrent connections.
-    pub connections: usize,
-    /// A connection is closed if the client reads nothing of its response for this long.
-    pub send_timeout: Duration,
+/// The protocol below HTTP.
+#[derive(Debug)]
+pub enum Transport {
+    /// Unencrypted TCP.
+    Plain,
+    /// TLS with a server certificate that is reloaded when its files change.
+    Tls(Arc<ServerCertificate>),
+    /// TLS in which the client proves possession of a key. Handlers must authorize that key.
+    MutualTls {
+        /// From [`Identity::server_config`](crate::mtls::Identity::server_config).
+        config: Arc<ServerConfig>,
+        /// Keys of the fleet's components. A connection is closed when its key leaves the set or
+        /// the sender is dropped. A connection with another key is closed after a 4xx response.
+        trusted: watch::Receiver<HashSet<PublicKey>>,
+    },
 }
 
-/// Accepts connections until shutdown, then lets running requests finish. Uses TLS if a certificate
-/// is given.
+impl From<Option<Arc<ServerCertificate>>> for Transport {
+    fn from(certificate: Option<Arc<ServerCertificate>>) -> Self {
+        certificate.map_or(Self::Plain, Self::Tls)
+    }
+}
+
+/// Limits and trusted proxies of a listener.
+#[derive(Debug, Clone)]
+pub struct ListenerSettings {
+    /// Maximum number of concurrent connections. One client may use all of them until another
+    /// client connects. Reduced if the process cannot open enough files.
+    pub connections: usize,
+    /// Time allowed for the TLS handshake, and then for the headers of each request, including the
+    /// idle time before them. Peers with a trusted key get at least a minute for each request.
+    pub header_timeout: Duration,
+    /// A connection is closed if the client reads nothing of its response for this long. With
+    /// `None`, handlers must limit stalled responses.
+    pub send_timeout: Option<Duration>,
+    /// Minimum rate of request bodies, except from peers with a trusted key. With `None`, handlers
+    /// must limit stalled bodies.
+    pub upload: Option<UploadLimit>,
+    /// Proxies whose `X-Forwarded-For` header is used.
+    pub trusted_proxies: TrustedProxies,
+}
+
+impl Default for ListenerSettings {
+    fn default() -> Self {
+        Self {
+            connections: 1_024,
+            header_timeout: Duration::from_secs(10),
+            send_timeout: Some(Duration::from_mins(1)),
+            upload: Some(UploadLimit::default()),
+            trusted_proxies: TrustedProxies::default(),
+        }
+    }
+}
+
+/// State shared by the connections of a listener.
+struct Server {
+    transport: Transport,
+    settings: ListenerSettings,
+    routes: Router,
+    tasks: Shutdown,
+    shares: Shares,
+    /// Counts open sockets. A displaced connection leaves `shares` before its task closes the
+    /// socket, so a flood could otherwise exhaust the file descriptors.
+    sockets: Arc<Semaphore>,
+}
+
+/// Accepts connections until shutdown. Running requests then finish in `tasks`.
 pub async fn serve(
     listener: TcpListener,
-    certificate: Option<Arc<ServerCertificate>>,
-    limits: ListenerLimits,
+    transport: Transport,
+    settings: ListenerSettings,
     routes: Router,
     tasks: Shutdown,
 ) {
-    if let Some(certificate) = &certificate {
+    if let Transport::Tls(certificate) = &transport {
         let certificate = Arc::clone(certificate);
         tasks.spawn("certificate", move |stop| Arc::clone(&certificate).watch(stop));
     }
-    let (listener, connections) =
-        (Arc::new(listener), Arc::new(Semaphore::new(limits.connections)));
+    let _ = rustix::net::listen(&listener, BACKLOG);
+    let capacity = fit_capacity(settings.connections, raise_descriptor_limit(settings.connections));
+    let (shares, sockets) = (Shares::new(capacity), Semaphore::new(capacity + MAX_CLOSING).into());
     let stop = tasks.token();
-    let accept = move |stop: CancellationToken| {
-        let (listener, connections) = (Arc::clone(&listener), Arc::clone(&connections));
-        let (certificate, routes, tasks) = (certificate.clone(), routes.clone(), tasks.clone());
-        async move {
-            loop {
-                let Ok(permit) = Arc::clone(&connections).acquire_owned().await else { return };
-                let accepted = tokio::select! {
-                    accepted = listener.accept() => accepted,
-                    () = stop.cancelled() => return,
-                };
-                failpoint("client.accepted");
-                match accepted {
-                    Ok((stream, peer)) => {
-                        let (certificate, routes, connection_tasks) =
-                            (certificate.clone(), routes.clone(), tasks.clone());
-                        tasks.spawn_once(async move {
-                            handle_connection(
-                                (stream, peer),
-                                certificate,
-                                limits.send_timeout,
-                                routes,
-                                connection_tasks,
-                            )
-                            .await;
-                            drop(permit);
-                        });
-                    }
-                    Err(error) => {
-                        // Usually out of file descriptors, so an immediate retry would fail too.
-                        tracing::warn!(%error, "cannot accept a connection");
-                        tokio::time::sleep(Duration::from_millis(100)).await;
-                    }
-                }
+    let server = Arc::new(Server { transport, settings, routes, tasks, shares, sockets });
+    let (listener, server) = (&listener, &server);
+    supervise("connections", stop, move |stop| async move {
+        tokio::select! {
+            () = accept(listener, server) => {}
+            () = stop.cancelled() => {}
+        }
+    })
+    .await;
+}
+
+/// Accepts connections even at the limit. Leaving them in the kernel's queue would make every
+/// client wait for the one that holds the connections.
+async fn accept(listener: &TcpListener, server: &Arc<Server>) {
+    let mut next_warning = Instant::now();
+    while let Ok(permit) = Arc::clone(&server.sockets).acquire_owned().await {
+        let accepted = listener.accept().await;
+        failpoint("client.accepted");
+        let (stream, peer) = match accepted {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                // Usually out of file descriptors, so an immediate retry would fail too.
+                tracing::warn!(%error, "cannot accept a connection");
+                tokio::time::sleep(Duration::from_millis(100)).await;
+                continue;
             }
+        };
+        if Instant::now() >= next_warning
+            && let Some((largest, connections)) = server.shares.largest_if_full()
+        {
+            tracing::warn!(client = %largest, connections, "connection limit reached");
+            next_warning = Instant::now() + WARNING_INTERVAL;
         }
-    };
-    supervise("connections", stop, accept).await;
-}
-
-/// Sets the socket options, performs the TLS handshake if needed and serves the connection.
-async fn handle_connection(
-    (mut stream, peer): (TcpStream, SocketAddr),
-    certificate: Option<Arc<ServerCertificate>>,
-    send_timeout: Duration,
-    routes: Router,
-    tasks: Shutdown,
-) {
-    let _ = stream.set_nodelay(true);
-    let _ = sockopt::set_socket_send_buffer_size(&stream, SEND_BUFFER);
-    // A client that does not read its response would otherwise hold a request slot.
-    let _ = sockopt::set_tcp_user_timeout(
-        &stream,
-        u32::try_from(send_timeout.as_millis()).unwrap_or(u32::MAX),
-    );
-    if let Some(certificate) = certificate {
-        match certificate.accept(stream).await {
-            Ok(mut stream) => {
-                let result = serve_requests(&mut stream, peer, routes, tasks).await;
-                prepare_close(stream.get_ref().0, result);
-            }
-            Err(error) => tracing::debug!(%error, "TLS handshake failed"),
-        }
-    } else {
-        let result = serve_requests(&mut stream, peer, routes, tasks).await;
-        prepare_close(&stream, result);
+        let party = Party::Address(ClientAddress(peer.ip()).network());
+        let Some(slot) = server.shares.admit(party) else { continue };
+        let connection = connection::serve(Arc::clone(server), stream, peer, slot);
+        server.tasks.spawn_once(async move {
+            connection.await;
+            drop(permit);
+        });
     }
 }
 
-/// Makes closing the socket reset the connection if a response body failed. An HTTP/1.0 client or
-/// proxy would take an orderly close for the end of a complete response.
-fn prepare_close(stream: &TcpStream, result: hyper::Result<()>) {
-    let Err(error) = result else { return };
-    tracing::debug!(%error, "client connection failed");
-    if error.is_user() {
-        let _ = sockopt::set_socket_linger(stream, Some(Duration::ZERO));
-    }
+/// Raises the soft limit on file descriptors as far as needed and allowed. Returns the limit.
+fn raise_descriptor_limit(connections: usize) -> u64 {
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let current = current.unwrap_or(u64::MAX);
+    let needed = (connections as u64).saturating_mul(DESCRIPTORS_PER_CONNECTION);
+    let target = needed.max(MIN_DESCRIPTORS).min(maximum.unwrap_or(u64::MAX));
+    let raised = Rlimit { current: Some(target), maximum };
+    if target > current && setrlimit(Resource::Nofile, raised).is_ok() { target } else { current }
 }
 
-async fn serve_requests<S>(
-    stream: &mut S,
-    peer: SocketAddr,
-    routes: Router,
-    tasks: Shutdown,
-) -> hyper::Result<()>
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send,
-{
-    // HTTP/1.1 only: an HTTP/2 client could stall its response forever while its connection looks
-    // alive.
-    let mut builder = Builder::new();
-    builder
-        .timer(TokioTimer::new())
-        .header_read_timeout(HEADER_TIMEOUT)
-        .max_buf_size(MAX_HEADER_BYTES);
-    let service = service_fn(move |mut request: Request<Incoming>| {
-        request.extensions_mut().insert(ConnectInfo(peer));
-        routes.clone().call(request)
-    });
-    let served = builder.serve_connection(TokioIo::new(stream), service);
-    let mut served = std::pin::pin!(served);
-    let stop = tasks.token();
-    tokio::select! {
-        result = served.as_mut() => result,
-        () = stop.cancelled() => {
-            served.as_mut().graceful_shutdown();
-            served.await
-        }
+/// Returns how many of `connections` fit into a limit on file descriptors.
+fn fit_capacity(connections: usize, descriptors: u64) -> usize {
+    let fitting = usize::try_from(descriptors / DESCRIPTORS_PER_CONNECTION).unwrap_or(usize::MAX);
+    if fitting < connections {
+        tracing::warn!(
+            "the limit of {descriptors} open files allows only {fitting} of {connections} \
+             connections; raise the hard limit (LimitNOFILE)"
+        );
     }
+    fitting.min(connections)
 }

@@ -3,14 +3,19 @@
 #![allow(clippy::expect_used, clippy::missing_panics_doc, reason = "a panic fails the test")]
 
 use crate::http::{TrustedRoots, plain_client_builder};
-use crate::listener::{self, ListenerLimits};
+use crate::listener::{self, ListenerSettings, Transport};
+use crate::mtls::Identity;
 use crate::shutdown::Shutdown;
 use crate::tls::ServerCertificate;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use std::collections::HashSet;
 use std::io::Write as _;
 use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
+use trued_model::grant::{Component, Credentials, GRANT_HEADER, Grant, Role};
 
 /// Reports that the current test cannot run on this machine. The caller then returns early.
 ///
@@ -65,10 +70,71 @@ pub async fn serve_https(directory: &Path, routes: axum::Router) -> (String, Tru
     let certificate = Arc::new(ServerCertificate::open(&chain, &key).expect("load certificate"));
     let socket = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bind");
     let url = format!("https://{}", socket.local_addr().expect("local address"));
-    let limits = ListenerLimits { connections: 16, send_timeout: Duration::from_mins(1) };
+    let (transport, settings) = (Transport::Tls(certificate), ListenerSettings::default());
     let tasks = Shutdown::new();
-    tasks.spawn_once(listener::serve(socket, Some(certificate), limits, routes, tasks.clone()));
+    tasks.spawn_once(listener::serve(socket, transport, settings, routes, tasks.clone()));
     (url, TrustedRoots::with_ca_file(&directory.join("ca.pem")).expect("load CA"))
+}
+
+/// Returns the identity whose secret key is 32 copies of `seed`.
+#[must_use]
+pub fn identity(seed: u8) -> Identity {
+    Identity::from_seed(&[seed; 32]).expect("create identity")
+}
+
+/// Returns a component with the key of [`identity`]. `name` is also its ID.
+#[must_use]
+pub fn component(name: &str, role: Role, seed: u8) -> Component {
+    let public_key = identity(seed).public_key();
+    Component { id: name.into(), name: name.into(), role, public_key, next_public_key: None }
+}
+
+/// Returns the credentials of [`component`] in the fleet `fleet`, with no other components.
+#[must_use]
+pub fn credentials(name: &str, role: Role, seed: u8) -> Credentials {
+    Credentials {
+        fleet: "fleet".into(),
+        component: component(name, role, seed),
+        secret_key: STANDARD.encode([seed; 32]),
+        previous_secret_key: None,
+        components: Vec::new(),
+        checksum_key: None,
+    }
+}
+
+/// Returns a request's grant, which must be signed with the key of [`identity`].
+#[must_use]
+pub fn verified_grant(headers: &axum::http::HeaderMap, seed: u8) -> Grant {
+    let text = headers[GRANT_HEADER].to_str().expect("read grant header");
+    Grant::verify(text, |_| vec![identity(seed).public_key()]).expect("verify grant")
+}
+
+/// Binds a local port for a stub agent with the key of [`identity`]. Returns the URL and the future
+/// that serves `routes`.
+pub async fn stub_agent(
+    seed: u8,
+    routes: axum::Router,
+) -> (String, impl Future<Output = ()> + Send + 'static) {
+    let socket = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bind");
+    let url = format!("https://{}", socket.local_addr().expect("local address"));
+    (url, serve_mtls(socket, identity(seed), routes))
+}
+
+/// Serves `routes` like an agent, over mutual TLS with any client key. Never completes. Dropping
+/// the future closes the socket and all connections.
+pub async fn serve_mtls(socket: tokio::net::TcpListener, identity: Identity, routes: axum::Router) {
+    let (_keys, trusted) = tokio::sync::watch::channel(HashSet::new());
+    let config = identity.server_config().expect("initialize TLS");
+    let settings = ListenerSettings {
+        header_timeout: Duration::from_hours(1),
+        send_timeout: None,
+        upload: None,
+        ..ListenerSettings::default()
+    };
+    let tasks = Shutdown::new();
+    let _stop = tasks.token().drop_guard();
+    listener::serve(socket, Transport::MutualTls { config, trusted }, settings, routes, tasks)
+        .await;
 }
 
 /// Writes the current thread's log, including debug lines, to `path` until the result is dropped.

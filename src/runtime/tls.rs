@@ -9,21 +9,16 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::TcpStream;
-use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 
 /// Maximum number of bytes read from a file.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 /// Interval between checks for changed files.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
-/// Timeout for the TLS handshake.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An error in loading a certificate.
 #[derive(Debug, thiserror::Error)]
@@ -131,16 +126,9 @@ impl ServerCertificate {
         }
     }
 
-    /// Performs the TLS handshake with a client.
-    ///
-    /// # Errors
-    /// Fails if the client does not speak TLS, rejects the certificate or times out.
-    pub async fn accept(&self, stream: TcpStream) -> std::io::Result<TlsStream<TcpStream>> {
-        let config = Arc::clone(&self.config.read());
-        let handshake = TlsAcceptor::from(config).accept(stream);
-        let timed_out =
-            |_| std::io::Error::new(std::io::ErrorKind::TimedOut, "TLS handshake timed out");
-        tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await.map_err(timed_out)?
+    /// Returns the configuration for the next handshake.
+    pub(crate) fn config(&self) -> Arc<ServerConfig> {
+        Arc::clone(&self.config.read())
     }
 }
 

@@ -9,14 +9,16 @@ use base64::engine::general_purpose::STANDARD;
 use ed25519_dalek::SigningKey;
 use rand::TryRng as _;
 use rand::rngs::SysRng;
-use std::fs::OpenOptions;
+use std::fs::{File, OpenOptions, Permissions};
 use std::io::Write as _;
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown};
 use std::path::Path;
+use trued_db::Database;
+use trued_db::components::{self, KeyStatus};
 use trued_db::fleet::FleetIdentity;
-use trued_db::{Database, components};
 use trued_model::checksum::ChecksumKey;
 use trued_model::grant::{Component, Credentials, Role};
+use trued_model::key::PublicKey;
 
 /// Generates 32 secret bytes.
 ///
@@ -45,20 +47,23 @@ pub fn random_id() -> anyhow::Result<String> {
     Ok(format!("{:016x}", random_seed()?))
 }
 
+/// Generates a key pair. Returns the public key, and the secret key in base64.
+///
+/// # Errors
+/// Fails if the system RNG is unavailable.
+pub fn new_key() -> anyhow::Result<(PublicKey, String)> {
+    let bytes = random_secret()?;
+    Ok((PublicKey::from(&SigningKey::from_bytes(&bytes)), STANDARD.encode(bytes)))
+}
+
 /// Generates a key pair. Returns the component's public identity and its secret key.
 ///
 /// # Errors
 /// Fails if the system RNG is unavailable.
 pub fn new_component(name: &str, role: Role) -> anyhow::Result<(Component, String)> {
-    let bytes = random_secret()?;
-    let public = SigningKey::from_bytes(&bytes).verifying_key();
-    let component = Component {
-        id: name.to_owned(),
-        name: name.to_owned(),
-        role,
-        public_key: STANDARD.encode(public.as_bytes()),
-    };
-    Ok((component, STANDARD.encode(bytes)))
+    let (public_key, secret) = new_key()?;
+    let (id, name) = (name.to_owned(), name.to_owned());
+    Ok((Component { id, name, role, public_key, next_public_key: None }, secret))
 }
 
 /// Assembles a component's credentials.
@@ -70,7 +75,23 @@ pub fn assemble(
     components: Vec<Component>,
     checksum_key: Option<ChecksumKey>,
 ) -> Credentials {
-    Credentials { fleet, component, secret_key, components, checksum_key }
+    Credentials {
+        fleet,
+        component,
+        secret_key,
+        previous_secret_key: None,
+        components,
+        checksum_key,
+    }
+}
+
+/// Returns a controller's credentials before its last rotation, if it has a valid previous key.
+#[must_use]
+pub fn previous(credentials: &Credentials) -> Option<Credentials> {
+    let mut previous = credentials.clone();
+    previous.secret_key = previous.previous_secret_key.take()?;
+    previous.component.public_key = PublicKey::from(&previous.signing_key()?);
+    Some(previous)
 }
 
 /// Reads a credentials file and checks its role.
@@ -97,8 +118,8 @@ pub fn read(path: &Path, role: Role) -> anyhow::Result<Credentials> {
         ))
         .into());
     }
-    let key = credentials.signing_key().map(|key| key.verifying_key());
-    if key.is_none() || key != credentials.component.key() {
+    let key = credentials.signing_key().map(|key| PublicKey::from(&key));
+    if key != Some(credentials.component.public_key) {
         return Err(ServerError::invalid(format!(
             "the public and secret keys in {} do not match",
             path.display()
@@ -147,55 +168,65 @@ pub fn check_fleet(
         .into())
 }
 
-/// Checks that the credentials were not revoked or replaced before their first use. Otherwise the
-/// component would claim work that agents then reject.
+/// Checks that the credentials were not revoked or replaced. Otherwise the component would claim
+/// work that agents then reject.
 ///
 /// # Errors
 /// Fails if they were revoked or replaced, or on a database error.
 pub async fn check_current(db: &Database, credentials: &Credentials) -> anyhow::Result<()> {
     let component = &credentials.component;
-    if components::is_revoked(db, &component.id).await? {
-        let message =
-            format!("{} {} was revoked and is no longer trusted", component.role, component.name);
-        let hint = format!("add a new one with `trued component add {} NAME`", component.role);
-        return Err(ServerError::invalid(message).hint(hint).into());
-    }
-    let has_other_key =
-        |other: &Component| other.id == component.id && other.public_key != component.public_key;
-    if components::list(db).await?.iter().any(has_other_key) {
-        let message =
-            format!("the credentials of {} {} have been replaced", component.role, component.name);
-        return Err(ServerError::invalid(message)
-            .hint("use the most recently created credentials file")
-            .into());
-    }
-    Ok(())
+    let (role, name) = (component.role, &component.name);
+    let error = match components::key_status(db, &component.id, component.public_key).await? {
+        KeyStatus::Unknown | KeyStatus::Current | KeyStatus::Next => return Ok(()),
+        KeyStatus::Revoked => {
+            ServerError::invalid(format!("{role} {name} was revoked and is no longer trusted"))
+                .hint(format!("add a new one with `trued component add {role} NAME`"))
+        }
+        KeyStatus::Replaced => {
+            ServerError::invalid(format!("the credentials of {role} {name} have been replaced"))
+                .hint(format!(
+                    "use the most recently created credentials file; if it is lost or the \
+                     database was restored, run `trued component rotate {name} --credentials FILE`, \
+                     with --database-url if no controller is running"
+                ))
+        }
+    };
+    Err(error.into())
 }
 
-/// Writes a credentials file atomically, readable only by its owner.
+/// Writes a credentials file atomically and durably, readable only by its owner. A file that is
+/// replaced keeps its owner, and its group's access if it was not readable by everyone.
 ///
 /// # Errors
 /// Fails if the file cannot be written.
 pub fn write(path: &Path, credentials: &Credentials) -> anyhow::Result<()> {
-    let temporary = path.with_extension("json.next");
     let text = serde_json::to_string_pretty(credentials)?;
-    let mut file = OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&temporary)
-        .with_context(|| format!("writing {}", temporary.display()))?;
-    file.write_all(text.as_bytes())
-        .and_then(|()| file.sync_all())
-        .and_then(|()| std::fs::rename(&temporary, path))
-        .with_context(|| format!("writing {}", path.display()))
+    replace_file(path, &text).with_context(|| format!("writing {}", path.display()))
+}
+
+fn replace_file(path: &Path, text: &str) -> std::io::Result<()> {
+    let path = std::path::absolute(path)?;
+    let mut temporary = path.clone().into_os_string();
+    temporary.push(".next");
+    // A leftover file could have any permissions.
+    let _ = std::fs::remove_file(&temporary);
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
+    // Root may rotate the key of a service that runs as another user.
+    if let Ok(old) = std::fs::metadata(&path)
+        && fchown(&file, Some(old.uid()), Some(old.gid())).is_ok()
+        && old.mode() & 0o044 == 0o040
+    {
+        file.set_permissions(Permissions::from_mode(0o640))?;
+    }
+    file.write_all(text.as_bytes())?;
+    file.sync_all()?;
+    std::fs::rename(&temporary, &path)?;
+    path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::os::unix::fs::PermissionsExt as _;
 
     #[test]
     fn credentials_file_is_private_and_validated() {
@@ -206,6 +237,11 @@ mod tests {
         write(&path, &written).unwrap();
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(read(&path, Role::Worker).unwrap(), written);
+        for (before, after) in [(0o640, 0o640), (0o644, 0o600)] {
+            std::fs::set_permissions(&path, Permissions::from_mode(before)).unwrap();
+            write(&path, &written).unwrap();
+            assert_eq!(std::fs::metadata(&path).unwrap().mode() & 0o777, after);
+        }
         let error = read(&path, Role::Agent).unwrap_err().to_string();
         assert!(
             error.ends_with("contains credentials for worker w-1; expected role agent"),

@@ -24,6 +24,7 @@ use trued_config::{Config, ConfigLayers};
 use trued_model::grant::Role;
 use trued_model::rng::Rng;
 use trued_queue::ReconcileTrigger;
+use trued_rpc::AgentClient;
 use trued_runtime::shutdown::{Shutdown, failpoint, request_reload};
 use trued_runtime::telemetry::EVENT;
 use trued_runtime::telemetry::metrics::Metrics;
@@ -215,14 +216,15 @@ pub async fn run_router(
     let address = config.router.base_url(listener.local_addr()?);
     wiring::start_pool_monitor(&db, &shutdown);
     let clock = wiring::database_clock(&db).await;
-    wiring::start_heartbeat(&db, &shutdown, &credentials.component.id, &clock);
+    wiring::start_heartbeat(&db, &shutdown, &credentials.component, &clock);
+    let agents = AgentClient::new(&credentials)?.with_clock(&clock);
+    route::wait_until_trusted(&db, &agents, &shutdown).await;
     let rng = Arc::new(Rng::new(credentials::random_seed()?));
     let redis = wiring::redis_transport(&config, &fleet.fleet_id, &rng)?;
     let outbox = redis.as_ref().map(|redis| redis.outbox().clone());
     if let Some(redis) = redis {
         shutdown.spawn("Redis", move |stop| redis.clone().send(stop));
     }
-    let registry_db = db.clone();
     let routing = route::RouterInputs {
         config: &config,
         db,
@@ -233,8 +235,7 @@ pub async fn run_router(
         router_metrics,
         clock: &clock,
     };
-    let agents = routing.start(&shutdown, listener, metrics_listener, authorizer)?;
-    route::wait_until_trusted(&registry_db, &agents, &shutdown).await;
+    routing.start(&shutdown, listener, metrics_listener, authorizer)?;
     on_ready(&format!("router {} at {address}", credentials.component.name));
     notify::ready(&shutdown);
     run_until_stopped(&shutdown, timing).await
@@ -266,7 +267,7 @@ pub async fn run_agent(
     });
     trued_agent::run(options, shutdown.token(), |address| {
         notify::ready(&shutdown);
-        on_ready(&format!("http://{address}"));
+        on_ready(&format!("https://{address}"));
     })
     .await
     .map_err(|error| agent_failure(error, has_parent))?;

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use trued_config::{Config, RouterConfig};
 use trued_db::fleet::FleetIdentity;
 use trued_db::{Database, fileservers};
-use trued_model::grant::{Credentials, Endpoint};
+use trued_model::grant::Credentials;
 use trued_model::rng::Rng;
 use trued_model::wire::RpcErrorCode;
 use trued_queue::{Outbox, ReconcileTrigger};
@@ -25,11 +25,8 @@ use trued_runtime::shutdown::Shutdown;
 use trued_runtime::telemetry::metrics::Metrics;
 use trued_runtime::telemetry::metrics::router::RouterMetrics;
 
-/// Maximum wait for agents to trust a new router. A controller distributes keys at each
-/// `heartbeat.interval` (10 s).
+/// Maximum wait for agents to trust a new key. A running controller distributes it within seconds.
 const TRUST_TIMEOUT: Duration = Duration::from_secs(30);
-/// Timeout for idle clients, as is common in proxies.
-const CLIENT_IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 /// Timeout for one agent's status request.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -63,14 +60,14 @@ pub const fn anonymous_access(config: &RouterConfig) -> Option<Access> {
     }
 }
 
-/// Waits until all reachable agents trust this router's key, which a controller distributes.
+/// Waits until all reachable agents trust this component's key, which a controller distributes.
 /// Ignores unreachable agents and gives up after a timeout.
 pub async fn wait_until_trusted(db: &Database, agents: &AgentClient, shutdown: &Shutdown) {
     let (deadline, stop) = (Instant::now() + TRUST_TIMEOUT, shutdown.token());
     loop {
         let all = fileservers::all(db).await.unwrap_or_default();
         let probes = all.iter().map(async |fileserver| {
-            let endpoint = Endpoint { name: fileserver.name.clone(), url: fileserver.url.clone() };
+            let endpoint = fileserver.endpoint();
             let response = agents.status(&endpoint, STATUS_TIMEOUT).await;
             matches!(response, Err(CallError::Rejected(rpc_error)) if rpc_error.code == RpcErrorCode::Forbidden)
         });
@@ -82,7 +79,7 @@ pub async fn wait_until_trusted(db: &Database, agents: &AgentClient, shutdown: &
         if Instant::now() > deadline {
             tracing::warn!(
                 agents = untrusting,
-                "some agents do not trust this router's key and reject its reads"
+                "some agents do not trust this component's key and reject its requests"
             );
             return;
         }
@@ -117,7 +114,7 @@ impl RouterInputs<'_> {
         listener: TcpListener,
         metrics_endpoint: Option<(TcpListener, Metrics)>,
         authorizer: Authorizer,
-    ) -> anyhow::Result<AgentClient> {
+    ) -> anyhow::Result<()> {
         let Self { config, db, fleet, credentials, trigger, outbox, router_metrics, clock } = self;
         let agents = AgentClient::new(credentials)?.with_clock(clock);
         let rng = Arc::new(Rng::new(credentials::random_seed()?));
@@ -146,7 +143,7 @@ impl RouterInputs<'_> {
                 config.fleet.max_utilization,
             ),
             database: db.clone(),
-            agents: agents.clone(),
+            agents,
             authorizer,
             push_coordinator: Arc::new(coordinator),
             metrics: Arc::new(router_metrics),
@@ -157,7 +154,7 @@ impl RouterInputs<'_> {
         if let Some((listener, metrics)) = metrics_endpoint {
             serve_metrics(shutdown, listener, (db, outbox), metrics, route_cache);
         }
-        Ok(agents)
+        Ok(())
     }
 }
 
@@ -178,7 +175,7 @@ fn router_settings(config: &RouterConfig, name: &str, max_utilization: i64) -> R
         deadline: config.deadline,
         per_try_timeout: config.per_try_timeout.min(config.deadline),
         max_load_average: i64::from(config.max_load_average) * 1_000,
-        upload_idle_timeout: CLIENT_IDLE_TIMEOUT,
+        trusted_proxies: config.trusted_proxies.clone(),
         route_cache_max_stale: config.route_cache_max_stale,
         route_cache_capacity: config.route_cache_capacity,
         hidden_refs: config.hidden_refs.clone(),
@@ -203,18 +200,10 @@ fn serve_metrics(
         db,
         outbox,
         shutdown_requested: shutdown.draining(),
-        stopping: shutdown.token(),
         metrics: Arc::new(metrics),
         // The router keeps serving reads from its cache, which would not help if load balancers
         // removed all routers at once.
         degraded_check: Some(Arc::new(move || route_cache.unavailable_reason())),
     };
-    shutdown.spawn_once(async move {
-        if let Err(error) = trued_api::probes::serve(listener, probe_state).await {
-            tracing::warn!(
-                error = &error as &dyn std::error::Error,
-                "health and metrics server failed"
-            );
-        }
-    });
+    shutdown.spawn_once(trued_api::probes::serve(listener, probe_state, shutdown.clone()));
 }

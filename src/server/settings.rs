@@ -83,6 +83,7 @@ pub(crate) fn push_settings(config: &PushConfig) -> PushSettings {
         protected: config.protected.clone(),
         max_pack_size: u64::try_from(config.max_pack_size).unwrap_or(0),
         max_object_size: config.max_object_size,
+        max_inflated_size: config.max_inflated_size,
         max_memory: config.max_memory,
         max_repository_size: config.max_repository_size,
         max_ref_updates: config.max_ref_updates,
@@ -98,9 +99,9 @@ pub(crate) fn pre_receive_settings(
     roots: &TrustedRoots,
 ) -> PreReceiveSettings {
     PreReceiveSettings {
-        target: config.policy.clone(),
-        timeout: config.policy_timeout,
-        needs_objects: config.policy_objects,
+        target: config.pre_receive_hook.clone(),
+        timeout: config.pre_receive_timeout,
+        needs_objects: config.pre_receive_objects,
         roots: roots.clone(),
     }
 }

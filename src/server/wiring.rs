@@ -18,13 +18,14 @@ use trued_api::ApiState;
 use trued_config::Config;
 use trued_controller::webhook::WebhookDispatcher;
 use trued_controller::{Controller, HeartbeatConfig, removal_markers};
+use trued_db::components::KeyStatus;
 use trued_db::fleet::FleetIdentity;
 use trued_db::{Database, Engine, address, components, goals_role, repositories};
 use trued_goals::library::FallbackVersions;
 use trued_goals::overrides::GoalOverride;
 use trued_goals::session::{GoalError, GoalEvaluator, RecheckBatcher, RepositoryResolver};
 use trued_model::fleet::Fileserver;
-use trued_model::grant::{Action, Credentials, Endpoint, Grant};
+use trued_model::grant::{Action, Component, Credentials, Grant};
 use trued_model::id::RepositoryId;
 use trued_model::rng::Rng;
 use trued_planner::RepairRegistry;
@@ -158,6 +159,8 @@ impl ProcessContext {
         inputs: ControllerInputs<'_>,
     ) -> anyhow::Result<()> {
         let agents = AgentClient::new(inputs.credentials)?.with_clock(&self.clock);
+        let previous = credentials::previous(inputs.credentials);
+        let previous_agents = previous.as_ref().map(AgentClient::new).transpose()?;
         let library =
             files::load(&self.directories.goals, self.source.clone(), &self.repairs.snapshot())
                 .await?;
@@ -170,6 +173,7 @@ impl ProcessContext {
             goals: library,
             repairs: self.repairs.clone(),
             agents,
+            previous_agents: previous_agents.map(|agents| agents.with_clock(&self.clock)),
             notifier: self.notifications.clone(),
             trigger: self.trigger.clone(),
             metrics: Arc::new(trued_controller::ControllerMetrics {
@@ -203,8 +207,15 @@ impl ProcessContext {
         dispatcher.start(shutdown).map_err(|error| ServerError::invalid(error.to_string()))?;
         shutdown.spawn_once(controller.run(shutdown.token()));
         let ApiListener { listener, certificate, .. } = inputs.api_listener;
-        shutdown.spawn_once(trued_api::serve(listener, certificate, api, shutdown.clone()));
-        start_heartbeat(&self.db, shutdown, &inputs.credentials.component.id, &self.clock);
+        let proxies = self.config.http.trusted_proxies.clone();
+        shutdown.spawn_once(trued_api::serve(
+            listener,
+            certificate,
+            proxies,
+            api,
+            shutdown.clone(),
+        ));
+        start_heartbeat(&self.db, shutdown, &inputs.credentials.component, &self.clock);
         Ok(())
     }
 
@@ -250,8 +261,13 @@ impl ProcessContext {
                 redis.clone().receive_notifications(notifications.clone(), stop)
             });
         }
-        shutdown.spawn_once(worker.run(shutdown.token()));
-        start_heartbeat(&self.db, shutdown, &credentials.component.id, &self.clock);
+        let process = shutdown.clone();
+        shutdown.spawn_once(async move {
+            // Attempts claimed earlier would fail and count against their findings.
+            route::wait_until_trusted(&worker.database, &worker.agents, &process).await;
+            Box::pin(worker.run(process.token())).await;
+        });
+        start_heartbeat(&self.db, shutdown, &credentials.component, &self.clock);
         Ok(())
     }
 
@@ -261,18 +277,10 @@ impl ProcessContext {
             db: self.db.clone(),
             outbox: self.outbox(),
             shutdown_requested: shutdown.draining(),
-            stopping: shutdown.token(),
             metrics: Arc::new(Metrics::default().with_loops(&self.loops)),
             degraded_check: None,
         };
-        shutdown.spawn_once(async move {
-            if let Err(error) = trued_api::probes::serve(listener, probe_state).await {
-                tracing::warn!(
-                    error = &error as &dyn std::error::Error,
-                    "health and metrics server failed"
-                );
-            }
-        });
+        shutdown.spawn_once(trued_api::probes::serve(listener, probe_state, shutdown.clone()));
     }
 
     /// Starts the database pool monitor and the Redis sender, once per process.
@@ -380,7 +388,7 @@ impl ProcessContext {
             clock: &self.clock,
         };
         inputs.start(shutdown, listener, None, authorizer)?;
-        start_heartbeat(&self.db, shutdown, &credentials.component.id, &self.clock);
+        start_heartbeat(&self.db, shutdown, &credentials.component, &self.clock);
         Ok(())
     }
 }
@@ -412,16 +420,24 @@ async fn sync_clock(clock: &SyncedClock, db: &Database) {
     }
 }
 
-/// Records that a component has started, then sends heartbeats and resynchronizes its clock. Shuts
-/// the process down if the component is revoked.
-pub fn start_heartbeat(db: &Database, shutdown: &Shutdown, id: &str, clock: &SyncedClock) {
-    let (db, id, clock, process) = (db.clone(), id.to_owned(), clock.clone(), shutdown.clone());
+/// Records that a component has started, then sends heartbeats and resynchronizes its clock.
+/// Completes a rotation to the component's key, and shuts the process down if that key is revoked
+/// or replaced.
+pub fn start_heartbeat(
+    db: &Database,
+    shutdown: &Shutdown,
+    component: &Component,
+    clock: &SyncedClock,
+) {
+    let (db, component) = (db.clone(), component.clone());
+    let (clock, process) = (clock.clone(), shutdown.clone());
     shutdown.spawn("component-heartbeat", move |_| {
-        heartbeat_loop(db.clone(), id.clone(), clock.clone(), process.clone())
+        heartbeat_loop(db.clone(), component.clone(), clock.clone(), process.clone())
     });
 }
 
-async fn heartbeat_loop(db: Database, id: String, clock: SyncedClock, process: Shutdown) {
+async fn heartbeat_loop(db: Database, component: Component, clock: SyncedClock, process: Shutdown) {
+    let Component { id, public_key, .. } = component;
     let (mut is_first, mut last_heartbeat, stop) = (true, None::<Instant>, process.token());
     loop {
         if last_heartbeat.is_none_or(|at| at.elapsed() >= HEARTBEAT_INTERVAL) {
@@ -436,8 +452,20 @@ async fn heartbeat_loop(db: Database, id: String, clock: SyncedClock, process: S
             }
             sync_clock(&clock, &db).await;
         }
-        if components::is_revoked(&db, &id).await.unwrap_or(false) {
-            tracing::error!(component = id, "this component was revoked; shutting down");
+        // A failed query is repeated in the next round.
+        let problem = match components::key_status(&db, &id, public_key).await {
+            Ok(KeyStatus::Revoked) => Some("this component was revoked"),
+            Ok(KeyStatus::Replaced) => Some("this component's key was replaced"),
+            Ok(KeyStatus::Next) => {
+                if components::promote(&db, &id, public_key).await.unwrap_or(false) {
+                    tracing::info!(component = id, "key rotation completed");
+                }
+                None
+            }
+            Ok(KeyStatus::Current | KeyStatus::Unknown) | Err(_) => None,
+        };
+        if let Some(problem) = problem {
+            tracing::error!(component = id, "{problem}; shutting down");
             process.begin();
             return;
         }
@@ -607,16 +635,14 @@ impl ProcessContext {
         let key =
             credentials.signing_key().context("the credentials contain no valid signing key")?;
         let (fleet, component_id) = (self.fleet.fleet_id.clone(), credentials.component.id.clone());
-        Ok(Arc::new(move |id: RepositoryId, fileserver: &Fileserver, expires_at| {
+        Ok(Arc::new(move |id: RepositoryId, fileserver: &Fileserver, client_key, expires_at| {
             let grant = Grant {
                 fleet: fleet.clone(),
                 component: component_id.clone(),
                 action: Action::Import,
                 repository: Some(id),
-                destination: Endpoint {
-                    name: fileserver.name.clone(),
-                    url: fileserver.url.clone(),
-                },
+                holder: Some(client_key),
+                destination: fileserver.endpoint(),
                 source: None,
                 epoch: None,
                 expires_at,

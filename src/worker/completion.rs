@@ -12,7 +12,6 @@ use trued_db::{
 use trued_model::DurationMs;
 use trued_model::attempt::{Attempt, AttemptEvent, AttemptOutcome, Step};
 use trued_model::finding::Subject;
-use trued_model::grant::Endpoint;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::rng::Rng;
 use trued_model::wire::RpcErrorCode;
@@ -124,7 +123,7 @@ impl Worker {
         let raised = async {
             let repository = attempt.plan.repository_id?;
             let row = fileservers::by_ids(&self.database, &[fileserver_id]).await.ok()?.pop()?;
-            let endpoint = Endpoint { name: row.name, url: row.url };
+            let endpoint = row.endpoint();
             let agent_epochs = self.agents.epochs(&endpoint, repository).await.ok()?;
             let push_epoch_raised =
                 pushes::advance_epoch(&self.database, repository, agent_epochs.push).await.ok()?;

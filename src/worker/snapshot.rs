@@ -261,5 +261,5 @@ pub(super) fn reachable_endpoint(
             fileserver.name
         )));
     }
-    Ok(Endpoint { name: fileserver.name.clone(), url: fileserver.url.clone() })
+    Ok(fileserver.endpoint())
 }

@@ -7,7 +7,6 @@ use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
-use base64::Engine as _;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,7 +23,7 @@ use trued_model::checksum::Checksum;
 use trued_model::contents::EpochsResponse;
 use trued_model::finding::{Finding, PlanHints, PriorityClass, Subject, Violation};
 use trued_model::fleet::{Health, ObjectFormat, Replica, Repository};
-use trued_model::grant::{Component, Credentials, GRANT_HEADER, Grant, Role};
+use trued_model::grant::Role;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::rng::Rng;
 use trued_model::wire::{
@@ -36,12 +35,13 @@ use trued_planner::testing::repair;
 use trued_queue::AttemptNotifier;
 use trued_rpc::AgentClient;
 use trued_runtime::telemetry::metrics::loops::LoopMetrics;
+use trued_runtime::testing::{component, credentials, stub_agent, verified_grant};
 
 mod corruption;
 mod faults;
 mod queries;
 
-pub(super) const SECRET: [u8; 32] = [7; 32];
+const WORKER_SEED: u8 = 200;
 
 pub(super) fn sum(byte: u8) -> Checksum {
     Checksum { key: 1, sum: [byte; 32] }
@@ -114,15 +114,6 @@ impl Recheck for FixedRecheck {
     }
 }
 
-fn credentials() -> Credentials {
-    let base64 = base64::engine::general_purpose::STANDARD;
-    let key = ed25519_dalek::SigningKey::from_bytes(&SECRET);
-    let public_key = base64.encode(key.verifying_key().to_bytes());
-    let component = Component { id: "w".into(), name: "w".into(), role: Role::Worker, public_key };
-    let (fleet, secret_key) = ("fleet".into(), base64.encode(SECRET));
-    Credentials { fleet, component, secret_key, components: vec![], checksum_key: None }
-}
-
 /// Creates fileservers `fs-1`, `fs-2` and so on. The first `replica_count` of them store a healthy
 /// replica.
 pub(super) async fn fleet(
@@ -134,8 +125,6 @@ pub(super) async fn fleet(
         (Arc::new(Mutex::new(FakeAgentState::default())), Arc::new(AtomicUsize::new(0)));
     let (mut running, mut ids) = (JoinSet::new(), Vec::new());
     for number in 1..=fileserver_count {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let url = format!("http://{}", listener.local_addr().unwrap());
         let agent = FakeAgent { disks: Arc::clone(&disks), open: Arc::clone(&open) };
         let router = Router::new()
             .route("/v1/contents", get(corruption::contents))
@@ -145,7 +134,8 @@ pub(super) async fn fleet(
                 post(faults::handle_freezable).put(faults::identify),
             )
             .with_state(agent);
-        running.spawn(async move { axum::serve(listener, router).await.unwrap() });
+        let (url, server) = stub_agent(number, router).await;
+        running.spawn(server);
         ids.push(fileserver(scratch.database(), number, &url).await);
     }
     let repository = repository(scratch.database(), &ids[..replica_count]).await;
@@ -172,9 +162,7 @@ pub(super) async fn fleet(
 
 async fn fileserver(db: &Database, number: u8, url: &str) -> FileserverId {
     let name = format!("fs-{number}");
-    let public_key = base64::engine::general_purpose::STANDARD.encode([number; 32]);
-    let component =
-        Component { id: name.clone(), name: name.clone(), role: Role::Agent, public_key };
+    let component = component(&name, Role::Agent, number);
     let id = fileservers::add(db, &name, &format!("rack-{number}"), url, &component).await.unwrap();
     fileservers::record_assessments(db, &[verdict(id, Health::Online)]).await.unwrap();
     id
@@ -302,7 +290,7 @@ impl WorkerTestFleet {
             name: "w".into(),
             settings,
             database: self.db().clone(),
-            agents: AgentClient::new(&credentials()).unwrap(),
+            agents: AgentClient::new(&credentials("w", Role::Worker, WORKER_SEED)).unwrap(),
             repairs: Arc::new(self.repairs.clone()).into(),
             programs: ProgramRunner::new(true),
             recheck: Arc::new(FixedRecheck(Arc::clone(&self.still_violated))),
@@ -409,8 +397,7 @@ async fn handle_rpc(
     headers: HeaderMap,
     body: Bytes,
 ) -> Response {
-    let key = ed25519_dalek::SigningKey::from_bytes(&SECRET).verifying_key();
-    let grant = Grant::verify(headers[GRANT_HEADER].to_str().unwrap(), |_| Some(key)).unwrap();
+    let grant = verified_grant(&headers, WORKER_SEED);
     let (id, fileserver_name) = (RepositoryId(id), grant.destination.name.clone());
     let mut disks = agent.disks.lock().unwrap();
     disks.calls.push(format!("{fileserver_name} {operation}"));

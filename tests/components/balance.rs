@@ -157,7 +157,7 @@ impl Simulation {
     async fn add_fileserver(&self, id: i64, rack: i64, capacity: i64) {
         self.execute(&format!(
             "INSERT INTO fileservers (id, name, rack_id, url, health, health_since, counts_for_replication, capacity, disk_free, seen_at)
-             VALUES ({id}, 'fs-{id:02}', {rack}, 'http://nowhere.invalid', 'online', 1, TRUE, {capacity}, {capacity}, 9000000000000)"
+             VALUES ({id}, 'fs-{id:02}', {rack}, 'https://nowhere.invalid', 'online', 1, TRUE, {capacity}, {capacity}, 9000000000000)"
         )).await;
     }
 

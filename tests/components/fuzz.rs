@@ -221,8 +221,8 @@ fn grants_and_receipts() {
         let mut accepted = false;
         for text in [format!("{payload}.{signature}"), String::from_utf8_lossy(input).into_owned()]
         {
-            accepted |= Grant::verify(&text, |_| Some(key.verifying_key())).is_ok();
-            accepted |= SignedReceipt(text).verify(|_| Some(key.verifying_key())).is_ok();
+            accepted |= Grant::verify(&text, |_| vec![(&key).into()]).is_ok();
+            accepted |= SignedReceipt(text).verify(|_| vec![(&key).into()]).is_ok();
         }
         accepted
     });

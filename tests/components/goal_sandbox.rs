@@ -324,31 +324,28 @@ async fn sqlite_session_blocks_attacks_without_validation() {
 }
 
 #[tokio::test]
-async fn sqlite_rejects_queries_that_build_huge_values() {
+async fn sqlite_limits_the_memory_of_a_query() {
     let scratch = ScratchDatabase::sqlite().await.unwrap();
     let source = GoalEvaluator::new(scratch.url()).unwrap();
-    // SQLite does not require the RECURSIVE keyword.
-    let recursive = |step: &str, order: &str| {
-        format!(
-            "WITH r (n, s) AS (SELECT 1, 'a' || 'b' UNION ALL SELECT n + 1, {step} FROM r \
-             WHERE n < 3 {order}) SELECT hex(s) || n AS key FROM r"
-        )
+    let goal = |sql: &str| {
+        let mut goal = unvalidated_goal(SqlEngine::Sqlite, sql);
+        goal.timeout = 60_000;
+        goal
     };
+    // Each stops far below the limit, which the other tests in this process share.
     for sql in [
-        "SELECT hex(zeroblob(300000000)) AS key".to_owned(),
-        "SELECT printf('%300000000s', 'a') AS key".to_owned(),
-        "SELECT \"FORMAT\"('%.*c', 300000000, 'a') AS key".to_owned(),
-        recursive("s || s", ""),
-        recursive("s || s", "ORDER BY 1"),
-        recursive("hex(s)", ""),
-        recursive("(SELECT group_concat(name, s) FROM racks)", ""),
+        "SELECT hex(zeroblob(300000000)) AS key",
+        "SELECT hex(hex(hex(hex(zeroblob(40000000))))) AS key",
+        "SELECT printf('%600000000s', 'a') AS key",
+        // The query succeeds, but sqlx cannot copy the second row.
+        "SELECT zeroblob(column1) AS key FROM (VALUES (1), (600000000))",
     ] {
-        let message = validate_as_file(&source, &sql).await.expect_err(&sql);
-        assert!(message.contains("huge value"), "{sql}: {message}");
-        let result = source.collect(&unvalidated_goal(SqlEngine::Sqlite, &sql), 10).await;
-        assert!(result.expect_err(&sql).message.contains("huge value"), "{sql}");
+        let message = source.collect(&goal(sql), 10).await.expect_err(sql).message;
+        assert!(message.contains("memory limit of 512 MiB"), "{sql}: {message}");
     }
-    let valid = validate_as_file(&source, &recursive("substr(s, 2)", "")).await.unwrap();
+    let valid = "WITH r (s) AS (SELECT 'a' UNION ALL SELECT printf('%s/', s || s) FROM r LIMIT 3) \
+         SELECT replace(s, 'a', 'aa') AS key FROM r";
+    let valid = validate_as_file(&source, valid).await.unwrap();
     assert_eq!(source.collect(&valid, 10).await.unwrap().0.len(), 3);
 }
 

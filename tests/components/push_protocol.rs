@@ -24,9 +24,11 @@ use trued_db::pushes::{self, OpenOutcome, OpenPushRequest};
 use trued_db::scratch::ScratchDatabase;
 use trued_db::{Database, fileservers, repositories};
 use trued_model::checksum::{ChecksumKey, RefTarget};
+use trued_model::client::Client;
 use trued_model::fleet::{Health, ObjectFormat, Repository};
 use trued_model::grant::{Component, Credentials, Endpoint, Role};
 use trued_model::id::FileserverId;
+use trued_model::key::PublicKey;
 use trued_model::push::{RefListing, checksum_after};
 use trued_model::rng::Rng;
 use trued_model::wire::ReplicaIdentity;
@@ -48,8 +50,8 @@ fn signing_key(component: &str) -> SigningKey {
 }
 
 fn component(id: &str, role: Role) -> Component {
-    let public_key = STANDARD.encode(signing_key(id).verifying_key().as_bytes());
-    Component { id: id.to_owned(), name: id.to_owned(), role, public_key }
+    let public_key = PublicKey::from(&signing_key(id));
+    Component { id: id.to_owned(), name: id.to_owned(), role, public_key, next_public_key: None }
 }
 
 fn credentials(id: &str, role: Role) -> Credentials {
@@ -57,9 +59,12 @@ fn credentials(id: &str, role: Role) -> Credentials {
         fleet: "fleet".to_owned(),
         component: component(id, role),
         secret_key: STANDARD.encode(signing_key(id).as_bytes()),
+        previous_secret_key: None,
         components: [Role::Router, Role::Worker, Role::Controller]
+            .into_iter()
             .map(|role| component(role.as_str(), role))
-            .to_vec(),
+            .chain(["fs-1", "fs-2", "fs-3"].map(|name| component(name, Role::Agent)))
+            .collect(),
         checksum_key: Some(KEY),
     }
 }
@@ -124,7 +129,7 @@ async fn agent(running: &mut JoinSet<()>, name: &str, root: &Path) -> (String, C
             .await
             .unwrap();
     });
-    (format!("http://{}", address_rx.await.expect("the agent failed to start")), stop)
+    (format!("https://{}", address_rx.await.expect("the agent failed to start")), stop)
 }
 
 async fn fleet(scratch: ScratchDatabase, agent_count: usize) -> PushFleet {
@@ -159,7 +164,11 @@ async fn fleet(scratch: ScratchDatabase, agent_count: usize) -> PushFleet {
         fileservers::record_assessments(&db, &[verdict]).await.unwrap();
         agents.push(TestAgent {
             id,
-            endpoint: Endpoint { name: name.clone(), url },
+            endpoint: Endpoint {
+                name: name.clone(),
+                url,
+                keys: component(&name, Role::Agent).keys(),
+            },
             name,
             root,
             stop,
@@ -187,7 +196,13 @@ async fn fleet(scratch: ScratchDatabase, agent_count: usize) -> PushFleet {
     }
     let client = AgentClient::new(&credentials("router", Role::Router)).unwrap();
     let listed = client
-        .list_refs(&agents[0].endpoint, import.id, ObjectFormat::Sha1, Duration::from_secs(20))
+        .list_refs(
+            &agents[0].endpoint,
+            import.id,
+            ObjectFormat::Sha1,
+            &Client::default(),
+            Duration::from_secs(20),
+        )
         .await;
     let checksum = listed.unwrap().checksum(&KEY, ObjectFormat::Sha1);
     let holders: Vec<_> = ids.iter().map(|id| (*id, 100)).collect();
@@ -217,7 +232,9 @@ async fn fleet(scratch: ScratchDatabase, agent_count: usize) -> PushFleet {
 type HandlerState = (Arc<PushCoordinator>, PushContext);
 
 async fn info(State((coordinator, context)): State<HandlerState>) -> Response {
-    responses::push_advertisement(advertise(&coordinator, context.repository, 0).await)
+    responses::push_advertisement(
+        advertise(&coordinator, context.repository, &context.client, 0).await,
+    )
 }
 
 async fn receive(State((coordinator, context)): State<HandlerState>, request: Request) -> Response {
@@ -231,7 +248,8 @@ async fn serve(
     coordinator: &Arc<PushCoordinator>,
     repository: &Repository,
 ) -> String {
-    let context = PushContext { repository: repository.id, pusher: "p".to_owned() };
+    let context =
+        PushContext { repository: repository.id, client: Client::new("p", [127, 0, 0, 1].into()) };
     let routes = Router::new()
         .route("/a/b.git/info/refs", get(info))
         .route("/a/b.git/git-receive-pack", post(receive))
@@ -283,7 +301,11 @@ impl PushFleet {
     async fn listing(&self, number: usize) -> RefListing {
         let (to, timeout) = (&self.agents[number].endpoint, Duration::from_secs(20));
         let format = ObjectFormat::Sha1;
-        self.coordinator.agents.list_refs(to, self.repository.id, format, timeout).await.unwrap()
+        self.coordinator
+            .agents
+            .list_refs(to, self.repository.id, format, &Client::default(), timeout)
+            .await
+            .unwrap()
     }
 
     /// Asserts that all replicas are intact, in sync and match the authoritative checksum.
@@ -405,7 +427,9 @@ async fn push_survives_one_agent_down_but_not_two() {
         let fleet = fleet(scratch, 3).await;
         fleet.agents[2].stop.cancel();
         let reachable = || {
-            std::net::TcpStream::connect(fleet.agents[2].endpoint.url.trim_start_matches("http://"))
+            std::net::TcpStream::connect(
+                fleet.agents[2].endpoint.url.trim_start_matches("https://"),
+            )
         };
         for _ in 0..200 {
             if reachable().is_err() {
@@ -484,7 +508,10 @@ async fn corrupt_pack_is_rejected_without_side_effects() {
         let mut text = format!("{} {oid} refs/heads/x\0report-status", "0".repeat(40));
         text = format!("{:04x}{text}0000PACKnonsense", text.len() + 4);
         let body = futures::stream::iter([Ok(bytes::Bytes::from(text))]).boxed();
-        let context = PushContext { repository: fleet.repository.id, pusher: "p".to_owned() };
+        let context = PushContext {
+            repository: fleet.repository.id,
+            client: Client::new("p", [127, 0, 0, 1].into()),
+        };
         let answer = receive_pack(&fleet.coordinator, &context, body).await;
         let output: Vec<_> = answer.unwrap().report.map(Result::unwrap).collect().await;
         let output = String::from_utf8(output.concat()).unwrap();

@@ -144,7 +144,7 @@ impl ChaosFleet {
             fleet.network.mount_disk(&fleet.disk(n), "384m");
             let node = FIRST_AGENT + n - 1;
             let address = format!("{}:7080", fleet.network.address(node));
-            let url = format!("http://{}", fleet.proxied_address(node, address));
+            let url = format!("https://{}", fleet.proxied_address(node, address));
             let credentials =
                 fleet.run_ok(&["fileserver", "add", &name, "--rack", &rack, "--url", &url]);
             fleet.add(&name, "agent", &credentials);

@@ -77,9 +77,7 @@ const HOSTILE_NAME: &str = "=<!channel> <img src=x onerror=alert(1)>";
 const HOSTILE_GOAL: &str = "-- goal: nasty\n-- summary: Nothing is <b>nasty</b>.\n-- subject: replica\n\
      -- repair: verify\n-- population: replicas\n\
      SELECT p.repository_id, p.fileserver_id, '<script>alert(2)</script>' || char(27) || '[2J' || \
-     char(10)\n|| 'FORGED 1' || char(13) || \
-     replace(hex(hex(hex(hex(hex(hex(hex(hex(hex(hex(hex(hex(hex(hex(hex(hex(hex(hex(hex(hex(\
-     '3')))))))))))))))))))), '3', 'm') AS reason\n\
+     char(10)\n|| 'FORGED 1' || char(13) || replace(hex(zeroblob(524288)), '0', 'm') AS reason\n\
      FROM replicas p JOIN repositories r ON r.id = p.repository_id WHERE r.name LIKE '%channel%'\n";
 
 /// A repair that prints a megabyte, then a forged log line, a script and a terminal escape.

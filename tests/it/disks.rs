@@ -90,7 +90,7 @@ fn database_is_rebuilt_without_changing_disks() {
     let mut args = vec!["import".to_owned(), "--key-from".to_owned(), key.display().to_string()];
     for n in 1..=AGENTS {
         args.push("--fileserver".to_owned());
-        args.push(format!("fs-{n}=rack-{n}@http://{}", fleet.address(n)));
+        args.push(format!("fs-{n}=rack-{n}@https://{}", fleet.address(n)));
     }
     let mut args: Vec<&str> = args.iter().map(String::as_str).collect();
     args.push("--dry-run");
@@ -153,7 +153,7 @@ fn rebuilt_database_has_the_goals_role() {
     let fleet = TestFleet::start(directory.path(), &lost.url, 1, "");
     let rebuilt = TestDatabase::postgres(&server, "rebuilt_role");
     let key = directory.path().join("fs-1.json").display().to_string();
-    let fileserver = format!("fs-1=rack-1@http://{}", fleet.address(1));
+    let fileserver = format!("fs-1=rack-1@https://{}", fleet.address(1));
     // A dry run already creates the schema.
     let args = ["import", "--dry-run", "--key-from", &key, "--fileserver", &fileserver];
     let (code, printed) = inventory(&fleet, &rebuilt.url, &args);
@@ -204,7 +204,7 @@ fn removed_repositories_stay_removed_when_the_database_is_rebuilt() {
     fleet.database_url = format!("sqlite:{}", directory.path().join("rebuilt.sqlite").display());
     let key = format!("--key-from={}", directory.path().join("fs-1.json").display());
     let [a, b, c] =
-        [1, 2, 3].map(|n| format!("--fileserver=fs-{n}=rack-{n}@http://{}", fleet.address(n)));
+        [1, 2, 3].map(|n| format!("--fileserver=fs-{n}=rack-{n}@https://{}", fleet.address(n)));
     let (code, output) = inventory(&fleet, &fleet.database_url, &["import", &key, &a, &b, &c]);
     assert!(code == Some(0) && output.contains("stays removed"), "{output}");
     fleet.start_controller();

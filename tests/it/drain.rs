@@ -5,6 +5,7 @@ use crate::commands::assert_documented;
 use crate::router::{clone_url, git_client_ok};
 use crate::support::engine::TestDatabase;
 use crate::support::fleet::TestFleet;
+use crate::support::mtls::{self, client_config, read_credentials};
 use crate::support::process::{Process, signal, trued};
 use crate::support::source::{heavy, small};
 use crate::support::up::{LocalFleet, ReplicaInfo, assert_healthy};
@@ -19,6 +20,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use trued_model::grant::{Action, Credentials, Endpoint, GRANT_HEADER, Grant};
 use trued_model::id::RepositoryId;
+use trued_runtime::mtls::{Identity, git_pin};
 
 const REPOSITORIES: usize = 6;
 
@@ -34,12 +36,13 @@ struct DirectReader {
     port: u16,
     path: String,
     grant: String,
+    caller: Credentials,
+    agent: Credentials,
 }
 
 fn reader(up: &LocalFleet, name: &str, fileserver: &str) -> DirectReader {
-    let text =
-        std::fs::read_to_string(up.data().join("keys/worker.json")).expect("read credentials file");
-    let credentials: Credentials = serde_json::from_str(&text).expect("parse credentials file");
+    let [caller, agent] =
+        ["worker", fileserver].map(|name| read_credentials(&up.data().join("keys"), name));
     let ports: Value = serde_json::from_str(
         &std::fs::read_to_string(up.data().join("ports.json")).expect("ports"),
     )
@@ -48,25 +51,33 @@ fn reader(up: &LocalFleet, name: &str, fileserver: &str) -> DirectReader {
         .expect("port out of range");
     let id = up.json(&["repo", "show", name])["id"].as_i64().expect("missing id");
     let grant = Grant {
-        fleet: credentials.fleet.clone(),
-        component: credentials.component.id.clone(),
+        fleet: caller.fleet.clone(),
+        component: caller.component.id.clone(),
+        holder: None,
         action: Action::Read,
         repository: Some(RepositoryId(id)),
         destination: Endpoint {
             name: fileserver.to_owned(),
-            url: format!("http://127.0.0.1:{port}"),
+            url: format!("https://127.0.0.1:{port}"),
+            keys: agent.component.keys(),
         },
         source: None,
         epoch: None,
         expires_at: trued_runtime::clock::now() + 600_000,
     };
-    let grant = grant.sign(&credentials.signing_key().expect("invalid signing key"));
-    DirectReader { port, path: format!("/v1/repositories/{id}/git"), grant }
+    let grant = grant.sign(&caller.signing_key().expect("invalid signing key"));
+    DirectReader { port, path: format!("/v1/repositories/{id}/git"), grant, caller, agent }
 }
 
 impl DirectReader {
     fn clone_to(&self, target: &Path) -> Output {
+        let certificate = tempfile::NamedTempFile::new().expect("create file");
+        let identity = Identity::of(&self.caller).expect("create identity");
+        std::fs::write(&certificate, identity.pem()).expect("written");
         Command::new("git")
+            .args(["-c", &format!("http.sslCert={}", certificate.path().display())])
+            .args(["-c", &format!("http.pinnedPubkey={}", git_pin(&self.agent.component.keys()))])
+            .args(["-c", "http.sslVerify=false"])
             .args([
                 "-c",
                 &format!("http.extraHeader={GRANT_HEADER}: {}", self.grant),
@@ -74,7 +85,7 @@ impl DirectReader {
                 "-q",
                 "--bare",
             ])
-            .arg(format!("http://127.0.0.1:{}{}", self.port, self.path))
+            .arg(format!("https://127.0.0.1:{}{}", self.port, self.path))
             .arg(target)
             .env("GIT_CONFIG_NOSYSTEM", "1")
             .env("GIT_CONFIG_GLOBAL", "/dev/null")
@@ -87,7 +98,8 @@ impl DirectReader {
     /// reading, or the agent would disconnect it.
     fn start_slow_clone(&self, tip: &str) -> SlowClone {
         let body = format!("0032want {tip}\n00000009done\n");
-        let mut stream = small_window(self.port);
+        let config = client_config(&self.caller, &self.agent);
+        let mut stream = mtls::wrap(small_window(self.port), &config);
         write!(
             stream,
             "POST {}/git-upload-pack HTTP/1.1\r\nhost: x\r\n{GRANT_HEADER}: {}\r\n\
@@ -106,7 +118,7 @@ impl DirectReader {
         let reading = std::thread::spawn(move || {
             while stopped.recv_timeout(Duration::from_millis(500)) == Err(RecvTimeoutError::Timeout)
             {
-                if stream.read(&mut buffer).unwrap_or(0) == 0 {
+                if stream.read_exact(&mut buffer).is_err() {
                     break;
                 }
             }

@@ -2,16 +2,31 @@
 //! interpret differently.
 
 use crate::router::clone_url;
+use crate::support::mtls::{self, client_config, read_credentials};
 use crate::support::secs;
 use crate::support::up::LocalFleet;
-use std::io::{Read as _, Write as _};
+use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::sync::Arc;
 use std::time::Duration;
+use tokio_rustls::rustls::ClientConfig;
 
 /// Sends a raw request and reads until the connection closes or is idle for the given time.
-fn send_raw(address: &str, idle_timeout: Duration, request: &str) -> String {
-    let mut stream = TcpStream::connect(address).expect("connect");
+fn send_raw(
+    address: &str,
+    tls: Option<&Arc<ClientConfig>>,
+    idle_timeout: Duration,
+    request: &str,
+) -> String {
+    let stream = TcpStream::connect(address).expect("connect");
     stream.set_read_timeout(Some(idle_timeout)).expect("set");
+    match tls {
+        Some(config) => exchange(mtls::wrap(stream, config), request),
+        None => exchange(stream, request),
+    }
+}
+
+fn exchange(mut stream: impl Read + Write, request: &str) -> String {
     stream.write_all(request.as_bytes()).expect("sent");
     let mut received = Vec::new();
     let mut buffer = [0; 4096];
@@ -27,10 +42,15 @@ const SMUGGLED: &str = "GET /thing.git/info/refs?service=git-upload-pack HTTP/1.
 
 /// Sends an empty chunked body with the given framing headers, then the smuggled request. Returns
 /// the response count and the raw output.
-fn count_responses(address: &str, idle_timeout: Duration, framing: &str) -> (usize, String) {
+fn count_responses(
+    address: &str,
+    tls: Option<&Arc<ClientConfig>>,
+    idle_timeout: Duration,
+    framing: &str,
+) -> (usize, String) {
     let head =
         format!("POST /thing.git/git-upload-pack HTTP/1.1\r\nHost: localhost\r\n{framing}\r\n");
-    let received = send_raw(address, idle_timeout, &format!("{head}0\r\n\r\n{SMUGGLED}"));
+    let received = send_raw(address, tls, idle_timeout, &format!("{head}0\r\n\r\n{SMUGGLED}"));
     (received.matches("HTTP/1.1 ").count(), received)
 }
 
@@ -43,10 +63,12 @@ fn ambiguous_request_framing_is_rejected() {
     let name = listed["fileservers"][0]["name"].as_str().expect("missing name").to_owned();
     let agent =
         up.json(&["fileserver", "show", &name])["url"].as_str().expect("missing url").to_owned();
-    for url in [&router, &agent] {
-        let address = url.trim_start_matches("http://").split('/').next().expect("missing host");
+    let keys = up.data().join("keys");
+    let config = client_config(&read_credentials(&keys, "worker"), &read_credentials(&keys, &name));
+    for (url, tls) in [(&router, None), (&agent, Some(&config))] {
+        let address = url.split('/').nth(2).expect("missing host");
         let (plain, received) =
-            count_responses(address, secs(30), "Transfer-Encoding: chunked\r\n");
+            count_responses(address, tls, secs(30), "Transfer-Encoding: chunked\r\n");
         assert_eq!(plain, 2, "unambiguous pipelined requests should both be served: {received}");
         for ambiguous in [
             "Content-Length: 0\r\nContent-Length: 4\r\n",
@@ -54,7 +76,7 @@ fn ambiguous_request_framing_is_rejected() {
             "Transfer-Encoding: chunked, identity\r\n",
             "Transfer-Encoding : chunked\r\n",
         ] {
-            let (count, received) = count_responses(address, secs(3), ambiguous);
+            let (count, received) = count_responses(address, tls, secs(3), ambiguous);
             assert!(count <= 1, "{ambiguous:?} at {address}: two requests were read:\n{received}");
             let rejected = received.is_empty() || received.starts_with("HTTP/1.1 400");
             assert!(rejected, "{ambiguous:?} at {address}:\n{received}");
@@ -65,7 +87,7 @@ fn ambiguous_request_framing_is_rejected() {
             "Content-Length: 4\r\nTransfer-Encoding: chunked\r\n",
             "Transfer-Encoding: chunked\r\nContent-Length: 4\r\n",
         ] {
-            let (count, received) = count_responses(address, secs(3), doubled);
+            let (count, received) = count_responses(address, tls, secs(3), doubled);
             assert!(count <= 1, "{doubled:?} at {address}: two requests were read:\n{received}");
         }
     }
@@ -105,7 +127,7 @@ fn local_fleet_rejects_rebound_hosts() {
             "GET /thing.git/info/refs?service=git-receive-pack HTTP/1.1\r\nHost: {host}\r\n\
              Connection: close\r\n\r\n"
         );
-        let received = send_raw(address, secs(30), &request);
+        let received = send_raw(address, None, secs(30), &request);
         assert!(received.starts_with(status), "{host}: {received}");
     }
 }

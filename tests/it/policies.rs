@@ -221,8 +221,15 @@ fn replication_and_scrub_recipes_converge() {
     test.converge();
     let all_four = ["prod/api 4 4", "team/site 4 4", "large 4 4", "new 4 4"];
     assert_eq!(test.replication(), all_four);
-    let raised = test.attempts().into_iter().filter(|repair| repair == "set-replication");
-    assert_eq!(raised.count(), 3, "the new repository should not need the goal");
+    // An attempt with an outdated plan ends as stale and changes nothing, so it is not a raise.
+    let raised = test.query(
+        "SELECT p.name || ' ' || h.outcome
+           FROM attempt_history h JOIN repositories p ON p.id = h.repository_id
+          WHERE h.repair = 'set-replication' AND (h.outcome <> 'stale' OR p.name = 'new')
+          ORDER BY p.id",
+    );
+    let once_each = ["prod/api succeeded", "team/site succeeded", "large succeeded"];
+    assert_eq!(raised, once_each, "the new repository should not need the goal");
 
     test.assert_impossible(1);
     assert_eq!(test.replication(), all_four);

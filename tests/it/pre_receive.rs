@@ -30,8 +30,8 @@ fn hook_inspects_objects_before_refs_change() {
         .expect("make executable");
     let settings = format!(
         "[goals]\nschedule = \"*/5 * * * * *\"\n[router]\nanonymous_reads = true\n\
-         anonymous_writes = true\n[push]\npolicy = \"{}\"\npolicy_objects = true\n\
-         policy_timeout = \"30s\"\n",
+         anonymous_writes = true\n[push]\npre_receive_hook = \"{}\"\npre_receive_objects = true\n\
+         pre_receive_timeout = \"30s\"\n",
         hook.display()
     );
     let engine = TestDatabase::sqlite(directory.path());
@@ -50,7 +50,8 @@ fn hook_inspects_objects_before_refs_change() {
     std::fs::write(work_dir.join("id_rsa"), "not really").expect("written");
     git(&work_dir, &["add", "."]);
     git(&work_dir, &["commit", "-q", "-m", "a key"]);
-    let rejected = git_client(&work_dir, &["push", "origin", "good"]);
+    // The hook must check every ref, not only the last.
+    let rejected = git_client(&work_dir, &["push", "origin", "good", "HEAD~1:refs/heads/later"]);
     let message = output_text(&rejected);
     assert!(
         !rejected.status.success() && message.contains("private keys are not allowed"),

@@ -272,14 +272,7 @@ fn reads_survive_rolling_fileserver_failures() {
                 fleet.restart_agent(n + 1);
                 killed += 1;
             }
-            let address = fleet.address(n + 1).to_owned();
-            wait_until("the agent responds again", secs(30), || {
-                if http_get(&address, "/livez").contains("200 OK") {
-                    Ok(())
-                } else {
-                    Err(String::new())
-                }
-            });
+            wait_until("the agent responds again", secs(30), || fleet.check_agent(n + 1));
         }
     });
     assert!(

@@ -53,19 +53,19 @@ fn accept_and_sighup_loops_survive_panics() {
     let arm_panic =
         |at: &str| std::fs::write(dir.join("points"), format!("{at} panic")).expect("written");
     let api = fleet.url.trim_start_matches("http://").to_owned();
-    for (point, address) in
-        [("client.accepted", api.as_str()), ("caller.accepted", fleet.address(1))]
-    {
+    let assert_survives = |point: &str, check: &dyn Fn() -> Result<(), String>| {
         arm_panic(point);
         wait_until(point, secs(30), || {
-            let check_liveness = check_liveness(address).map_err(|error| error.to_string());
+            let responded = check();
             if fleet.failpoints_file().exists() {
                 Err("the failpoint was not reached".to_owned())
             } else {
-                check_liveness
+                responded
             }
         });
-    }
+    };
+    assert_survives("client.accepted", &|| check_liveness(&api).map_err(|error| error.to_string()));
+    assert_survives("client.accepted", &|| fleet.check_agent(1));
     arm_panic("hangup.heard");
     let agent = &mut fleet.agents[0];
     agent.signal("HUP");

@@ -5,6 +5,7 @@ use crate::support::corruption::CORRUPTIONS;
 use crate::support::engine::{TestDatabase, postgres_server};
 use crate::support::fleet::TestFleet;
 use crate::support::history;
+use crate::support::mtls::read_credentials;
 use crate::support::rng::TestRng;
 use crate::support::source::{heavy, small};
 use crate::support::up::{ReplicaInfo, assert_healthy, check_healthy};
@@ -161,16 +162,15 @@ fn repairs_converge_despite_repeated_controller_crashes() {
 fn assert_old_epoch_rejected(fleet: &TestFleet, fileserver: &str) {
     let finished = history::attempts(&fleet.database_url);
     let lost = finished.iter().find(|attempt| attempt.outcome == "lost").expect("no lost attempt");
-    let credentials =
-        std::fs::read(fleet.directory.join("wrk-1.json")).expect("read credentials file");
+    let credentials = read_credentials(&fleet.directory, "wrk-1");
+    let keys = read_credentials(&fleet.directory, fileserver).component.keys();
     let url = fleet.json(&["fileserver", "show", fileserver])["url"]
         .as_str()
         .expect("missing url")
         .to_owned();
-    let to = Endpoint { name: fileserver.to_owned(), url };
+    let to = Endpoint { name: fileserver.to_owned(), url, keys };
     let response = tokio::runtime::Runtime::new().expect("build runtime").block_on(async {
-        let agents = AgentClient::new(&serde_json::from_slice(&credentials).expect("JSON"))
-            .expect("build agent client");
+        let agents = AgentClient::new(&credentials).expect("build agent client");
         let request = QuarantineRequest { reason: "too late".to_owned(), version: None };
         agents.quarantine(&to, RepositoryId(lost.repository), lost.epoch, &request).await
     });

@@ -52,9 +52,7 @@ const RESULT_PAGES: [(&str, &str, &str, &str); 4] = [
 const HOSTILE_GOAL: &str = "-- goal: markup\n-- summary: Nothing is <b onclick=alert(1)>bold</b>.\n-- subject: replica\n\
      -- repair: verify\n--\nSELECT repository_id, fileserver_id, '<img src=x \
      onerror=alert(1)><script>alert(2)</script>' || char(27) || '[31m' || char(10) || 'x' AS \
-     reason,\n\
-     hex(hex(hex(hex(hex(hex(hex(hex(hex(hex(hex(hex('3')))))))))))) \
-     AS long FROM replicas WHERE state = 'live'\n";
+     reason,\nhex(zeroblob(2000)) AS long FROM replicas WHERE state = 'live'\n";
 
 fn url(up: &LocalFleet) -> String {
     let file = std::fs::read_to_string(up.data().join("up.json")).expect("read up.json");

@@ -1,6 +1,7 @@
 //! A test fleet whose controller, workers and agents run as separate processes, as in production.
 
 use super::fault_proxy::FaultProxy;
+use super::mtls::read_credentials;
 use super::port::free_port;
 use super::process::{Process, trued};
 use super::up::{ReplicaInfo, goals_met_since, replicas};
@@ -8,6 +9,8 @@ use super::{secs, wait_until};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
+use trued_model::grant::Endpoint;
+use trued_rpc::AgentClient;
 
 /// Component processes that share one database.
 pub struct TestFleet {
@@ -215,10 +218,16 @@ impl TestFleet {
     /// Adds fileserver `fs-N` in its own rack, reachable only through a fault proxy.
     pub fn add_agent_behind_proxy(&mut self, n: usize) -> FaultProxy {
         let address = format!("127.0.0.1:{}", free_port());
-        let proxy = FaultProxy::to(&address);
-        let flags = ["--capacity".to_owned(), "100GiB".to_owned()];
-        self.add(n, &format!("rack-{n}"), &flags, &address, &proxy.address);
+        let proxy = FaultProxy::to_agent(&address, &self.directory, &format!("fs-{n}"));
+        self.add_agent_at(n, &address, &proxy.address);
         proxy
+    }
+
+    /// Adds fileserver `fs-N` in its own rack. Its agent listens on `address`, and other components
+    /// connect to `advertised`.
+    pub fn add_agent_at(&mut self, n: usize, address: &str, advertised: &str) {
+        let flags = ["--capacity".to_owned(), "100GiB".to_owned()];
+        self.add(n, &format!("rack-{n}"), &flags, address, advertised);
     }
 
     fn add(&mut self, n: usize, rack: &str, flags: &[String], address: &str, advertised: &str) {
@@ -232,7 +241,7 @@ impl TestFleet {
                 "--rack",
                 rack,
                 "--url",
-                &format!("http://{advertised}"),
+                &format!("https://{advertised}"),
             ])
             .output()
             .expect("run trued");
@@ -285,6 +294,24 @@ impl TestFleet {
     /// Returns an agent's listen address.
     pub fn address(&self, n: usize) -> &str {
         &self.addresses[n - 1]
+    }
+
+    /// Returns the endpoint for calling an agent directly, bypassing any proxy.
+    pub fn endpoint(&self, n: usize) -> Endpoint {
+        let name = format!("fs-{n}");
+        let keys = read_credentials(&self.directory, &name).component.keys();
+        Endpoint { name, url: format!("https://{}", self.address(n)), keys }
+    }
+
+    /// Checks that an agent responds to a status request from the controller.
+    pub fn check_agent(&self, n: usize) -> Result<(), String> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        runtime.expect("build runtime").block_on(async {
+            let client = AgentClient::new(&read_credentials(&self.directory, "ctl-1"))
+                .expect("build agent client");
+            let status = client.status(&self.endpoint(n), secs(10)).await;
+            status.map(drop).map_err(|error| error.to_string())
+        })
     }
 
     /// Waits until all fileservers are online and countable.

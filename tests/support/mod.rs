@@ -6,6 +6,7 @@ pub mod engine;
 pub mod fault_proxy;
 pub mod fleet;
 pub mod history;
+pub mod mtls;
 pub mod port;
 pub mod postgres;
 pub mod process;

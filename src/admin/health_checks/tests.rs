@@ -43,6 +43,7 @@ pub(crate) fn facts<'a>(
         unknown_replicas: &[],
         ahead_of_database: &[],
         recent_pushes: RecentPushCounts::default(),
+        saturated: &[],
         stalled: &[],
         overdue_goals: &[],
         invalid_overrides: &[],
@@ -434,4 +435,15 @@ fn invalid_file_reports_whether_previous_version_runs() {
     let late = health(&[late]);
     let hint = "timed out; trued goal show a; docs/runbook/GOAL_STALE.md";
     assert_eq!((late.code.as_str(), late.hint.as_str()), ("GOAL_STALE", hint));
+}
+
+#[test]
+fn saturation_warns_and_groups_components_by_limit() {
+    let none = BacklogCounts::default();
+    let saturated = [("fs-1", "a is reached"), ("fs-2", "a is reached"), ("rt-1", "b is reached")]
+        .map(|(component, limit)| (component.to_owned(), limit.to_owned()));
+    let health = report(&HealthInputs { saturated: &saturated, ..facts(&[], &none, &[]) });
+    assert_eq!(health.level, "HEALTH_WARN");
+    assert_eq!(health.codes, ["SATURATED"]);
+    assert_eq!(health.details[0].message, "fs-1, fs-2: a is reached; rt-1: b is reached");
 }

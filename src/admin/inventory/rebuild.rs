@@ -3,14 +3,17 @@
 use super::reconcile::{RestoreDecision, decide};
 use super::{DiskCursor, InventoryContext, ScanTarget, next_repository};
 use crate::AdminError;
+use crate::fileservers::normalize_url;
 use serde::Serialize;
+use std::collections::HashMap;
 use trued_db::audit::{self, AuditEvent};
 use trued_db::fleet::FleetIdentity;
 use trued_db::rebuild::{self, RestoredRepository};
 use trued_db::{components, fileservers, fleet, repositories};
 use trued_model::checksum::ChecksumKey;
-use trued_model::grant::{Component, Endpoint, Role};
+use trued_model::grant::{Component, Credentials, Endpoint, Role};
 use trued_model::id::RepositoryId;
+use trued_model::key::PublicKey;
 
 /// Repositories per transaction.
 const BATCH_SIZE: usize = 200;
@@ -52,18 +55,20 @@ pub struct Conflict {
 }
 
 /// Restores the repositories on `fileservers`, each given as `NAME` or `NAME=RACK@URL`, or on all
-/// registered fileservers if the list is empty. An empty database needs the fleet's `checksum_key`.
+/// registered fileservers if the list is empty. An empty database needs `key_from`, an agent's
+/// credentials, for the fleet's checksum key and the key of at least one agent.
 ///
 /// # Errors
 /// Fails if the database belongs to another fleet, or if it or an agent cannot be queried.
 pub async fn run(
     context: &InventoryContext,
     fileservers: &[String],
-    checksum_key: Option<ChecksumKey>,
+    key_from: Option<&Credentials>,
     dry_run: bool,
 ) -> anyhow::Result<InventoryImportReport> {
+    let checksum_key = key_from.unwrap_or(&context.controller).checksum_key.clone();
     ensure_same_fleet(context, checksum_key).await?;
-    let targets = resolve_targets(context, fileservers).await?;
+    let targets = resolve_targets(context, fileservers, key_from).await?;
     let mut report = InventoryImportReport {
         dry_run,
         fileservers: targets.iter().map(|target| target.endpoint.name.clone()).collect(),
@@ -137,8 +142,9 @@ async fn ensure_same_fleet(
 async fn resolve_targets(
     context: &InventoryContext,
     named: &[String],
+    key_from: Option<&Credentials>,
 ) -> anyhow::Result<Vec<ScanTarget>> {
-    let mut selected = Vec::new();
+    let (mut selected, mut pending) = (Vec::new(), Vec::new());
     for entry in named {
         let Some((name, target)) = entry.split_once('=') else {
             selected.push(entry.clone());
@@ -150,24 +156,30 @@ async fn resolve_targets(
             ))
             .into());
         };
-        let endpoint = Endpoint { name: name.to_owned(), url: url.to_owned() };
-        let trusted = context.agents.components(&endpoint).await;
-        let trusted = trusted.map_err(|error| AdminError::unavailable(error.to_string()))?;
-        let agent = trusted
-            .components
-            .iter()
-            .find(|component| component.role == Role::Agent && component.name == name);
-        let agent = agent.ok_or_else(|| {
-            AdminError::bad_request(format!("the agent at {url} does not know fileserver {name}"))
-        })?;
-        let id = fileservers::add(&context.db, name, rack, url, agent).await?;
-        // The whole disk is about to be scanned, so count its replicas now. Otherwise they
-        // would appear missing and be re-replicated before a controller checks it.
-        fileservers::mark_countable(&context.db, id).await?;
-        for component in &trusted.components {
-            restore_component(context, component).await?;
+        pending.push((name, rack, normalize_url(url)?));
+    }
+    // Agents are authenticated by key. The files know at least one, and each authenticated agent
+    // knows the current keys of the others. Later sources are more recent and replace earlier ones.
+    let mut keys = agent_keys(&context.controller.components);
+    keys.extend(agent_keys(&components::list(&context.db).await?));
+    if let Some(credentials) = key_from {
+        for (name, listed) in agent_keys(&credentials.components) {
+            keys.entry(name).or_default().extend(listed);
         }
-        selected.push(name.to_owned());
+        keys.extend(agent_keys(std::slice::from_ref(&credentials.component)));
+        pending.sort_by_key(|(name, ..)| *name != credentials.component.name);
+    }
+    while let Some(next) = pending.iter().position(|(name, ..)| keys.contains_key(*name)) {
+        let (name, rack, url) = pending.remove(next);
+        let pinned = keys.get(name).cloned().unwrap_or_default();
+        let endpoint = Endpoint { name: name.to_owned(), url: url.to_owned(), keys: pinned };
+        keys.extend(agent_keys(&register(context, &endpoint, rack).await?));
+        selected.push(endpoint.name);
+    }
+    if let Some((name, ..)) = pending.first() {
+        return Err(AdminError::bad_request(format!("the key of fileserver {name} is unknown"))
+            .hint("check the name, or pass that agent's credentials file with --key-from")
+            .into());
     }
     let targets = context.fileservers(&selected).await?;
     if targets.is_empty() {
@@ -176,6 +188,36 @@ async fn resolve_targets(
             .into());
     }
     Ok(targets)
+}
+
+/// Returns the keys of the agents among `components`, by fileserver name.
+fn agent_keys(components: &[Component]) -> HashMap<String, Vec<PublicKey>> {
+    let agents = components.iter().filter(|component| component.role == Role::Agent);
+    agents.map(|agent| (agent.name.clone(), agent.keys())).collect()
+}
+
+/// Registers a fileserver and the components that its agent trusts, and returns them.
+async fn register(
+    context: &InventoryContext,
+    endpoint: &Endpoint,
+    rack: &str,
+) -> anyhow::Result<Vec<Component>> {
+    let Endpoint { name, url, .. } = endpoint;
+    let trusted = context.agents.components(endpoint).await;
+    let trusted = trusted.map_err(|error| AdminError::unavailable(error.to_string()))?.components;
+    let agent =
+        trusted.iter().find(|component| component.role == Role::Agent && component.name == *name);
+    let agent = agent.ok_or_else(|| {
+        AdminError::bad_request(format!("the agent at {url} does not know fileserver {name}"))
+    })?;
+    let id = fileservers::add(&context.db, name, rack, url, agent).await?;
+    // The whole disk is about to be scanned, so count its replicas now. Otherwise they would appear
+    // missing and be re-replicated before a controller checks it.
+    fileservers::mark_countable(&context.db, id).await?;
+    for component in &trusted {
+        restore_component(context, component).await?;
+    }
+    Ok(trusted)
 }
 
 /// Restores a component and its key. Agents are skipped, because they are added with their

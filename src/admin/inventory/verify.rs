@@ -35,7 +35,7 @@ pub struct Difference {
     pub repository: i64,
     /// Repository name, or empty if it is unknown.
     pub name: String,
-    /// One of `missing`, `untracked`, `checksum`, `damaged`, `identity` or `history-lost`.
+    /// One of `missing`, `untracked`, `checksum`, `corrupt`, `identity` or `database-behind`.
     pub kind: &'static str,
     /// The state in the database and the state on disk.
     pub detail: String,
@@ -187,7 +187,7 @@ fn content_difference(
     let version = on_disk.identity.as_ref().map_or(0, |identity| identity.version);
     if version > row.version {
         return Some((
-            "history-lost",
+            "database-behind",
             format!("database: version {}; disk: version {version}", row.version),
         ));
     }
@@ -197,7 +197,7 @@ fn content_difference(
     }
     if on_disk.checksum.is_none() {
         let cause = on_disk.problem.as_deref().unwrap_or("its refs cannot be read");
-        return replica.checksum.is_some().then(|| ("damaged", format!("disk: {cause}")));
+        return replica.checksum.is_some().then(|| ("corrupt", format!("disk: {cause}")));
     }
     if on_disk.checksum != replica.checksum {
         let recorded = if replica.in_sync { "in sync" } else { "not in sync" };
@@ -266,8 +266,8 @@ mod tests {
             "untracked"
         );
         assert_eq!(kind(Some(&replica), Some(&on_disk(1, Some(other)))), Some("checksum"));
-        assert_eq!(kind(Some(&replica), Some(&on_disk(1, None))), Some("damaged"));
-        assert_eq!(kind(Some(&replica), Some(&on_disk(2, Some(other)))), Some("history-lost"));
+        assert_eq!(kind(Some(&replica), Some(&on_disk(1, None))), Some("corrupt"));
+        assert_eq!(kind(Some(&replica), Some(&on_disk(2, Some(other)))), Some("database-behind"));
         let mut renamed = on_disk(1, Some(matching));
         renamed.identity.as_mut().unwrap().name = "old".into();
         assert_eq!(kind(Some(&replica), Some(&renamed)), Some("identity"));

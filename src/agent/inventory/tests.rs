@@ -167,7 +167,7 @@ async fn reports_version_after_restart() {
     let mut fixture = Fixture::new();
     assert_eq!(fixture.scanned_entry().await.version, 0, "there is no identity file");
     let identity_json =
-        r#"{"repository":7,"name":"r","object_format":"sha1","wanted":3,"version":41}"#;
+        r#"{"repository":7,"name":"r","object_format":"sha1","replication_factor":3,"version":41}"#;
     fs::write(fixture.layout.identity(ID), identity_json).unwrap();
     fixture.inventory().record_write(ID).unwrap();
     assert_eq!(fixture.entry().version, 41);

@@ -2,6 +2,7 @@
 
 use super::PushSettings;
 use super::{FinishedPush, FinishedPushes};
+use crate::server::limit_error;
 use crate::storage::StagedObjects;
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -9,12 +10,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use trued_model::id::RepositoryId;
 use trued_model::wire::push::{FinishResponse, IngestRequest, IngestResponse};
 use trued_model::wire::{RpcError, RpcErrorCode};
+use trued_runtime::fair_share::{FairPermit, FairSemaphore};
 
 /// Interval between checks for expired sessions.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(30);
@@ -27,7 +29,8 @@ pub(crate) struct PushSessions {
     settings: PushSettings,
     start: i64,
     next_id: AtomicU64,
-    upload_permits: Arc<Semaphore>,
+    session_permits: FairSemaphore,
+    upload_permits: FairSemaphore,
     sessions: Mutex<HashMap<String, PushSession>>,
     finished: FinishedPushes,
 }
@@ -38,6 +41,7 @@ struct PushSession {
     id: RepositoryId,
     since: Instant,
     state: SessionState,
+    _permit: FairPermit,
 }
 
 /// The stage that a push has reached, in life cycle order.
@@ -79,7 +83,12 @@ impl PushSessions {
         Arc::new(Self {
             start: trued_runtime::clock::now(),
             next_id: AtomicU64::new(1),
-            upload_permits: Arc::new(Semaphore::new(settings.max_concurrent_uploads)),
+            session_permits: FairSemaphore::new("agent.max_open_pushes", settings.max_sessions, 0),
+            upload_permits: FairSemaphore::new(
+                "agent.max_concurrent_uploads",
+                settings.max_concurrent_uploads,
+                crate::MAX_WAITERS,
+            ),
             sessions: Mutex::default(),
             finished: FinishedPushes::default(),
             settings,
@@ -88,6 +97,11 @@ impl PushSessions {
 
     pub(super) fn settings(&self) -> PushSettings {
         self.settings
+    }
+
+    /// Returns the limits on sessions and on uploads.
+    pub(crate) fn limits(&self) -> [&FairSemaphore; 2] {
+        [&self.session_permits, &self.upload_permits]
     }
 
     /// Periodically expires old sessions and releases the pack pins of those that have waited too
@@ -108,7 +122,8 @@ impl PushSessions {
     /// Opens a session. `pushed` is the repository's highest known push epoch.
     ///
     /// # Errors
-    /// Returns `Busy` at the session limit. Finished pushes do not count.
+    /// Returns `Busy` at the session limit, or `OverShare` if the client has reached its share of
+    /// sessions or uploads. Finished pushes do not count.
     pub(crate) fn begin(
         &self,
         id: RepositoryId,
@@ -116,17 +131,18 @@ impl PushSessions {
         pushed: i64,
     ) -> Result<IngestResponse, RpcError> {
         drop(self.take_expired());
-        let mut sessions = self.sessions.lock();
-        if sessions.len() >= self.settings.max_sessions {
-            return Err(RpcError::new(
-                RpcErrorCode::Busy,
-                "too many pushes in progress on this fileserver",
-            ));
-        }
+        // An upload that waited for its share would miss the push and leave this replica out of
+        // sync. At this stage the router can still delay the push on all replicas.
+        let permit = self
+            .upload_permits
+            .check_share(&request.client)
+            .and_then(|()| self.session_permits.try_acquire(&request.client))
+            .map_err(|error| limit_error(&error))?;
         // IDs are unique across restarts, so a late caller cannot reach another push.
         let ingest = format!("{:x}-{:x}", self.start, self.next_id.fetch_add(1, Ordering::Relaxed));
         let state = SessionState::Announced(Arc::new(request));
-        sessions.insert(ingest.clone(), PushSession { id, since: Instant::now(), state });
+        let session = PushSession { id, since: Instant::now(), state, _permit: permit };
+        self.sessions.lock().insert(ingest.clone(), session);
         Ok(IngestResponse { ingest, pushed })
     }
 
@@ -328,20 +344,10 @@ impl ReceivingPush {
     /// Waits for an upload permit.
     ///
     /// # Errors
-    /// Returns `Busy` on timeout.
-    pub(crate) async fn acquire_permit(&self) -> Result<OwnedSemaphorePermit, RpcError> {
-        match tokio::time::timeout(
-            PERMIT_TIMEOUT,
-            Arc::clone(&self.pushes.upload_permits).acquire_owned(),
-        )
-        .await
-        {
-            Ok(Ok(permit)) => Ok(permit),
-            Ok(Err(_)) | Err(_) => Err(RpcError::new(
-                RpcErrorCode::Busy,
-                "too many concurrent pack uploads on this fileserver",
-            )),
-        }
+    /// Returns `Busy` or `OverShare` on timeout.
+    pub(crate) async fn acquire_permit(&self) -> Result<FairPermit, RpcError> {
+        let permit = self.pushes.upload_permits.acquire(&self.request.client, PERMIT_TIMEOUT).await;
+        permit.map_err(|error| limit_error(&error))
     }
 
     /// Marks the upload as complete.
@@ -450,6 +456,7 @@ impl Drop for PreparedSession {
 mod tests {
     use super::*;
     use trued_model::checksum::Checksum;
+    use trued_model::client::Client;
 
     const ID: RepositoryId = RepositoryId(7);
 
@@ -478,6 +485,29 @@ mod tests {
             let retried = pushes.finish(ID, &ingest, epoch, true).unwrap();
             assert!(matches!(retried, FinishTarget::Finished(response) if response.bytes == epoch));
         }
+    }
+
+    #[tokio::test]
+    async fn stalled_uploads_of_one_client_leave_room_for_others() {
+        let pushes = PushSessions::new(PushSettings::default());
+        let upload = async |user: &str| {
+            let client = Client::new(user, [10, 0, 0, 1].into());
+            let opened =
+                pushes.begin(ID, IngestRequest { client, ..IngestRequest::default() }, 0)?;
+            let receiving = pushes.receive(ID, &opened.ingest, &CancellationToken::new())?;
+            Ok::<_, RpcError>((receiving.acquire_permit().await?, receiving))
+        };
+        let mut stalled = Vec::new();
+        let error = loop {
+            match upload("ci").await {
+                Ok(held) => stalled.push(held),
+                Err(error) => break error,
+            }
+        };
+        assert_eq!((stalled.len(), error.code), (57, RpcErrorCode::OverShare));
+        assert!(error.message.contains("agent.max_concurrent_uploads"), "{error}");
+        assert_eq!(pushes.session_permits.available(), 1_024 - 57);
+        upload("ann").await.unwrap();
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::time::Duration;
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, State};
-use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::http::{StatusCode, Uri};
 use serde::Deserialize;
 use tokio::time::Instant;
 use trued_model::contents::{ContentsPage, EpochsResponse, RemovalMarker, StoredReplica};
@@ -15,39 +15,44 @@ use trued_model::grant::Action;
 use trued_model::id::RepositoryId;
 use trued_model::wire::{
     AgentStatus, ChecksumRequest, ChecksumResponse, InventoryPage, ReplicaIdentity, RpcError,
-    RpcErrorCode, TrustedComponents,
+    RpcErrorCode, SignedKeyList, TrustedComponents,
 };
+use trued_runtime::fair_share;
 
 use super::repairs::{authorize_repair, fence, lock_exclusive};
 use super::{
-    AgentState, MAX_BODY_SIZE, RpcErrorResponse, acquire_permit, body, parse_repository_id, query,
+    AgentState, MAX_BODY_SIZE, PeerHeaders, RpcErrorResponse, acquire_permit, body,
+    parse_repository_id, query,
 };
 use crate::{operation, storage};
 
 pub(super) async fn status(
     State(agent): State<Arc<AgentState>>,
-    headers: HeaderMap,
+    headers: PeerHeaders,
 ) -> Result<Json<AgentStatus>, RpcErrorResponse> {
     agent.authorize(&headers, Action::Observe, None)?;
-    let digest = agent.authorizer.trusted_keys().digest();
+    let revision = agent.authorizer.trusted_keys().revision();
+    let [sessions, uploads] = agent.pushes.limits();
     Ok(Json(agent.monitor.status(
         &agent.store,
-        digest,
+        revision,
         agent.reads.long_running_count(),
         agent.epochs.highest(),
+        fair_share::saturation(&[&agent.read_permits, &agent.ref_list_permits, sessions, uploads]),
     )))
 }
 
 pub(super) async fn set_trusted_keys(
     State(agent): State<Arc<AgentState>>,
-    headers: HeaderMap,
+    headers: PeerHeaders,
     bytes: Body,
 ) -> Result<StatusCode, RpcErrorResponse> {
     agent.authorize(&headers, Action::Configure, None)?;
-    let list: TrustedComponents = body(bytes, MAX_BODY_SIZE).await?;
+    let list: SignedKeyList = body(bytes, MAX_BODY_SIZE).await?;
     // This rarely writes one small file, so it does not need a blocking thread.
-    agent.authorizer.trusted_keys().replace(list)?;
-    tracing::info!(digest = agent.authorizer.trusted_keys().digest(), "trusted keys updated");
+    agent.authorizer.trusted_keys().replace(&list)?;
+    let (digest, version) = agent.authorizer.trusted_keys().revision();
+    tracing::info!(digest, version, "trusted keys updated");
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -68,7 +73,7 @@ impl Default for InventoryPageQuery {
 
 pub(super) async fn inventory(
     State(agent): State<Arc<AgentState>>,
-    headers: HeaderMap,
+    headers: PeerHeaders,
     uri: Uri,
 ) -> Result<Json<InventoryPage>, RpcErrorResponse> {
     agent.authorize(&headers, Action::Observe, None)?;
@@ -84,7 +89,7 @@ pub(super) async fn inventory(
 pub(super) async fn checksum(
     State(agent): State<Arc<AgentState>>,
     Path(id): Path<String>,
-    headers: HeaderMap,
+    headers: PeerHeaders,
     bytes: Body,
 ) -> Result<Json<ChecksumResponse>, RpcErrorResponse> {
     let id = parse_repository_id(&id)?;
@@ -105,7 +110,7 @@ const PAGE_TIME_LIMIT: Duration = Duration::from_secs(15);
 
 pub(super) async fn trusted_keys(
     State(agent): State<Arc<AgentState>>,
-    headers: HeaderMap,
+    headers: PeerHeaders,
 ) -> Result<Json<TrustedComponents>, RpcErrorResponse> {
     agent.authorize(&headers, Action::Observe, None)?;
     Ok(Json(agent.authorizer.trusted_keys().list()))
@@ -122,7 +127,7 @@ pub(super) struct ContentsPageQuery {
 
 pub(super) async fn contents(
     State(agent): State<Arc<AgentState>>,
-    headers: HeaderMap,
+    headers: PeerHeaders,
     uri: Uri,
 ) -> Result<Json<ContentsPage>, RpcErrorResponse> {
     agent.authorize(&headers, Action::Observe, None)?;
@@ -201,7 +206,7 @@ async fn describe_replica(
 pub(super) async fn epochs(
     State(agent): State<Arc<AgentState>>,
     Path(id): Path<String>,
-    headers: HeaderMap,
+    headers: PeerHeaders,
 ) -> Result<Json<EpochsResponse>, RpcErrorResponse> {
     let id = parse_repository_id(&id)?;
     agent.authorize(&headers, Action::Observe, Some(id))?;
@@ -212,7 +217,7 @@ pub(super) async fn epochs(
 pub(super) async fn put_identity(
     State(agent): State<Arc<AgentState>>,
     Path(id): Path<String>,
-    headers: HeaderMap,
+    headers: PeerHeaders,
     bytes: Body,
 ) -> Result<StatusCode, RpcErrorResponse> {
     let (id, verified) = authorize_repair(&agent, &id, &headers)?;
@@ -238,7 +243,7 @@ pub(super) async fn put_identity(
 pub(super) async fn put_removal_marker(
     State(agent): State<Arc<AgentState>>,
     Path(id): Path<String>,
-    headers: HeaderMap,
+    headers: PeerHeaders,
     bytes: Body,
 ) -> Result<StatusCode, RpcErrorResponse> {
     let id = parse_repository_id(&id)?;

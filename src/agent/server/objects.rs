@@ -2,7 +2,8 @@
 
 use super::deadline;
 use super::{
-    AgentState, RpcErrorResponse, acquire_permit, acquire_permit_within, parse_repository_id, query,
+    AgentState, PeerHeaders, RpcErrorResponse, acquire_permit, acquire_permit_within, limit_error,
+    parse_repository_id, query,
 };
 use crate::inventory::Inventory;
 use crate::storage;
@@ -12,14 +13,17 @@ use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::response::{IntoResponse as _, Response};
+use futures::future::Either;
 use futures::{StreamExt as _, TryStreamExt as _};
 use serde::Deserialize;
 use std::io::SeekFrom;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncSeekExt as _};
 use tokio_util::io::ReaderStream;
 use trued_git::io_error::is_transient;
+use trued_model::client::{CLIENT_HEADER, Client};
 use trued_model::grant::{Action, Grant};
 use trued_model::hidden_refs::HiddenRefs;
 use trued_model::id::RepositoryId;
@@ -28,6 +32,7 @@ use trued_model::wire::read::{
 };
 use trued_model::wire::{Manifest, RpcError, RpcErrorCode};
 use trued_model::{DurationMs, Timestamp};
+use trued_runtime::fair_share::{FairPermit, FairSemaphore};
 
 /// Interval at which a pin is renewed during a transfer. The pin lasts fifteen times as long.
 const PIN_RENEWAL_INTERVAL: DurationMs = 60 * 1000;
@@ -35,11 +40,15 @@ const PIN_RENEWAL_INTERVAL: DurationMs = 60 * 1000;
 pub(super) async fn list_refs(
     State(agent): State<Arc<AgentState>>,
     Path(id): Path<String>,
-    headers: HeaderMap,
+    headers: PeerHeaders,
 ) -> Result<Response, RpcErrorResponse> {
     let id = parse_repository_id(&id)?;
-    agent.authorize(&headers, Action::Read, Some(id))?;
-    let _permit = acquire_permit(&agent.check_permits, "checks").await?;
+    let verified = agent.authorize(&headers, Action::Read, Some(id))?;
+    let _permit = if verified.grant.source.is_some() {
+        Either::Left(acquire_permit(&agent.check_permits, "checks").await?)
+    } else {
+        Either::Right(acquire_for_client(&agent.ref_list_permits, &headers).await?)
+    };
     let list = storage::list_refs(&agent.store, id).await?;
     Ok(([(header::CONTENT_TYPE, "application/octet-stream")], list).into_response())
 }
@@ -47,7 +56,7 @@ pub(super) async fn list_refs(
 pub(super) async fn pin(
     State(agent): State<Arc<AgentState>>,
     Path(id): Path<String>,
-    headers: HeaderMap,
+    headers: PeerHeaders,
 ) -> Result<Json<Manifest>, RpcErrorResponse> {
     let id = parse_repository_id(&id)?;
     let verified = agent.authorize(&headers, Action::Read, Some(id))?;
@@ -58,7 +67,6 @@ pub(super) async fn pin(
 #[derive(Debug, Deserialize)]
 pub(super) struct ReleaseQuery {
     #[serde(default)]
-    #[serde(rename = "damaged")]
     corrupt: bool,
 }
 
@@ -66,7 +74,7 @@ pub(super) async fn release(
     State(agent): State<Arc<AgentState>>,
     Path((id, pin_id)): Path<(String, String)>,
     uri: Uri,
-    headers: HeaderMap,
+    headers: PeerHeaders,
 ) -> Result<StatusCode, RpcErrorResponse> {
     let id = parse_repository_id(&id)?;
     agent.authorize(&headers, Action::Read, Some(id))?;
@@ -85,7 +93,7 @@ pub(super) async fn release(
 pub(super) async fn file(
     State(agent): State<Arc<AgentState>>,
     Path((id, path)): Path<(String, String)>,
-    headers: HeaderMap,
+    headers: PeerHeaders,
 ) -> Result<Response, RpcErrorResponse> {
     let id = parse_repository_id(&id)?;
     let verified = agent.authorize(&headers, Action::Read, Some(id))?;
@@ -189,7 +197,7 @@ pub(super) async fn advertisement(
     State(agent): State<Arc<AgentState>>,
     Path(id): Path<String>,
     uri: Uri,
-    headers: HeaderMap,
+    headers: PeerHeaders,
 ) -> Result<Response, RpcErrorResponse> {
     let id = parse_repository_id(&id)?;
     let verified = agent.authorize(&headers, Action::Read, Some(id))?;
@@ -201,7 +209,7 @@ pub(super) async fn staged_advertisement(
     State(agent): State<Arc<AgentState>>,
     Path((id, ingest)): Path<(String, String)>,
     uri: Uri,
-    headers: HeaderMap,
+    headers: PeerHeaders,
 ) -> Result<Response, RpcErrorResponse> {
     let id = parse_repository_id(&id)?;
     let verified = agent.authorize(&headers, Action::Read, Some(id))?;
@@ -212,7 +220,7 @@ pub(super) async fn staged_advertisement(
 pub(super) async fn upload_pack(
     State(agent): State<Arc<AgentState>>,
     Path(id): Path<String>,
-    headers: HeaderMap,
+    headers: PeerHeaders,
     request: Body,
 ) -> Result<Response, RpcErrorResponse> {
     let id = parse_repository_id(&id)?;
@@ -225,7 +233,7 @@ pub(super) async fn upload_pack(
 pub(super) async fn staged_upload_pack(
     State(agent): State<Arc<AgentState>>,
     Path((id, ingest)): Path<(String, String)>,
-    headers: HeaderMap,
+    headers: PeerHeaders,
     request: Body,
 ) -> Result<Response, RpcErrorResponse> {
     let id = parse_repository_id(&id)?;
@@ -237,7 +245,7 @@ pub(super) async fn staged_upload_pack(
 pub(super) async fn upload_archive(
     State(agent): State<Arc<AgentState>>,
     Path(id): Path<String>,
-    headers: HeaderMap,
+    headers: PeerHeaders,
     request: Body,
 ) -> Result<Response, RpcErrorResponse> {
     let id = parse_repository_id(&id)?;
@@ -257,7 +265,7 @@ pub(super) async fn upload_archive(
 pub(super) async fn read_failure(
     State(agent): State<Arc<AgentState>>,
     Path(id): Path<String>,
-    headers: HeaderMap,
+    headers: PeerHeaders,
     request: Body,
 ) -> Result<StatusCode, RpcErrorResponse> {
     let id = parse_repository_id(&id)?;
@@ -355,17 +363,31 @@ async fn run_git(
     request: GitReadRequest,
     options: ReadOptions,
 ) -> Result<Body, RpcError> {
-    let permits = if options.caller == ReadCaller::Peer {
-        &agent.peer_read_permits
+    let permit = if options.caller == ReadCaller::Peer {
+        let timeout = permit_timeout(headers);
+        Either::Left(acquire_permit_within(&agent.peer_read_permits, "reads", timeout).await?)
     } else {
-        &agent.read_permits
+        Either::Right(acquire_for_client(&agent.read_permits, headers).await?)
     };
-    // `Busy` must arrive before the caller's deadline, because a timeout counts against the
-    // fileserver.
-    let permit =
-        acquire_permit_within(permits, "reads", deadline::permit_timeout(headers) * 3 / 4).await?;
     upload_pack::serve(&agent.store, &agent.tasks, id, options, request, agent.reads.begin(permit))
         .await
+}
+
+/// Waits for a permit within the share of the client that the request names. Requests that name
+/// none, such as those of hooks, share one identity.
+async fn acquire_for_client(
+    permits: &FairSemaphore,
+    headers: &HeaderMap,
+) -> Result<FairPermit, RpcError> {
+    let client = headers.get(CLIENT_HEADER).and_then(|value| Client::from_header(value.as_bytes()));
+    let client = client.unwrap_or_default();
+    permits.acquire(&client, permit_timeout(headers)).await.map_err(|error| limit_error(&error))
+}
+
+/// A rejection must arrive before the caller's deadline, because a timeout counts against the
+/// fileserver.
+fn permit_timeout(headers: &HeaderMap) -> Duration {
+    deadline::permit_timeout(headers) * 3 / 4
 }
 
 fn git_response(kind: &'static str, body: Body) -> Response {

@@ -3,8 +3,8 @@
 
 use super::repairs::{UPLOAD_IDLE_TIMEOUT, check_same_repository, drain_body, source};
 use super::{
-    AgentState, MAX_BODY_SIZE, MAX_PUSH_BODY_SIZE, RpcErrorResponse, acquire_permit, body,
-    parse_repository_id,
+    AgentState, MAX_BODY_SIZE, MAX_PUSH_BODY_SIZE, PeerHeaders, RpcErrorResponse, acquire_permit,
+    body, parse_repository_id,
 };
 use crate::auth::VerifiedGrant;
 use crate::fencing::PushPurpose;
@@ -12,7 +12,7 @@ use crate::{operation, push, storage};
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, State};
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::StatusCode;
 use axum::response::Response;
 use std::sync::Arc;
 use tokio_util::io::{ReaderStream, StreamReader};
@@ -28,7 +28,7 @@ use trued_runtime::body::with_idle_timeout;
 pub(super) async fn begin(
     State(agent): State<Arc<AgentState>>,
     Path(id): Path<String>,
-    headers: HeaderMap,
+    headers: PeerHeaders,
     bytes: Body,
 ) -> Result<Json<IngestResponse>, RpcErrorResponse> {
     let id = parse_repository_id(&id)?;
@@ -42,7 +42,7 @@ pub(super) async fn begin(
 pub(super) async fn pack(
     State(agent): State<Arc<AgentState>>,
     Path((id, ingest)): Path<(String, String)>,
-    headers: HeaderMap,
+    headers: PeerHeaders,
     pack: Body,
 ) -> Result<Response, RpcErrorResponse> {
     let id = parse_repository_id(&id)?;
@@ -75,7 +75,7 @@ pub(super) async fn pack(
 pub(super) async fn staged_pack(
     State(agent): State<Arc<AgentState>>,
     Path((id, ingest)): Path<(String, String)>,
-    headers: HeaderMap,
+    headers: PeerHeaders,
 ) -> Result<Body, RpcErrorResponse> {
     let id = parse_repository_id(&id)?;
     agent.authorize(&headers, Action::Push, Some(id))?;
@@ -102,7 +102,7 @@ async fn open_pack(directory: &std::path::Path) -> std::io::Result<tokio::fs::Fi
 pub(super) async fn prepare(
     State(agent): State<Arc<AgentState>>,
     Path((id, ingest)): Path<(String, String)>,
-    headers: HeaderMap,
+    headers: PeerHeaders,
     bytes: Body,
 ) -> Result<Json<Vote>, RpcErrorResponse> {
     let (id, _, epoch) = authorize_with_epoch(&agent, &id, &headers, Action::Push)?;
@@ -113,7 +113,7 @@ pub(super) async fn prepare(
 pub(super) async fn finish(
     State(agent): State<Arc<AgentState>>,
     Path((id, ingest)): Path<(String, String)>,
-    headers: HeaderMap,
+    headers: PeerHeaders,
     bytes: Body,
 ) -> Result<Json<FinishResponse>, RpcErrorResponse> {
     let (id, _, epoch) = authorize_with_epoch(&agent, &id, &headers, Action::Push)?;
@@ -124,7 +124,7 @@ pub(super) async fn finish(
 pub(super) async fn discard(
     State(agent): State<Arc<AgentState>>,
     Path((id, ingest)): Path<(String, String)>,
-    headers: HeaderMap,
+    headers: PeerHeaders,
 ) -> Result<StatusCode, RpcErrorResponse> {
     let id = parse_repository_id(&id)?;
     agent.authorize(&headers, Action::Push, Some(id))?;
@@ -135,7 +135,7 @@ pub(super) async fn discard(
 pub(super) async fn fence(
     State(agent): State<Arc<AgentState>>,
     Path(id): Path<String>,
-    headers: HeaderMap,
+    headers: PeerHeaders,
     bytes: Body,
 ) -> Result<Json<FenceResponse>, RpcErrorResponse> {
     let (id, _, epoch) = authorize_with_epoch(&agent, &id, &headers, Action::RecoverPush)?;
@@ -149,7 +149,7 @@ pub(super) async fn fence(
 pub(super) async fn resync_for_recovery(
     State(agent): State<Arc<AgentState>>,
     Path(id): Path<String>,
-    headers: HeaderMap,
+    headers: PeerHeaders,
     bytes: Body,
 ) -> Result<Response, RpcErrorResponse> {
     let (id, verified, epoch) = authorize_with_epoch(&agent, &id, &headers, Action::RecoverPush)?;
@@ -172,7 +172,7 @@ pub(super) async fn resync_for_recovery(
 fn authorize_with_epoch(
     agent: &AgentState,
     id: &str,
-    headers: &HeaderMap,
+    headers: &PeerHeaders,
     action: Action,
 ) -> Result<(RepositoryId, VerifiedGrant, i64), RpcError> {
     let id = parse_repository_id(id)?;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, State};
-use axum::http::{HeaderMap, Uri};
+use axum::http::Uri;
 use axum::response::Response;
 use serde::Deserialize;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
@@ -27,8 +27,8 @@ use trued_model::wire::{
 use trued_runtime::body::with_idle_timeout;
 
 use super::{
-    AgentState, MAX_BODY_SIZE, MAX_IMPORT_BODY_SIZE, RpcErrorResponse, acquire_permit, body,
-    parse_repository_id, query,
+    AgentState, MAX_BODY_SIZE, MAX_IMPORT_BODY_SIZE, PeerHeaders, RpcErrorResponse, acquire_permit,
+    body, parse_repository_id, query,
 };
 use crate::auth::VerifiedGrant;
 use crate::fencing::WriteGuard;
@@ -46,7 +46,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) async fn verify(
     State(agent): State<Arc<AgentState>>,
     Path(id): Path<String>,
-    headers: HeaderMap,
+    headers: PeerHeaders,
     bytes: Body,
 ) -> Result<Response, RpcErrorResponse> {
     let id = parse_repository_id(&id)?;
@@ -75,7 +75,7 @@ pub(super) async fn verify(
 pub(super) async fn resync(
     State(agent): State<Arc<AgentState>>,
     Path(id): Path<String>,
-    headers: HeaderMap,
+    headers: PeerHeaders,
     bytes: Body,
 ) -> Result<Response, RpcErrorResponse> {
     let (id, verified) = authorize_repair(&agent, &id, &headers)?;
@@ -94,7 +94,7 @@ pub(super) async fn resync(
 pub(super) async fn salvage(
     State(agent): State<Arc<AgentState>>,
     Path(id): Path<String>,
-    headers: HeaderMap,
+    headers: PeerHeaders,
     bytes: Body,
 ) -> Result<Response, RpcErrorResponse> {
     let (id, verified) = authorize_repair(&agent, &id, &headers)?;
@@ -103,6 +103,7 @@ pub(super) async fn salvage(
     let mut sources = Vec::new();
     for grant in &request.source_grants {
         sources.push(source(&agent.authorizer.check(
+            headers.peer,
             Some(grant),
             Action::Repair,
             Some(id),
@@ -121,7 +122,7 @@ pub(super) async fn salvage(
 pub(super) async fn replicate(
     State(agent): State<Arc<AgentState>>,
     Path(id): Path<String>,
-    headers: HeaderMap,
+    headers: PeerHeaders,
     bytes: Body,
 ) -> Result<Response, RpcErrorResponse> {
     let (id, verified) = authorize_repair(&agent, &id, &headers)?;
@@ -146,7 +147,7 @@ pub(super) async fn import_pack(
     State(agent): State<Arc<AgentState>>,
     Path(id): Path<String>,
     uri: Uri,
-    headers: HeaderMap,
+    headers: PeerHeaders,
     pack: Body,
 ) -> Result<Json<PackResponse>, RpcErrorResponse> {
     let id = parse_repository_id(&id)?;
@@ -172,7 +173,7 @@ pub(super) async fn import_pack(
 pub(super) async fn import_finish(
     State(agent): State<Arc<AgentState>>,
     Path(id): Path<String>,
-    headers: HeaderMap,
+    headers: PeerHeaders,
     bytes: Body,
 ) -> Result<Json<ImportResponse>, RpcErrorResponse> {
     let id = parse_repository_id(&id)?;
@@ -281,7 +282,7 @@ pub(super) async fn fence(
 pub(super) fn authorize_repair(
     agent: &AgentState,
     id: &str,
-    headers: &HeaderMap,
+    headers: &PeerHeaders,
 ) -> Result<(RepositoryId, VerifiedGrant), RpcError> {
     let id = parse_repository_id(id)?;
     let verified = agent.authorize(headers, Action::Repair, Some(id))?;
@@ -299,11 +300,7 @@ pub(super) fn source(verified: &VerifiedGrant) -> Result<SourceReplica, RpcError
     if endpoint.name == verified.grant.destination.name {
         return Err(RpcError::new(RpcErrorCode::BadRequest, "a replica cannot be its own source"));
     }
-    Ok(SourceReplica {
-        name: endpoint.name.clone(),
-        url: endpoint.url.clone(),
-        grant: verified.text.clone(),
-    })
+    Ok(SourceReplica { endpoint: endpoint.clone(), grant: verified.text.clone() })
 }
 
 pub(super) fn check_same_repository(
@@ -322,7 +319,7 @@ pub(super) fn check_same_repository(
 pub(super) async fn scrub(
     State(agent): State<Arc<AgentState>>,
     Path(id): Path<String>,
-    headers: HeaderMap,
+    headers: PeerHeaders,
     bytes: Body,
 ) -> Result<Response, RpcErrorResponse> {
     let id = parse_repository_id(&id)?;
@@ -345,7 +342,7 @@ pub(super) async fn scrub(
 pub(super) async fn repack(
     State(agent): State<Arc<AgentState>>,
     Path(id): Path<String>,
-    headers: HeaderMap,
+    headers: PeerHeaders,
 ) -> Result<Response, RpcErrorResponse> {
     let (id, verified) = authorize_repair(&agent, &id, &headers)?;
     let guards = lock_concurrent(&agent, id, &verified.grant).await?;
@@ -367,7 +364,7 @@ pub(super) async fn repack(
 pub(super) async fn quarantine(
     State(agent): State<Arc<AgentState>>,
     Path(id): Path<String>,
-    headers: HeaderMap,
+    headers: PeerHeaders,
     bytes: Body,
 ) -> Result<Json<QuarantineResponse>, RpcErrorResponse> {
     let (id, verified) = authorize_repair(&agent, &id, &headers)?;
@@ -385,7 +382,7 @@ pub(super) async fn quarantine(
 pub(super) async fn purge(
     State(agent): State<Arc<AgentState>>,
     Path(id): Path<String>,
-    headers: HeaderMap,
+    headers: PeerHeaders,
     bytes: Body,
 ) -> Result<Response, RpcErrorResponse> {
     let (id, verified) = authorize_repair(&agent, &id, &headers)?;
@@ -414,7 +411,7 @@ impl Default for QuarantinePageQuery {
 
 pub(super) async fn list_quarantine(
     State(agent): State<Arc<AgentState>>,
-    headers: HeaderMap,
+    headers: PeerHeaders,
     uri: Uri,
 ) -> Result<Json<QuarantinePage>, RpcErrorResponse> {
     agent.authorize(&headers, Action::Observe, None)?;

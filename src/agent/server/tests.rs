@@ -1,17 +1,19 @@
 //! Black-box tests of the agent over a socket, with real grants, git processes and restarts.
 
-mod connections;
 mod contents;
 mod end_to_end;
+mod peers;
 mod pushes;
 mod reads;
 mod roles;
 
-use super::super::testing::{component, create_repository, credentials, grant, key};
+use super::super::testing::{
+    component, create_repository, credentials, endpoint, grant, key, public_key, tls_identity,
+};
 use super::super::{AgentError, AgentOptions, InventoryScanSettings, Listen, operation, run};
 use super::*;
 use crate::layout::RootLayout;
-use reqwest::Method;
+use reqwest::{Method, RequestBuilder};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
@@ -19,12 +21,16 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use trued_model::grant::{Endpoint, Grant, Role};
 use trued_model::wire::read::DEADLINE_HEADER;
-use trued_model::wire::{AgentStatus, InventoryPage, OperationProgress, TrustedComponents};
+use trued_model::wire::{
+    AgentStatus, InventoryPage, KeyList, OperationProgress, TrustedComponents,
+};
+use trued_runtime::mtls::git_pin;
 
 const ID: RepositoryId = RepositoryId(7);
 
-/// A running agent named alpha.
+/// A running agent.
 struct TestAgent {
+    name: String,
     url: String,
     stop: CancellationToken,
     task: JoinHandle<Result<(), AgentError>>,
@@ -43,20 +49,46 @@ fn options(root: &Path) -> AgentOptions {
 #[allow(clippy::disallowed_methods, reason = "the test owns and awaits the task")]
 async fn start(options: AgentOptions) -> TestAgent {
     let stop = CancellationToken::new();
+    let name = options.credentials.component.name.clone();
     let (ready, address) = oneshot::channel();
     let stopped = stop.clone();
     let task =
         tokio::spawn(
             async move { run(options, stopped, |address| ready.send(address).unwrap()).await },
         );
-    let url = format!("http://{}", address.await.expect("the agent should start"));
-    TestAgent { url, stop, task }
+    let url = format!("https://{}", address.await.expect("the agent should start"));
+    TestAgent { name, url, stop, task }
 }
 
 impl TestAgent {
     async fn stop(self) {
         self.stop.cancel();
         self.task.await.unwrap().unwrap();
+    }
+
+    fn endpoint(&self) -> Endpoint {
+        endpoint(&self.name, &self.url)
+    }
+
+    /// Builds a request on a new connection with the key of `peer`.
+    fn call_as(&self, peer: &str, method: Method, path: &str, grant: &Grant) -> RequestBuilder {
+        let client = tls_identity(peer).client_builder(&self.endpoint().keys).unwrap();
+        let request = client.build().unwrap().request(method, format!("{}{path}", self.url));
+        request.header(GRANT_HEADER, grant.sign(&key(&grant.component)))
+    }
+
+    /// Builds a request from the grant's signer.
+    fn call(&self, method: Method, path: &str, grant: &Grant) -> RequestBuilder {
+        self.call_as(&grant.component, method, path, grant)
+    }
+
+    /// Sends a key list that the controller signed.
+    async fn put_keys(&self, version: u64, trusted: &TrustedComponents) -> reqwest::Response {
+        let (controller, fileserver) = ("controller".to_owned(), self.name.clone());
+        let list = KeyList { controller, fileserver, version, trusted: trusted.clone() };
+        let configure = grant(Role::Controller, Action::Configure, None, &self.name);
+        let request = self.call(Method::PUT, "/v1/trusted-keys", &configure);
+        request.json(&list.sign(&key("controller"))).send().await.unwrap()
     }
 
     async fn request(
@@ -66,13 +98,7 @@ impl TestAgent {
         grant: &Grant,
         body: &str,
     ) -> reqwest::Response {
-        trued_runtime::testing::http_client()
-            .request(method, format!("{}{path}", self.url))
-            .header(GRANT_HEADER, grant.sign(&key(&grant.component)))
-            .body(body.to_owned())
-            .send()
-            .await
-            .unwrap()
+        self.call(method, path, grant).body(body.to_owned()).send().await.unwrap()
     }
 
     async fn status(&self) -> AgentStatus {
@@ -84,6 +110,15 @@ impl TestAgent {
         let grant = grant(Role::Controller, Action::Observe, None, "alpha");
         self.request(Method::GET, "/v1/inventory", &grant, "").await.json().await.unwrap()
     }
+}
+
+/// Starts an agent with one repository.
+async fn start_with_repository() -> (tempfile::TempDir, TestAgent) {
+    let root = tempfile::tempdir().unwrap();
+    start(options(root.path())).await.stop().await;
+    create_repository(&RootLayout::new(root.path()).repository(ID));
+    let agent = start(options(root.path())).await;
+    (root, agent)
 }
 
 /// Polls a condition until it yields a value. Panics on timeout.
@@ -161,9 +196,7 @@ async fn trusted_keys_update_takes_effect_immediately() {
     let list = TrustedComponents {
         components: vec![component("controller", Role::Controller), component("new", Role::Router)],
     };
-    let configure = grant(Role::Controller, Action::Configure, None, "alpha");
-    let body = serde_json::to_string(&list).unwrap();
-    assert_eq!(agent.request(Method::PUT, "/v1/parts", &configure, &body).await.status(), 204);
+    assert_eq!(agent.put_keys(1, &list).await.status(), 204);
     assert_eq!(agent.status().await.components_digest, list.digest());
     let worker = grant(Role::Worker, Action::Observe, None, "alpha");
     assert_eq!(agent.request(Method::GET, "/v1/status", &worker, "").await.status(), 403);
@@ -191,7 +224,7 @@ async fn rejects_non_canonical_repository_ids() {
         "7%2f..",
         "x",
     ] {
-        let path = format!("/v1/repositories/{name}/references");
+        let path = format!("/v1/repositories/{name}/refs");
         let status = agent.request(Method::GET, &path, &grant, "").await.status();
         assert_eq!(status, 404, "{name}");
     }
@@ -212,17 +245,34 @@ async fn inventory_detects_changes_while_serving() {
     agent.stop().await;
 }
 
-/// Runs the system git as a client of the agent.
+/// Runs the system git as the grant's signer. `URL` in an argument stands for the repository.
 async fn git(
     agent: &TestAgent,
     grant: &Grant,
     arguments: &[&str],
     settings: &[&str],
 ) -> std::process::Output {
+    git_as(&grant.component, agent, grant, arguments, settings).await
+}
+
+/// Like [`git`], with the key of `peer`.
+async fn git_as(
+    peer: &str,
+    agent: &TestAgent,
+    grant: &Grant,
+    arguments: &[&str],
+    settings: &[&str],
+) -> std::process::Output {
+    let pem = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&pem, tls_identity(peer).pem()).unwrap();
     let mut command = Command::new("git");
     command.env("GIT_CONFIG_GLOBAL", "/dev/null").env("GIT_CONFIG_NOSYSTEM", "1");
     let header = format!("http.extraHeader={GRANT_HEADER}: {}", grant.sign(&key(&grant.component)));
-    command.args(["-c", &header]);
+    command.args(["-c", &header, "-c", "http.sslVerify=false"]);
+    command.args(["-c", &format!("http.pinnedPubkey={}", git_pin(&agent.endpoint().keys))]);
+    for setting in ["http.sslCert", "http.sslCAInfo"] {
+        command.args(["-c", &format!("{setting}={}", pem.path().display())]);
+    }
     for setting in settings {
         command.args(["-c", setting]);
     }
@@ -288,16 +338,16 @@ async fn clones_with_every_protocol_version() {
 
 #[tokio::test]
 async fn destination_reads_from_source_with_repair_grant() {
-    let root = tempfile::tempdir().unwrap();
-    start(options(root.path())).await.stop().await;
-    create_repository(&RootLayout::new(root.path()).repository(ID));
-    let agent = start(options(root.path())).await;
-    let source = Some(Endpoint { name: "alpha".into(), url: agent.url.clone() });
+    let (_root, agent) = start_with_repository().await;
+    let source = Some(agent.endpoint());
     let repair_grant =
         Grant { source, epoch: Some(3), ..grant(Role::Worker, Action::Repair, Some(ID), "beta") };
-    assert!(git(&agent, &repair_grant, &["ls-remote", "URL"], &[]).await.status.success());
+    assert!(
+        git_as("beta", &agent, &repair_grant, &["ls-remote", "URL"], &[]).await.status.success()
+    );
     let without_source = Grant { source: None, ..repair_grant };
-    assert!(!git(&agent, &without_source, &["ls-remote", "URL"], &[]).await.status.success());
+    let refused = git_as("beta", &agent, &without_source, &["ls-remote", "URL"], &[]).await;
+    assert!(!refused.status.success());
     agent.stop().await;
 }
 
@@ -366,16 +416,14 @@ async fn rejects_expired_deadline() {
     let root = tempfile::tempdir().unwrap();
     let agent = start(options(root.path())).await;
     let read = grant(Role::Router, Action::Read, Some(ID), "alpha");
-    let refs = format!("{}/v1/repositories/{ID}/git/info/refs?service=git-upload-pack", agent.url);
+    let refs = format!("/v1/repositories/{ID}/git/info/refs?service=git-upload-pack");
     for (remaining, status, code) in [
         ("0", 503, RpcErrorCode::Expired),
         ("soon", 400, RpcErrorCode::BadRequest),
         ("900", 404, RpcErrorCode::NotFound),
     ] {
-        let request =
-            trued_runtime::testing::http_client().get(&refs).header(DEADLINE_HEADER, remaining);
-        let response =
-            request.header(GRANT_HEADER, read.sign(&key(&read.component))).send().await.unwrap();
+        let request = agent.call(Method::GET, &refs, &read).header(DEADLINE_HEADER, remaining);
+        let response = request.send().await.unwrap();
         assert_eq!(response.status(), status, "{remaining}");
         assert_eq!(response.json::<RpcError>().await.unwrap().code, code, "{remaining}");
     }
@@ -409,12 +457,8 @@ async fn http1_disconnect_cancels_operation() {
     );
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/work", listener.local_addr().unwrap());
-    let accept = tasks.clone();
-    tasks.spawn_once(async move {
-        let (stream, _) = listener.accept().await.unwrap();
-        let permit = Arc::new(Semaphore::new(1)).acquire_owned().await.unwrap();
-        connection(stream, routes, permit, HEADER_TIMEOUT, accept.token()).await;
-    });
+    let (transport, settings) = (Transport::Plain, ListenerSettings::default());
+    tasks.spawn_once(listener::serve(listener, transport, settings, routes, tasks.clone()));
     let client = trued_runtime::testing::http_client();
     let mut response = client.post(url).send().await.unwrap();
     assert_eq!(events.recv().await, Some("began"));
@@ -469,9 +513,8 @@ async fn stalled_reader_terminates_git() {
     assert!(packed.unwrap().success());
     let agent = start(options(root.path())).await;
     let read = grant(Role::Router, Action::Read, Some(ID), "alpha");
-    let request = trued_runtime::testing::http_client()
-        .post(format!("{}/v1/repositories/{ID}/git/git-upload-pack", agent.url))
-        .header(GRANT_HEADER, read.sign(&key(&read.component)))
+    let request = agent
+        .call(Method::POST, &format!("/v1/repositories/{ID}/git/git-upload-pack"), &read)
         .header("content-type", "application/x-git-upload-pack-request")
         .body(format!("0032want {blob}\n00000009done\n"));
     let response = request.send().await.unwrap();

@@ -79,7 +79,7 @@ pub(super) async fn pin(
     .await;
     match listed {
         Ok(objects) => Ok(Manifest {
-            hold: pin,
+            pin,
             until: now + PIN_TTL,
             object_format: replica.format,
             files: objects.files,

@@ -217,11 +217,8 @@ pub(super) async fn fetch(
     for batch in oids.chunks(FETCH_BATCH_SIZE) {
         let mut arguments: Vec<OsString> = fixed.map(OsString::from).to_vec();
         arguments.push(peer.git_url(id).into());
-        let mut command = context.git.command(Some(context.repository), arguments);
-        command = command.setting("http.extraHeader", peer.grant_header());
-        if let Some(line) = PeerClient::trace_header() {
-            command = command.setting("http.extraHeader", line);
-        }
+        let mut command =
+            peer.configure_git(context.git.command(Some(context.repository), arguments));
         if let Some(lock) = context.lock {
             command = command.inherit_lock(lock.to_path_buf());
         }

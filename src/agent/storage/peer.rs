@@ -5,6 +5,7 @@
 
 use super::disk;
 use super::packs;
+use crate::peer_connector::PeerConnector;
 use crate::store::{ReplicaStore, SourceReplica};
 use futures::StreamExt as _;
 use reqwest::{Method, Response, StatusCode};
@@ -12,6 +13,7 @@ use std::path::Path;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt as _;
 use tokio_util::sync::CancellationToken;
+use trued_git::GitCommand;
 use trued_git::refs::RefSnapshot;
 use trued_model::fleet::ObjectFormat;
 use trued_model::grant::GRANT_HEADER;
@@ -32,7 +34,7 @@ const MAX_FILES: usize = 5_000_000;
 
 /// Reads from one source during one operation.
 pub(super) struct PeerClient<'a> {
-    http: &'a reqwest::Client,
+    connector: &'a PeerConnector,
     source: &'a SourceReplica,
     cancel: &'a CancellationToken,
 }
@@ -44,12 +46,12 @@ impl<'a> PeerClient<'a> {
         source: &'a SourceReplica,
         cancel: &'a CancellationToken,
     ) -> Self {
-        Self { http: &store.http, source, cancel }
+        Self { connector: &store.peers, source, cancel }
     }
 
     /// Returns the source fileserver's name.
     pub(super) fn name(&self) -> &str {
-        &self.source.name
+        &self.source.endpoint.name
     }
 
     /// Returns the Git URL of the repository on the source.
@@ -57,14 +59,18 @@ impl<'a> PeerClient<'a> {
         self.url(id, "git")
     }
 
-    /// Returns the grant header for git to send.
-    pub(super) fn grant_header(&self) -> String {
-        format!("{GRANT_HEADER}: {}", self.source.grant)
-    }
-
-    /// Returns the trace header for git to send, if a trace is active.
-    pub(super) fn trace_header() -> Option<String> {
-        traces::current().map(|trace_context| format!("{}: {trace_context}", traces::HEADER))
+    /// Adds the TLS settings, the grant and the trace context that git needs to fetch.
+    pub(super) fn configure_git(&self, command: GitCommand) -> GitCommand {
+        let command = self
+            .connector
+            .configure_git(command, &self.source.endpoint)
+            .setting("http.extraHeader", format!("{GRANT_HEADER}: {}", self.source.grant));
+        match traces::current() {
+            Some(trace) => {
+                command.setting("http.extraHeader", format!("{}: {trace}", traces::HEADER))
+            }
+            None => command,
+        }
     }
 
     /// Fetches the source's HEAD and refs.
@@ -73,7 +79,7 @@ impl<'a> PeerClient<'a> {
         id: RepositoryId,
         format: ObjectFormat,
     ) -> Result<RefSnapshot, RpcError> {
-        let text = self.fetch_body(Method::GET, &self.url(id, "references")).await?;
+        let text = self.fetch_body(Method::GET, &self.url(id, "refs")).await?;
         let parsed = disk::blocking(move || Ok(RefSnapshot::parse(&text, format))).await?;
         parsed.map_err(|error| self.source_error(&error.to_string()))
     }
@@ -84,7 +90,7 @@ impl<'a> PeerClient<'a> {
         id: RepositoryId,
         format: ObjectFormat,
     ) -> Result<Manifest, RpcError> {
-        let text = self.fetch_body(Method::POST, &self.url(id, "hold")).await?;
+        let text = self.fetch_body(Method::POST, &self.url(id, "pins")).await?;
         let manifest: Manifest = serde_json::from_slice(&text)
             .map_err(|error| self.source_error(&format!("invalid manifest: {error}")))?;
         if manifest.object_format != format {
@@ -111,9 +117,9 @@ impl<'a> PeerClient<'a> {
     /// Releases a pin. A failure is harmless because pins expire. A corruption report is retried,
     /// because the source has no other way to learn of it and its shallow verification may miss it.
     pub(super) async fn release(&self, id: RepositoryId, pin: &str, corrupt: bool) {
-        let url = self.url(id, &format!("hold/{pin}"));
+        let url = self.url(id, &format!("pins/{pin}"));
         if corrupt {
-            let _ = self.fetch_body(Method::DELETE, &format!("{url}?damaged=true")).await;
+            let _ = self.fetch_body(Method::DELETE, &format!("{url}?corrupt=true")).await;
         } else {
             let _ = self.send(Method::DELETE, &url, 0).await;
         }
@@ -238,7 +244,10 @@ impl<'a> PeerClient<'a> {
     }
 
     async fn send(&self, method: Method, url: &str, from: u64) -> Result<Response, RequestFailure> {
-        let mut request = self.http.request(method, url).header(GRANT_HEADER, &self.source.grant);
+        let http = self.connector.client(&self.source.endpoint).map_err(|error| {
+            RpcError::new(RpcErrorCode::Failed, format!("cannot initialize TLS: {error:#}"))
+        })?;
+        let mut request = http.request(method, url).header(GRANT_HEADER, &self.source.grant);
         if let Some(trace_context) = traces::current() {
             request = request.header(traces::HEADER, trace_context.to_string());
         }
@@ -290,11 +299,14 @@ impl<'a> PeerClient<'a> {
     }
 
     fn url(&self, id: RepositoryId, rest: &str) -> String {
-        format!("{}/v1/repositories/{id}/{rest}", self.source.url.trim_end_matches('/'))
+        format!("{}/v1/repositories/{id}/{rest}", self.source.endpoint.url.trim_end_matches('/'))
     }
 
     fn source_error(&self, message: &str) -> RpcError {
-        RpcError::new(RpcErrorCode::SourceFailed, format!("source {}: {message}", self.source.name))
+        RpcError::new(
+            RpcErrorCode::SourceFailed,
+            format!("source {}: {message}", self.source.endpoint.name),
+        )
     }
 }
 

@@ -260,7 +260,7 @@ pub(super) async fn purge(
 ) -> Result<PurgeResponse, RpcError> {
     let path = match &request.target {
         PurgeTarget::Quarantined { path } => Some(path.clone()),
-        PurgeTarget::Place { reason } => {
+        PurgeTarget::Active { reason } => {
             reject_if_ahead(&store.layout, id, request.version)?;
             move_to_quarantine(store, id, reason, Disposition::Purge).await?.path
         }

@@ -54,7 +54,8 @@ pub(super) async fn replicate(
         ));
     }
     let staged = prepare(store, source, identity, request.bytes_per_second, work).await?;
-    let message = format!("copied {} from {}", format_count(staged.ref_count, "ref"), source.name);
+    let message =
+        format!("copied {} from {}", format_count(staged.ref_count, "ref"), source.endpoint.name);
     publish(store, identity, staged, false, message).await
 }
 
@@ -134,7 +135,7 @@ pub(super) async fn prepare(
         }
     };
     let source_corrupt = result.as_ref().is_err_and(is_source_corrupt);
-    peer.release(id, &manifest.hold, source_corrupt).await;
+    peer.release(id, &manifest.pin, source_corrupt).await;
     result
 }
 

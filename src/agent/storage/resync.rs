@@ -78,9 +78,9 @@ async fn rebuild(
     .await?;
     let message = match &quarantined.path {
         Some(path) => {
-            format!("rebuilt from {}, old replica moved to {path}: {reason}", source.name)
+            format!("rebuilt from {}, old replica moved to {path}: {reason}", source.endpoint.name)
         }
-        None => format!("rebuilt from {}: {reason}", source.name),
+        None => format!("rebuilt from {}: {reason}", source.endpoint.name),
     };
     replicate::publish(store, identity, staged, true, message).await
 }
@@ -241,7 +241,7 @@ impl InPlaceResync<'_> {
             Ok(_reservation) => objects::fetch(context, &self.peer, id, missing).await,
             Err(error) => Err(error),
         };
-        self.peer.release(id, &manifest.hold, false).await;
+        self.peer.release(id, &manifest.pin, false).await;
         fetched
     }
 

@@ -67,7 +67,7 @@ pub(super) async fn salvage(
     )
     .await?;
     let mut names = vec![store.fileserver.as_str()];
-    names.extend(sources.iter().map(|source| source.name.as_str()));
+    names.extend(sources.iter().map(|source| source.endpoint.name.as_str()));
     let original = old.path.map(|path| format!("; the original is in {path}")).unwrap_or_default();
     let message = format!("salvaged from the valid objects on {}{original}", names.join(", "));
     let transferred = salvage.downloaded.into_inner();
@@ -174,7 +174,7 @@ impl Salvage<'_> {
         let identity = &self.request.identity;
         let manifest = peer.pin(identity.repository, identity.object_format).await?;
         let result = self.download_files(peer, &manifest, &directory).await;
-        peer.release(identity.repository, &manifest.hold, false).await;
+        peer.release(identity.repository, &manifest.pin, false).await;
         result
     }
 

@@ -7,6 +7,7 @@ use axum::extract::{Path, Query, State};
 use trued_admin::Admin;
 use trued_admin::compare::{self, CompareQuery};
 use trued_api_types::CompareResponse;
+use trued_runtime::body::into_stream;
 
 /// `POST /api/v1/repositories/{name}/compare?object_format=`
 pub async fn compare(
@@ -15,5 +16,5 @@ pub async fn compare(
     Query(query): Query<CompareQuery>,
     body: Body,
 ) -> ApiResult<CompareResponse> {
-    Ok(Json(compare::compare(&admin, name, query, super::stream(body)).await?))
+    Ok(Json(compare::compare(&admin, name, query, into_stream(body)).await?))
 }

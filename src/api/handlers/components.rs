@@ -6,7 +6,7 @@ use axum::Json;
 use axum::extract::{Path, State};
 use trued_admin::{Admin, components};
 use trued_api_types::{
-    AddComponentRequest, ChangeResponse, FleetMembership, RevokeComponentRequest,
+    AddComponentRequest, ChangeResponse, FleetMembership, RevokeComponentRequest, RotateKeyRequest,
 };
 
 /// `GET /api/v1/components`
@@ -31,4 +31,14 @@ pub async fn revoke(
     Json(request): Json<RevokeComponentRequest>,
 ) -> ApiResult<ChangeResponse> {
     Ok(Json(components::revoke(&admin, operator, name, request).await?))
+}
+
+/// `POST /api/v1/components/{name}/rotate`
+pub async fn rotate(
+    State(admin): State<Admin>,
+    Authenticated(operator): Authenticated,
+    Path(name): Path<String>,
+    Json(request): Json<RotateKeyRequest>,
+) -> ApiResult<FleetMembership> {
+    Ok(Json(components::rotate(&admin, operator, name, request).await?))
 }

@@ -8,6 +8,7 @@ use axum::extract::{Path, Query, State};
 use trued_admin::Admin;
 use trued_admin::populate::{self, PopulateQuery};
 use trued_api_types::ChangeResponse;
+use trued_runtime::body::into_stream;
 
 /// `POST /api/v1/repositories/{name}/populate?object_format=&refs=BYTES`
 pub async fn populate(
@@ -17,5 +18,5 @@ pub async fn populate(
     Query(query): Query<PopulateQuery>,
     body: Body,
 ) -> ApiResult<ChangeResponse> {
-    Ok(Json(populate::populate(&admin, operator, name, query, super::stream(body)).await?))
+    Ok(Json(populate::populate(&admin, operator, name, query, into_stream(body)).await?))
 }

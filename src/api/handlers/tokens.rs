@@ -24,7 +24,7 @@ pub async fn create(
     Authenticated(operator): Authenticated,
     Json(request): Json<CreateTokenRequest>,
 ) -> ApiResult<CreateTokenResponse> {
-    Ok(Json(tokens::create(&admin, operator, request).await?))
+    Ok(Json(tokens::create(&admin.db, &operator, &request).await?))
 }
 
 /// `POST /api/v1/tokens/{name}/revoke`

@@ -324,10 +324,10 @@ async fn change_fails_if_audit_write_fails() {
         fileservers::record_assessments(db, &[verdict]).await.unwrap();
         trued_db::with_pool!(db, p => sqlx::query(break_audit_sql).execute(p).await.map(drop))
             .unwrap();
-        let key = STANDARD.encode(key(9).verifying_key().as_bytes());
+        let key = public_key(9);
         for (method, path, payload) in [
             ("PUT", "fileservers/fs-1/intent", json!({ "intent": "quiesce" })),
-            ("PUT", "fileservers/fs-1/url", json!({ "url": "http://10.0.0.7:7100" })),
+            ("PUT", "fileservers/fs-1/url", json!({ "url": "https://10.0.0.7:7100" })),
             ("POST", "fileservers/fs-1/accept-empty", json!({})),
             ("POST", "drains", json!({ "fileservers": ["fs-1"] })),
             ("POST", "components", json!({ "name": "w-1", "role": "worker", "public_key": key })),
@@ -337,7 +337,7 @@ async fn change_fails_if_audit_write_fails() {
             assert!(!status.is_success(), "{path}: {response}");
         }
         let (_, shown) = fixture.send("GET", "/api/v1/fileservers/fs-1", None).await;
-        assert_eq!([&shown["intent"], &shown["url"]], ["serve", "http://127.0.0.1:1"], "{shown}");
+        assert_eq!([&shown["intent"], &shown["url"]], ["serve", "https://127.0.0.1:1"], "{shown}");
         assert_eq!(
             fileservers::all(db).await.unwrap()[0].empty_since,
             Some(1),

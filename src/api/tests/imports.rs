@@ -1,6 +1,6 @@
 //! Tests planning, replanning and abandoning imports, and finishing them after a drain.
 
-use super::{ApiFixture, fixture};
+use super::{ApiFixture, CLIENT_KEY, fixture};
 use axum::http::StatusCode;
 use serde_json::json;
 use trued_api_types::ImportPlan;
@@ -15,7 +15,10 @@ async fn replaces_full_fileservers_and_keeps_new_plan() {
     fixture.add_fileservers(5).await;
     let first = fixture.plan("a").await;
     let replan = async |full: &[&str]| {
-        let payload = json!({ "name": "a", "object_format": "sha1", "replication_factor": 3, "bytes": 10, "full": full });
+        let payload = json!({
+            "name": "a", "object_format": "sha1", "replication_factor": 3,
+            "bytes": 10, "client_key": CLIENT_KEY, "full": full,
+        });
         fixture.send("POST", "/api/v1/imports", Some(payload)).await
     };
     let (status, plan) = replan(&names(&first)[..1]).await;
@@ -38,7 +41,10 @@ async fn audits_plan_and_abandon() {
     let plan = fixture.plan("a").await;
     fixture.plan("a").await;
     let full = names(&plan)[0];
-    let payload = json!({ "name": "a", "object_format": "sha1", "replication_factor": 3, "bytes": 10, "full": [full] });
+    let payload = json!({
+        "name": "a", "object_format": "sha1", "replication_factor": 3,
+        "bytes": 10, "client_key": CLIENT_KEY, "full": [full],
+    });
     fixture.send("POST", "/api/v1/imports", Some(payload)).await;
     let abandon = format!("/api/v1/imports/{}/abandon", plan.id);
     let (status, response) = fixture.send("POST", &abandon, Some(json!({}))).await;

@@ -1,6 +1,6 @@
 //! Tests labels, fileserver weights and the default replication factor.
 
-use super::{ApiFixture, fixture};
+use super::{ApiFixture, CLIENT_KEY, fixture};
 use axum::http::StatusCode;
 use serde_json::{Value, json};
 
@@ -87,7 +87,10 @@ async fn default_replication_factor_applies_to_new_imports() {
         fixture.send("PUT", path, Some(payload)).await
     };
     let planned = async |name: &str| {
-        let payload = json!({ "name": name, "object_format": "sha1", "bytes": 10 });
+        let payload = json!({
+            "name": name, "object_format": "sha1",
+            "bytes": 10, "client_key": CLIENT_KEY,
+        });
         fixture.send("POST", "/api/v1/imports", Some(payload)).await.1["replication_factor"].clone()
     };
     assert_eq!(set(0, false).await.0, StatusCode::BAD_REQUEST);

@@ -1,9 +1,7 @@
 //! Tests limits, bulk backlog actions and stall detection through the API.
 
-use super::{ApiFixture, Body, Request, fixture, key, loopback_peer, router, to_bytes};
+use super::{ApiFixture, Body, Request, fixture, loopback_peer, public_key, router, to_bytes};
 use axum::http::StatusCode;
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use std::time::Duration;
 use tower::ServiceExt as _;
@@ -302,7 +300,7 @@ async fn revocation_is_permanent_and_spares_last_of_role() {
     let fixture = fixture().await;
     fixture.add_fileservers(1).await;
     let add = async |name: &str, number: u8| {
-        let public_key = STANDARD.encode(key(number).verifying_key().as_bytes());
+        let public_key = public_key(number);
         let payload = json!({ "name": name, "role": "worker", "public_key": public_key });
         fixture.send("POST", "/api/v1/components", Some(payload)).await.0
     };
@@ -337,22 +335,24 @@ async fn set_url_changes_only_the_url() {
     let path = "/api/v1/fileservers/fs-1/url";
     let set =
         |url: &str, dry_run| Some(json!({ "url": url, "reason": "moved", "dry_run": dry_run }));
-    let (status, _) = fixture.send("PUT", path, set("10.0.0.7:7100", false)).await;
-    assert_eq!(status, StatusCode::BAD_REQUEST);
-    let (_, dry) = fixture.send("PUT", path, set("http://10.0.0.7:7100", true)).await;
+    for invalid in ["10.0.0.7:7100", "http://10.0.0.7:7100"] {
+        let (status, _) = fixture.send("PUT", path, set(invalid, false)).await;
+        assert_eq!(status, StatusCode::BAD_REQUEST, "{invalid}");
+    }
+    let (_, dry) = fixture.send("PUT", path, set("https://10.0.0.7:7100", true)).await;
     let before = fileservers::all(&fixture.api.admin.db).await.unwrap().remove(0);
     assert_eq!(
         (&dry["changed"], before.url.as_str()),
-        (&json!(false), "http://127.0.0.1:1"),
+        (&json!(false), "https://127.0.0.1:1"),
         "{dry}"
     );
-    let (_, first) = fixture.send("PUT", path, set("http://10.0.0.7:7100/", false)).await;
-    let (_, again) = fixture.send("PUT", path, set("http://10.0.0.7:7100", false)).await;
+    let (_, first) = fixture.send("PUT", path, set("https://10.0.0.7:7100/", false)).await;
+    let (_, again) = fixture.send("PUT", path, set("https://10.0.0.7:7100", false)).await;
     assert_eq!([&first["changed"], &again["changed"]], [true, false], "{first} {again}");
     let after = fileservers::all(&fixture.api.admin.db).await.unwrap().remove(0);
     assert_eq!(
         after,
-        trued_model::fleet::Fileserver { url: "http://10.0.0.7:7100".into(), ..before }
+        trued_model::fleet::Fileserver { url: "https://10.0.0.7:7100".into(), ..before }
     );
     let (_, audit) = fixture.send("GET", "/api/v1/audit", None).await;
     assert_eq!(audit["changes"][0]["action"], "fileserver.set");
@@ -363,8 +363,8 @@ async fn set_url_changes_only_the_url() {
 async fn fileserver_name_takes_precedence_over_id() {
     let fixture = fixture().await;
     for (number, name) in [(1, "0-a"), (2, "1")] {
-        let public_key = STANDARD.encode(key(number).verifying_key().as_bytes());
-        let payload = json!({ "name": name, "rack": "r", "url": "http://127.0.0.1:1", "public_key": public_key });
+        let public_key = public_key(number);
+        let payload = json!({ "name": name, "rack": "r", "url": "https://127.0.0.1:1", "public_key": public_key });
         let (status, added) = fixture.send("POST", "/api/v1/fileservers", Some(payload)).await;
         assert_eq!(status, StatusCode::OK, "{added}");
     }

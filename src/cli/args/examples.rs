@@ -19,6 +19,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("inventory import", "trued inventory import --key-from /etc/trued/fs-01.json --dry-run"),
     ("component add", "trued component add worker worker-2 > worker-2.json"),
     ("component list", "trued component list"),
+    ("component rotate", "trued component rotate fs-01 --credentials /etc/trued/fs-01.json"),
     ("component revoke", "trued component revoke worker-2 --reason 'host stolen'"),
     ("audit", "trued audit --actor ann --limit 100"),
     (
@@ -47,11 +48,11 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("fileserver show", "trued fileserver show fs-07"),
     (
         "fileserver add",
-        "trued fileserver add fs-09 --rack r3 --url http://10.0.0.9:7100 > fs-09.json",
+        "trued fileserver add fs-09 --rack r3 --url https://10.0.0.9:7100 > fs-09.json",
     ),
     (
         "fileserver set",
-        "trued fileserver set fs-09 --url http://10.0.1.9:7100 --reason 'new address'",
+        "trued fileserver set fs-09 --url https://10.0.1.9:7100 --reason 'new address'",
     ),
     ("fileserver label", "trued fileserver label fs-07 fs-08 disk=hdd old-key-"),
     ("fileserver weight", "trued fileserver weight fs-07 50 --reason 'slow disk'"),

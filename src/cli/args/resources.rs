@@ -35,6 +35,23 @@ pub enum ComponentSubcommand {
     },
     /// List components.
     List,
+    /// Give a component or fileserver a new key. Restart it afterwards with the new file.
+    Rotate {
+        /// Component or fileserver name.
+        name: String,
+        /// Credentials file to replace or create. For a controller, it must be the current one.
+        #[arg(long, value_name = "FILE")]
+        credentials: PathBuf,
+        /// Revoke the old key now. The component is out of service until it is restarted.
+        #[arg(long)]
+        revoke_old: bool,
+        /// Write directly to this database, bypassing the API.
+        #[arg(long, value_name = "URL")]
+        database_url: Option<String>,
+        /// Reason and dry-run flags.
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
     /// Revoke a controller, worker or router that was decommissioned or whose key leaked.
     Revoke {
         /// Component name.
@@ -284,7 +301,7 @@ pub enum FileserverSubcommand {
         /// Rack that the fileserver is in.
         #[arg(long)]
         rack: String,
-        /// Agent URL, such as <http://10.0.0.7:7100>. Use --api for the API URL.
+        /// Agent URL, such as <https://10.0.0.7:7100>. Use --api for the API URL.
         // Uses the same ID as the global flag, so that clap replaces the global flag with this one.
         #[arg(id = "url", long = "url", value_name = "URL")]
         agent_url: String,
@@ -302,7 +319,7 @@ pub enum FileserverSubcommand {
     Set {
         /// Fileserver name or ID.
         name: String,
-        /// Agent URL, such as <http://10.0.0.7:7100>. Use --api for the API URL.
+        /// Agent URL, such as <https://10.0.0.7:7100>. Use --api for the API URL.
         // Replaces the global flag, as in `add`.
         #[arg(id = "url", long = "url", value_name = "URL")]
         agent_url: String,

@@ -41,20 +41,23 @@ fn status(root: &str) -> AgentStatus {
         inventory_generation: 8,
         inventory_complete: true,
         components_digest: "d".to_owned(),
+        components_version: 0,
+        public_key: component("fs1", 1).public_key,
         locks_removed: 0,
         highest_repair_epoch: 0,
         highest_push_epoch: 0,
+        saturation: None,
         self_test_error: None,
     }
 }
 
 on_each_engine! {
     async fn adding_fileserver_is_idempotent_and_updates_url(db) {
-        let id = crate::fileservers::add(db, "fs1", "rack1", "http://a", &component("fs1", 1))
+        let id = crate::fileservers::add(db, "fs1", "rack1", "https://a", &component("fs1", 1))
             .await
             .unwrap();
         assert_eq!(
-            crate::fileservers::add(db, "fs1", "rack1", "http://b", &component("fs1", 1))
+            crate::fileservers::add(db, "fs1", "rack1", "https://b", &component("fs1", 1))
                 .await
                 .unwrap(),
             id
@@ -62,7 +65,7 @@ on_each_engine! {
         let all = crate::fileservers::all(db).await.unwrap();
         assert_eq!(
             (all.len(), all[0].url.as_str(), all[0].rack.as_str()),
-            (1, "http://b", "rack1")
+            (1, "https://b", "rack1")
         );
         assert_eq!(
             (all[0].counts_for_replication, all[0].health),
@@ -70,10 +73,10 @@ on_each_engine! {
             "no heartbeat yet"
         );
         rejection(
-            crate::fileservers::add(db, "fs1", "rack2", "http://b", &component("fs1", 1)).await,
+            crate::fileservers::add(db, "fs1", "rack2", "https://b", &component("fs1", 1)).await,
         );
         rejection(
-            crate::fileservers::add(db, "fs1", "rack1", "http://b", &component("fs1", 2)).await,
+            crate::fileservers::add(db, "fs1", "rack1", "https://b", &component("fs1", 2)).await,
         );
         assert_eq!(
             query_i64(db, "SELECT count(*) FROM racks").await,
@@ -81,8 +84,8 @@ on_each_engine! {
             "a rejected request adds no rack"
         );
         assert_eq!(query_i64(db, "SELECT value FROM counters WHERE name = 'fileservers'").await, 1);
-        crate::fileservers::set_url(db, id, "http://c").await.unwrap();
-        rejection(crate::fileservers::set_url(db, FileserverId(99), "http://c").await);
+        crate::fileservers::set_url(db, id, "https://c").await.unwrap();
+        rejection(crate::fileservers::set_url(db, FileserverId(99), "https://c").await);
         rejection(crate::fileservers::set_intent(db, FileserverId(99), Intent::Quiesce).await);
     }
 
@@ -126,10 +129,6 @@ on_each_engine! {
         components::add(db, &component("B", 2)).await.unwrap();
         components::add(db, &component("b", 1)).await.expect("adding is idempotent");
         rejection(components::add(db, &component("b", 2)).await);
-        rejection(
-            components::add(db, &Component { public_key: "AAAA".to_owned(), ..component("c", 1) })
-                .await,
-        );
         components::record_heartbeat(db, "b", true).await.unwrap();
         assert_eq!(
             query_i64(db, "SELECT count(*) FROM components WHERE started_at IS NOT NULL").await,
@@ -173,18 +172,18 @@ on_each_engine! {
         rejection(components::enroll(db, &component("w", 3)).await);
         components::record_heartbeat(db, "w", true).await.unwrap();
         rejection(components::enroll(db, &worker(3)).await);
-        let id = crate::fileservers::enroll(db, "fs1", "rack1", "http://a", &component("fs1", 1))
+        let id = crate::fileservers::enroll(db, "fs1", "rack1", "https://a", &component("fs1", 1))
             .await
             .unwrap();
         rejection(
-            crate::fileservers::enroll(db, "fs1", "rack2", "http://a", &component("fs1", 2)).await,
+            crate::fileservers::enroll(db, "fs1", "rack2", "https://a", &component("fs1", 2)).await,
         );
         assert!(
             components::list(db).await.unwrap().contains(&component("fs1", 1)),
             "a rejected request changes nothing"
         );
         assert_eq!(
-            crate::fileservers::enroll(db, "fs1", "rack1", "http://b", &component("fs1", 2))
+            crate::fileservers::enroll(db, "fs1", "rack1", "https://b", &component("fs1", 2))
                 .await
                 .unwrap(),
             id
@@ -192,7 +191,7 @@ on_each_engine! {
         assert!(components::list(db).await.unwrap().contains(&component("fs1", 2)));
         crate::fileservers::record_status(db, id, &status("root-1"), 55).await.unwrap();
         rejection(
-            crate::fileservers::enroll(db, "fs1", "rack1", "http://b", &component("fs1", 3)).await,
+            crate::fileservers::enroll(db, "fs1", "rack1", "https://b", &component("fs1", 3)).await,
         );
     }
 

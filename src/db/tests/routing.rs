@@ -31,8 +31,9 @@ on_each_engine! {
         );
         assert_eq!(
             (first.endpoint.name.as_str(), first.endpoint.url.as_str()),
-            ("fs1", "http://127.0.0.1:1")
+            ("fs1", "https://127.0.0.1:1")
         );
+        assert_eq!(first.endpoint.keys, [trued_model::key::PublicKey([1; 32])]);
         assert_eq!((last.state, last.intent), (ReplicaState::Leaving, Intent::Evacuate));
         assert_eq!((last.load, last.health, last.root_replaced), (1_500, Health::Online, true));
     }

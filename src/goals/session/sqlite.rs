@@ -32,6 +32,7 @@ use trued_model::id::RepositoryId;
 use trued_model::published::PUBLISHED;
 use trued_model::{DurationMs, Timestamp};
 
+mod memory;
 mod sandbox;
 
 pub mod plan;
@@ -40,6 +41,8 @@ pub mod plan;
 const PROGRESS_STEPS: i32 = 2_000;
 /// Maximum number of occurrences of a word to try when locating a syntax error.
 const MAX_OCCURRENCES: usize = 200;
+/// Longer text is truncated, because copies of rows are outside SQLite's memory limit.
+const MAX_TEXT_BYTES: usize = 64 * 1024;
 const SQLITE_INTERRUPT: i32 = 9;
 /// Result codes that blame the goal's definition: `SQLITE_ERROR`, `TOOBIG`, `MISMATCH`, `MISUSE`,
 /// `AUTH` and `RANGE`.
@@ -64,7 +67,7 @@ impl SqliteConnector {
 
 /// Applies the connection settings that all goal sessions use.
 fn session_options(options: SqliteConnectOptions) -> SqliteConnectOptions {
-    options
+    memory::with_limit(options)
         .read_only(true)
         .create_if_missing(false)
         .pragma("query_only", "on")
@@ -249,8 +252,8 @@ async fn stream_statement(
     rows: &mut RowBatcher<'_>,
 ) -> Result<bool, SessionError> {
     let statement = Statement::evaluation(rows.goal, now, SqlEngine::Sqlite)?;
-    let query = sqlx::query_with(dynamic_sql(statement.text), arguments(&statement.values)?);
-    let mut stream = query.persistent(false).fetch(&mut session.connection);
+    let values = arguments(&statement.values)?;
+    let mut stream = memory::fetch(&mut session.connection, statement.text, values);
     while let Some(row) = stream.try_next().await? {
         if rows.is_full() {
             return Ok(true);
@@ -271,9 +274,8 @@ impl Snapshot for Session {
         statement: &Statement,
         limit: usize,
     ) -> Result<Table, SessionError> {
-        let query =
-            sqlx::query_with(dynamic_sql(statement.text.clone()), arguments(&statement.values)?);
-        let mut stream = query.persistent(false).fetch(&mut self.connection);
+        let values = arguments(&statement.values)?;
+        let mut stream = memory::fetch(&mut self.connection, statement.text.clone(), values);
         let mut table = Table::default();
         while let Some(row) = stream.try_next().await?.filter(|_| table.len() < limit) {
             table.push(decode_row(&row)?);
@@ -320,10 +322,10 @@ async fn query_population(
         Some(Population::Query(query)) => {
             check_sandbox(session, goal, query, &query.text).await?;
             let arguments = arguments(&bindings(goal, query, now, Some(&dummy_subject(goal)))?)?;
-            let scalar = sqlx::query_scalar_with(dynamic_sql(query.text.clone()), arguments)
-                .persistent(false);
-            match scalar.fetch_optional(&mut session.connection).await {
-                Ok(number) => Ok(number.flatten()),
+            let text = query.text.clone();
+            let first = memory::fetch(&mut session.connection, text, arguments).try_next().await;
+            match first.and_then(|row| row.map_or(Ok(None), |row| row.try_get(0))) {
+                Ok(number) => Ok(number),
                 Err(sqlx::Error::ColumnDecode { .. }) => {
                     Err(invalid_population_error(goal, query).into())
                 }
@@ -355,8 +357,8 @@ pub async fn recheck(
         let mut found = Vec::with_capacity(subjects.len());
         for subject in subjects {
             let values = arguments(&recheck_values(goal, subject, now)?)?;
-            let query = sqlx::query_with(dynamic_sql(text.clone()), values).persistent(false);
-            found.push(query.fetch_optional(&mut session.connection).await?.is_some());
+            let mut rows = memory::fetch(&mut session.connection, text.clone(), values);
+            found.push(rows.try_next().await?.is_some());
         }
         Ok::<_, SessionError>(found)
     }
@@ -410,10 +412,12 @@ fn decode_value(
             number => Json::from(number),
         },
         "REAL" => Json::from(row.try_get_unchecked::<f64, _>(index)?),
-        "BLOB" => Json::String(format_hex(&row.try_get_unchecked::<Vec<u8>, _>(index)?)),
-        _ => Json::String(
-            String::from_utf8_lossy(&row.try_get_unchecked::<Vec<u8>, _>(index)?).into_owned(),
-        ),
+        "BLOB" => Json::String(format_hex(row.try_get_unchecked(index)?)),
+        _ => {
+            let text: &[u8] = row.try_get_unchecked(index)?;
+            let start = text.get(..MAX_TEXT_BYTES).unwrap_or(text);
+            Json::String(String::from_utf8_lossy(start).into_owned())
+        }
     })
 }
 
@@ -432,6 +436,9 @@ async fn explain_error(
     error: sqlx::Error,
     timeout: DurationMs,
 ) -> GoalError {
+    if let Some(message) = memory::explain(&error) {
+        return GoalError::unavailable(goal.format_error(query.file_offset(0), message));
+    }
     let Some(database) = error.as_database_error() else {
         return GoalError::unavailable(format!("{}: {error}", goal.path.display()));
     };

@@ -183,23 +183,6 @@ fn rejects_denied_functions_in_other_notations() {
 }
 
 #[test]
-fn replace_cannot_lengthen_text_on_sqlite() {
-    parse_on_both("SELECT replace(replace(lower(x), '.git', ''), '/', '-') FROM t");
-    for call in [
-        "replace(x, 'a', 'aa')",
-        "replace(x, 'a', x)",
-        "replace(x, 'a', x || 'a')",
-        "\"replace\"(x, '''', 'aa')",
-        "replace(x, 'a', coalesce(x, 'a', 'a'))",
-    ] {
-        let sql = format!("SELECT {call} FROM t");
-        let message = parse_on(SqlEngine::Sqlite, &sql).unwrap_err().message;
-        assert!(message.contains("huge value"), "{sql}: {message}");
-        parse_on(SqlEngine::Postgres, &sql).unwrap();
-    }
-}
-
-#[test]
 fn engine_differences_cannot_hide_statements() {
     for (engine, sql) in [
         (SqlEngine::Sqlite, "SELECT $$; ATTACH 'x' AS y; $$"),

@@ -7,6 +7,7 @@
 //! cancels any of these phases.
 
 use crate::checksum::{Checksum, RefTarget};
+use crate::client::Client;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -63,15 +64,15 @@ pub struct RefCommand {
 /// Starts receiving the objects of a push.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IngestRequest {
+    /// The client whose share of the agent's limits the push uses.
+    pub client: Client,
     /// All of the client's commands. Each new value must be connected once the pack has arrived.
     pub commands: Vec<RefCommand>,
     /// Maximum pack size in bytes. 0 means limited only by disk space.
     #[serde(default)]
-    #[serde(rename = "most_bytes")]
     pub max_bytes: i64,
     /// Whether to accept malformed objects, as an import does, because old histories contain them.
     #[serde(default)]
-    #[serde(rename = "as_is")]
     pub skip_fsck: bool,
     /// Limits on the cost of the pack.
     #[serde(default)]
@@ -84,6 +85,8 @@ pub struct IngestRequest {
 pub struct IngestLimits {
     /// Maximum inflated size of one object in the pack, including the result of a delta.
     pub max_object_size: i64,
+    /// Maximum total inflated size of the pack's objects, its deltas and their external bases.
+    pub max_inflated_size: i64,
     /// Maximum memory of each git process that indexes or checks the pack.
     pub max_memory: i64,
     /// Maximum sum of `repository_size` and the size of a pack that contains objects.
@@ -116,7 +119,6 @@ pub struct IngestResult {
     /// Commands whose new value is missing or not connected on this replica. The other commands
     /// passed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[serde(rename = "unfit")]
     pub rejected: Vec<RejectedCommand>,
 }
 
@@ -126,7 +128,6 @@ pub struct RejectedCommand {
     /// Ref name.
     pub name: RefName,
     /// Git's error message.
-    #[serde(rename = "why")]
     pub reason: String,
 }
 

@@ -12,6 +12,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use trued_db::pushes;
 use trued_model::checksum::RefTarget;
+use trued_model::client::Client;
 use trued_model::fleet::ObjectFormat;
 use trued_model::hidden_refs::HiddenRefs;
 use trued_model::id::RepositoryId;
@@ -39,9 +40,10 @@ const DATABASE_BEHIND_MESSAGE: &str = "the replicas of this repository are ahead
 pub async fn advertise(
     coordinator: &PushCoordinator,
     repository: RepositoryId,
+    client: &Client,
     version: u8,
 ) -> Result<Bytes, PushError> {
-    let result = build_advertisement(coordinator, repository, version).await;
+    let result = build_advertisement(coordinator, repository, client, version).await;
     if matches!(result, Err(PushError::Unavailable(_))) {
         coordinator.metrics.rejected_early("unavailable");
     }
@@ -51,6 +53,7 @@ pub async fn advertise(
 async fn build_advertisement(
     coordinator: &PushCoordinator,
     repository: RepositoryId,
+    client: &Client,
     version: u8,
 ) -> Result<Bytes, PushError> {
     if let Some(reason) = coordinator.database_unavailable() {
@@ -76,7 +79,7 @@ async fn build_advertisement(
                 reason
             }));
         }
-        if let Some(advertised) = snapshot.authoritative_refs(coordinator).await {
+        if let Some(advertised) = snapshot.authoritative_refs(coordinator, client).await {
             return Ok(encode_advertisement(
                 &advertised.listing,
                 snapshot.repository.object_format,

@@ -12,6 +12,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use trued_model::id::FileserverId;
+use trued_model::wire::push::LIMIT_EXCEEDED;
 use trued_runtime::body::{ByteStream, drain_up_to};
 
 /// Maximum size of a forwarded chunk.
@@ -33,7 +34,7 @@ pub(super) enum FanoutError {
     #[error("the push was interrupted")]
     Interrupted(#[source] io::Error),
     /// The pack exceeds the size limit.
-    #[error("the pack is larger than {0} bytes, the limit set by push.max_pack_size")]
+    #[error("{LIMIT_EXCEEDED}the pack is larger than push.max_pack_size ({0} bytes)")]
     TooLarge(u64),
     /// All replicas stopped receiving.
     #[error("no replica is accepting the pack")]

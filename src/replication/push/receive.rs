@@ -2,7 +2,7 @@
 
 use super::commands::{self, CommandsError, ParsedRequest, ReceivePackRequest, RequestLimits};
 use super::commit::{CommitOutcome, PushTransaction};
-use super::fanout::{FanoutError, fan_out};
+use super::fanout::{FanoutError, ReplicaSink, fan_out};
 use super::pktline::{PacketError, PktLineReader};
 use super::policy::pre_receive::HookResult;
 use super::report::{StatusReport, keepalive, side_band_message};
@@ -20,6 +20,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 use trued_db::pushes;
+use trued_model::client::Client;
 use trued_model::fleet::Repository;
 use trued_model::goal::GoalEvent;
 use trued_model::push::{RejectReason, quorum};
@@ -32,6 +33,8 @@ pub(super) mod first_push;
 const OUTCOME_REJECTED: &str = "refused";
 /// Metric outcome for a push that failed temporarily through no fault of the client.
 const OUTCOME_UNAVAILABLE: &str = "unavailable";
+/// Metric outcome for a push whose client has reached its share of a limit.
+const OUTCOME_OVERLOADED: &str = "overloaded";
 /// Rejection reason for a push whose client disconnected.
 const CLIENT_GONE_MESSAGE: &str = "the client disconnected";
 /// Size budget per command, enough for the packet header, two object IDs and a long name.
@@ -48,7 +51,7 @@ pub async fn receive_pack(
     context: &PushContext,
     body: ByteStream,
 ) -> Result<PushResult, PushError> {
-    let span = tracing::info_span!("router.push", repository.id = %context.repository, pusher = context.pusher);
+    let span = tracing::info_span!("router.push", repository.id = %context.repository, pusher = context.client.user);
     receive(coordinator, context, body).instrument(span).await
 }
 
@@ -88,7 +91,7 @@ async fn receive(
         )
         .await),
         ParsedRequest::Push(request) => {
-            push(coordinator, &snapshot, request, reader.rest(), &context.pusher, started).await
+            push(coordinator, &snapshot, request, reader.rest(), &context.client, started).await
         }
     }
 }
@@ -139,7 +142,9 @@ async fn reject_unparsable(
         | CommandsError::Packets(PacketError::Malformed | PacketError::Truncated) => {
             PushError::Malformed(error.to_string())
         }
-        CommandsError::Packets(PacketError::Interrupted(_)) => return PushError::Interrupted,
+        CommandsError::Packets(PacketError::Interrupted(cause)) => {
+            return PushError::from_body(cause);
+        }
     };
     drain(reader.rest()).await;
     push_error
@@ -171,7 +176,7 @@ async fn push(
     snapshot: &PushSnapshot,
     request: ReceivePackRequest,
     rest: ByteStream,
-    pusher: &str,
+    client: &Client,
     started: Instant,
 ) -> Result<PushResult, PushError> {
     let mut rejected = policy::reject_protected(&request.commands, &coordinator.settings.protected);
@@ -188,7 +193,7 @@ async fn push(
     }
     let hook = coordinator.pre_receive_hook.as_ref();
     if let Some(hook) = hook.filter(|hook| !hook.needs_objects) {
-        match hook.check(&snapshot.repository, pusher, &request, None).await {
+        match hook.check(&snapshot.repository, &client.user, &request, None).await {
             HookResult::Accepted(hook_rejections) => rejected.extend(hook_rejections),
             HookResult::Unavailable(reason) => {
                 return Ok(drain_and_reject(
@@ -221,22 +226,13 @@ async fn push(
     if permitted.is_empty() || (request.capabilities.atomic && !rejected.is_empty()) {
         return Ok(reject_by_policy(coordinator, rest, &request, &rejected, started).await);
     }
-    let (sinks, upload) = PackUpload::begin(coordinator, snapshot, &permitted, false).await;
-    if sinks.len() < quorum(snapshot.repository.voter_count) as usize {
-        upload.abort(coordinator);
-        let reason = format!(
-            "{} replicas can accept a push, too few for a write quorum: try again",
-            sinks.len()
-        );
-        return Ok(drain_and_reject(
-            coordinator,
-            rest,
-            &request,
-            (OUTCOME_UNAVAILABLE, &reason),
-            started,
-        )
-        .await);
-    }
+    let (sinks, upload) = match begin_upload(coordinator, snapshot, client, &permitted).await {
+        Ok(begun) => begun,
+        Err((outcome, reason)) => {
+            let rejection = (outcome, reason.as_str());
+            return Ok(drain_and_reject(coordinator, rest, &request, rejection, started).await);
+        }
+    };
     let settings = &coordinator.settings;
     let rest = if request.has_pack() { rest } else { futures::stream::empty().boxed() };
     let bytes = match fan_out(rest, sinks, settings.stall_timeout, settings.max_pack_size).await {
@@ -251,10 +247,10 @@ async fn push(
             return Ok(PushResult::complete(report.encode(request.capabilities)));
         }
         Ok(bytes) => bytes,
-        Err(FanoutError::Interrupted(_)) => {
+        Err(FanoutError::Interrupted(cause)) => {
             upload.abort(coordinator);
             coordinator.metrics.completed(OUTCOME_REJECTED, 0, started.elapsed());
-            return Err(PushError::Interrupted);
+            return Err(PushError::from_body(&cause));
         }
         // The replicas' responses explain why. Invalid objects are rejected before the pack ends.
         Err(FanoutError::NoReceivers) => 0,
@@ -267,7 +263,7 @@ async fn push(
     };
     let hook_context = hook.map(|_| HookContext {
         repository: snapshot.repository.clone(),
-        pusher: pusher.to_owned(),
+        pusher: client.user.clone(),
     });
     let (coordinator, repository) = (Arc::clone(coordinator), snapshot.repository.clone());
     let task = PushTask {
@@ -281,6 +277,27 @@ async fn push(
         started,
     };
     Ok(PushResult { report: task.start() })
+}
+
+/// Starts the upload on a quorum of replicas. The error is a metric outcome and a reason.
+async fn begin_upload(
+    coordinator: &Arc<PushCoordinator>,
+    snapshot: &PushSnapshot,
+    client: &Client,
+    commands: &[RefCommand],
+) -> Result<(Vec<ReplicaSink>, PackUpload), (&'static str, String)> {
+    let (sinks, upload) = PackUpload::begin(coordinator, snapshot, client, commands, false)
+        .await
+        .map_err(|reason| (OUTCOME_OVERLOADED, reason))?;
+    if sinks.len() >= quorum(snapshot.repository.voter_count) as usize {
+        return Ok((sinks, upload));
+    }
+    let cause = if upload.found_busy { " (agent.max_open_pushes is reached)" } else { "" };
+    upload.abort(coordinator);
+    let count = sinks.len();
+    let reason =
+        format!("{count} replicas can accept a push{cause}, too few for a write quorum: try again");
+    Err((OUTCOME_UNAVAILABLE, reason))
 }
 
 /// Returns the reason why the repository cannot accept any push now.
@@ -366,6 +383,15 @@ impl HookContext {
                 grant_lifetime,
             )
         });
+        let objects = match objects.transpose() {
+            Ok(objects) => objects,
+            Err(error) => {
+                tracing::error!(%error, "cannot create a key for the pre-receive hook");
+                return HookResult::Unavailable(
+                    "cannot run the pre-receive hook: try again".into(),
+                );
+            }
+        };
         hook.check(&self.repository, &self.pusher, request, objects.as_ref()).await
     }
 }
@@ -446,6 +472,9 @@ impl PushTask {
             Err(UploadError::NoQuorum(reason)) => {
                 coordinator.metrics.quorum_missed();
                 rejected_result(&request, OUTCOME_UNAVAILABLE, &reason)
+            }
+            Err(UploadError::OverShare(reason)) => {
+                rejected_result(&request, OUTCOME_OVERLOADED, &reason)
             }
             Err(UploadError::ClientGone) => {
                 rejected_result(&request, OUTCOME_REJECTED, CLIENT_GONE_MESSAGE)

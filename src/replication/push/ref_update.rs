@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use trued_db::repositories;
 use trued_model::checksum::RefTarget;
+use trued_model::client::Client;
 use trued_model::id::RepositoryId;
 use trued_model::push::{HEAD, INITIAL_HEAD, RefListing, RefUpdateError, RejectReason, quorum};
 use trued_model::wire::push::{RefCommand, RefName};
@@ -150,7 +151,7 @@ async fn authoritative_listing(
     coordinator: &Arc<PushCoordinator>,
     snapshot: &PushSnapshot,
 ) -> Result<RefListing, RefUpdateError> {
-    match snapshot.authoritative_refs(coordinator).await {
+    match snapshot.authoritative_refs(coordinator, &Client::default()).await {
         Some(authoritative) => Ok(authoritative.listing),
         None => Err(RefUpdateError::NoAuthoritativeReplica),
     }
@@ -183,8 +184,13 @@ async fn push_commands(
         by_server: true,
         ..ReceivePackRequest::default()
     };
+    let (client, is_import) = (Client::default(), pack.is_some());
     let (sinks, upload) =
-        PackUpload::begin(coordinator, snapshot, &request.commands, pack.is_some()).await;
+        match PackUpload::begin(coordinator, snapshot, &client, &request.commands, is_import).await
+        {
+            Ok(begun) => begun,
+            Err(reason) => return drain_and_reject(pack, RefUpdateError::Push(reason)).await,
+        };
     if sinks.len() < quorum(snapshot.repository.voter_count) as usize {
         upload.abort(coordinator);
         return drain_and_reject(pack, RefUpdateError::NoQuorum(sinks.len())).await;

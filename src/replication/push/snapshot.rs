@@ -7,6 +7,7 @@ use std::time::Duration;
 use trued_db::pushes::{self, PushReplica};
 use trued_db::repositories;
 use trued_model::checksum::Checksum;
+use trued_model::client::Client;
 use trued_model::fleet::{Repository, quorum};
 use trued_model::id::RepositoryId;
 use trued_model::push::RefListing;
@@ -67,6 +68,7 @@ impl PushSnapshot {
     pub(super) async fn authoritative_refs(
         &self,
         coordinator: &PushCoordinator,
+        client: &Client,
     ) -> Option<AuthoritativeRefs> {
         let base = self.repository.checksum?;
         let first = usize::try_from(coordinator.rng.next() % self.writable.len().max(1) as u64)
@@ -77,7 +79,9 @@ impl PushSnapshot {
         let mut replicas = others.into_iter().chain(offline);
         let mut calls = FuturesUnordered::new();
         loop {
-            calls.extend(replicas.next().map(|replica| self.list_refs(coordinator, replica, base)));
+            calls.extend(
+                replicas.next().map(|replica| self.list_refs(coordinator, client, replica, base)),
+            );
             match tokio::time::timeout(HEDGE_DELAY, calls.next()).await {
                 Ok(Some(Some(refs))) => return Some(refs),
                 Ok(None) => return None,
@@ -90,13 +94,20 @@ impl PushSnapshot {
     async fn list_refs(
         &self,
         coordinator: &PushCoordinator,
+        client: &Client,
         replica: &PushReplica,
         base: Checksum,
     ) -> Option<AuthoritativeRefs> {
         let (id, format) = (self.repository.id, self.repository.object_format);
         match coordinator
             .agents
-            .list_refs(&replica.endpoint, id, format, coordinator.settings.list_refs_timeout)
+            .list_refs(
+                &replica.endpoint,
+                id,
+                format,
+                client,
+                coordinator.settings.list_refs_timeout,
+            )
             .await
         {
             Ok(listing) if listing.checksum(&coordinator.checksum_key, format) == base => {

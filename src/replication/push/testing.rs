@@ -18,7 +18,6 @@ use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{delete, get, post, put};
-use base64::Engine as _;
 use futures::StreamExt as _;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -31,7 +30,7 @@ use trued_db::{Database, fileservers, repositories};
 use trued_model::checksum::{Checksum, ChecksumKey, RefTarget};
 use trued_model::contents::EpochsResponse;
 use trued_model::fleet::{Health, ObjectFormat, Repository};
-use trued_model::grant::{Component, Credentials, GRANT_HEADER, Grant, Role};
+use trued_model::grant::{Grant, Role};
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::push::{RefListing, checksum_after};
 use trued_model::rng::Rng;
@@ -44,6 +43,7 @@ use trued_queue::ReconcileTrigger;
 use trued_rpc::AgentClient;
 use trued_runtime::shutdown::Shutdown;
 use trued_runtime::telemetry::PushMetrics;
+use trued_runtime::testing::{component, credentials, stub_agent, verified_grant};
 
 mod catch_up;
 pub mod client;
@@ -72,7 +72,7 @@ macro_rules! on_each_engine {
     )+ };
 }
 
-const SECRET: [u8; 32] = [9; 32];
+const ROUTER_SEED: u8 = 200;
 
 pub fn checksum_key() -> ChecksumKey {
     ChecksumKey { id: 1, secret: [7; 32] }
@@ -97,7 +97,7 @@ pub struct FakeReplica {
 
 /// All replicas by fileserver, and injected faults such as `fs-1 prepare refused`. With `unheard`
 /// the agent performs the call but returns an error. `refused` rejects the call, `silent` never
-/// responds, and `bring stuck` sends progress lines without advancing.
+/// responds, and `catch-up stuck` sends progress lines without advancing.
 #[derive(Default)]
 pub struct FakeDisks {
     pub replicas: BTreeMap<String, FakeReplica>,
@@ -159,10 +159,9 @@ pub async fn fleet(scratch: ScratchDatabase, count: u8) -> TestFleet {
             ingests: BTreeSet::new(),
         };
         disks.lock().unwrap().replicas.insert(agent.name.clone(), replica);
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let url = format!("http://{}", listener.local_addr().unwrap());
+        let (url, server) = stub_agent(number, routes(agent)).await;
         ids.push(fileserver(scratch.database(), number, &url).await);
-        running.spawn(async move { axum::serve(listener, routes(agent)).await.unwrap() });
+        running.spawn(server);
     }
     let db = scratch.database();
     let import = repositories::plan_import(db, "a/b", ObjectFormat::Sha1, count.into(), 10, &ids)
@@ -178,7 +177,7 @@ pub async fn fleet(scratch: ScratchDatabase, count: u8) -> TestFleet {
 
 fn routes(agent: FakeAgent) -> Router {
     Router::new()
-        .route("/v1/repositories/{id}/references", get(list_refs))
+        .route("/v1/repositories/{id}/refs", get(list_refs))
         .route("/v1/repositories/{id}/pushes", post(ingest))
         .route(
             "/v1/repositories/{id}/pushes/{ingest}/pack",
@@ -189,15 +188,14 @@ fn routes(agent: FakeAgent) -> Router {
         .route("/v1/repositories/{id}/pushes/{ingest}", delete(drop_ingest))
         .route("/v1/repositories/{id}/fence", post(fence))
         .route("/v1/repositories/{id}/epochs", get(epochs))
-        .route("/v1/repositories/{id}/bring", post(catch_up::handle_catch_up))
+        .route("/v1/repositories/{id}/catch-up", post(catch_up::handle_catch_up))
         .with_state(agent)
 }
 
+/// Adds the online fileserver `fs-{number}`, whose agent key has the seed `number`.
 pub async fn fileserver(db: &Database, number: u8, url: &str) -> FileserverId {
     let name = format!("fs-{number}");
-    let public_key = base64::engine::general_purpose::STANDARD.encode([number; 32]);
-    let component =
-        Component { id: name.clone(), name: name.clone(), role: Role::Agent, public_key };
+    let component = component(&name, Role::Agent, number);
     let id = fileservers::add(db, &name, &format!("rack-{number}"), url, &component).await.unwrap();
     let health = Health::Online;
     let verdict = fileservers::HealthAssessment {
@@ -214,19 +212,7 @@ pub async fn fileserver(db: &Database, number: u8, url: &str) -> FileserverId {
 
 /// Returns an agent client with router credentials.
 pub fn agents() -> AgentClient {
-    let base64 = base64::engine::general_purpose::STANDARD;
-    let key = ed25519_dalek::SigningKey::from_bytes(&SECRET);
-    let public_key = base64.encode(key.verifying_key().to_bytes());
-    let component = Component { id: "r".into(), name: "r".into(), role: Role::Router, public_key };
-    let secret_key = base64.encode(SECRET);
-    let credentials = Credentials {
-        fleet: "fleet".into(),
-        component,
-        secret_key,
-        components: vec![],
-        checksum_key: None,
-    };
-    AgentClient::new(&credentials).unwrap()
+    AgentClient::new(&credentials("r", Role::Router, ROUTER_SEED)).unwrap()
 }
 
 pub fn coordinator(database: Database) -> PushCoordinator {
@@ -366,8 +352,7 @@ fn done_line<T: serde::Serialize + Clone>(done: &T) -> Response {
 }
 
 fn grant(headers: &HeaderMap) -> Grant {
-    let key = ed25519_dalek::SigningKey::from_bytes(&SECRET).verifying_key();
-    Grant::verify(headers[GRANT_HEADER].to_str().unwrap(), |_| Some(key)).unwrap()
+    verified_grant(headers, ROUTER_SEED)
 }
 
 fn format_target(target: &RefTarget) -> String {
@@ -379,7 +364,7 @@ fn format_target(target: &RefTarget) -> String {
 
 async fn list_refs(State(agent): State<FakeAgent>) -> Response {
     agent
-        .handle("references", |replica| {
+        .handle("refs", |replica| {
             let mut text = format!("HEAD {}\n", format_target(&replica.listing.head));
             for (name, target) in &replica.listing.refs {
                 let _ = writeln!(text, "{} {name}", format_target(target));

@@ -14,6 +14,7 @@ use std::time::Duration;
 use trued_db::scratch::ScratchDatabase;
 use trued_db::{Engine, pushes};
 use trued_model::checksum::RefTarget;
+use trued_model::client::Client;
 use trued_model::push::RefListing;
 use trued_model::wire::push::RefCommand;
 
@@ -106,7 +107,7 @@ on_each_engine! {
             "prepare refused",
             "prepare silent",
             "finish refused",
-            "references silent",
+            "refs silent",
         ]
         .iter()
         .enumerate()
@@ -277,7 +278,7 @@ on_each_engine! {
         for number in 1..=3 {
             fleet.commit_on(number, &before);
         }
-        let text = advertise(&fleet.coordinator, fleet.repository.id, 0).await.unwrap();
+        let text = advertise(&fleet.coordinator, fleet.repository.id, &Client::default(), 0).await.unwrap();
         let text = String::from_utf8_lossy(&text).into_owned();
         assert!(text.contains(&format!("{} refs/heads/main", oid('d'))), "{text}");
         // A push whose router is alive is awaited and then named in the error.
@@ -288,7 +289,7 @@ on_each_engine! {
         }
         Arc::get_mut(&mut fleet.coordinator).unwrap().settings.queue_timeout =
             Duration::from_secs(1);
-        let error = advertise(&fleet.coordinator, fleet.repository.id, 0).await.unwrap_err();
+        let error = advertise(&fleet.coordinator, fleet.repository.id, &Client::default(), 0).await.unwrap_err();
         assert!(
             matches!(&error, PushError::Unavailable(reason) if reason.contains(" s for the previous push: try again")),
             "{error:?}"
@@ -343,7 +344,7 @@ on_each_engine! {
         let fleet = fleet(scratch, 3).await;
         let head = request(CAPABILITIES, &[create("refs/heads/x")], b"PACK");
         let broken = futures::stream::iter([Ok(head), Err(std::io::Error::other("gone"))]).boxed();
-        let context = PushContext { repository: fleet.repository.id, pusher: "p".to_owned() };
+        let context = PushContext { repository: fleet.repository.id, client: Client::new("p", [127, 0, 0, 1].into()) };
         assert_eq!(
             receive_pack(&fleet.coordinator, &context, broken).await.unwrap_err(),
             PushError::Interrupted
@@ -352,7 +353,8 @@ on_each_engine! {
         let text =
             read(send(&fleet, request(CAPABILITIES, &[create("refs/heads/x")], &large)).await)
                 .await;
-        assert!(lines(&text)[0].contains("is larger than 1048576 bytes"), "{:?}", lines(&text));
+        let expected = "limit exceeded: the pack is larger than push.max_pack_size (1048576 bytes)";
+        assert!(lines(&text)[0].contains(expected), "{:?}", lines(&text));
         assert_eq!(
             (fleet.ref_on_replicas("refs/heads/x"), fleet.current_repository().await.version),
             (vec![None; 3], 1)
@@ -427,7 +429,7 @@ on_each_engine! {
         fleet.disks.lock().unwrap().faults.clear();
         let head = request(CAPABILITIES, &[create("refs/heads/x")], b"PACK");
         let broken = futures::stream::iter([Ok(head), Err(std::io::Error::other("gone"))]).boxed();
-        let context = PushContext { repository: fleet.repository.id, pusher: "p".to_owned() };
+        let context = PushContext { repository: fleet.repository.id, client: Client::new("p", [127, 0, 0, 1].into()) };
         assert_eq!(
             receive_pack(&fleet.coordinator, &context, broken).await.unwrap_err(),
             PushError::Interrupted
@@ -446,17 +448,17 @@ on_each_engine! {
             assert!(matches!(error, PushError::Malformed(_)), "{nonsense}: {error:?}");
         }
         let context =
-            PushContext { repository: trued_model::id::RepositoryId(99), pusher: "p".to_owned() };
+            PushContext { repository: trued_model::id::RepositoryId(99), client: Client::new("p", [127, 0, 0, 1].into()) };
         let body = futures::stream::iter([Ok(Bytes::from_static(b"0000"))]).boxed();
         assert_eq!(
             receive_pack(&fleet.coordinator, &context, body).await.unwrap_err(),
             PushError::NotFound
         );
         assert_eq!(
-            advertise(&fleet.coordinator, context.repository, 0).await.unwrap_err(),
+            advertise(&fleet.coordinator, context.repository, &Client::default(), 0).await.unwrap_err(),
             PushError::NotFound
         );
-        let text = advertise(&fleet.coordinator, fleet.repository.id, 2).await.unwrap();
+        let text = advertise(&fleet.coordinator, fleet.repository.id, &Client::default(), 2).await.unwrap();
         assert!(String::from_utf8_lossy(&text).contains("refs/heads/main"));
     }
 
@@ -488,7 +490,7 @@ on_each_engine! {
         });
         let head = request(CAPABILITIES, &[(oid('a'), oid('c'), "refs/heads/main")], b"PACK");
         let body = futures::stream::iter(std::iter::once(Ok(head)).chain(pieces)).boxed();
-        let context = PushContext { repository: fleet.repository.id, pusher: "p".to_owned() };
+        let context = PushContext { repository: fleet.repository.id, client: Client::new("p", [127, 0, 0, 1].into()) };
         let text = read(receive_pack(&fleet.coordinator, &context, body).await).await;
         assert!(
             lines(&text)[1].contains("protected") && sent.load(Ordering::Relaxed) == 300,

@@ -3,6 +3,9 @@
 //! A replica that alone rejects the objects is left out. If a quorum rejects them, the push fails
 //! with git's message. If too few replicas remain because some lack objects that another has, those
 //! are flagged for verification.
+//!
+//! If the client has reached its share on any replica, the whole push waits or is rejected.
+//! Otherwise a client could put replicas out of sync by overloading them.
 
 use super::PushCoordinator;
 use super::fanout::{ReplicaSink, replica_sink};
@@ -11,6 +14,7 @@ use crate::health_tracker::RequestOutcome;
 use futures::StreamExt as _;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,6 +25,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 use trued_db::inventory;
 use trued_db::pushes::PushReplica;
+use trued_model::client::Client;
 use trued_model::fleet::quorum;
 use trued_model::goal::GoalEvent;
 use trued_model::id::{FileserverId, RepositoryId};
@@ -33,6 +38,9 @@ use trued_rpc::{CallControl, CallError};
 /// Extra time given to a replica marked offline after a quorum has responded. The mark may be out
 /// of date.
 const OFFLINE_STRAGGLER_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// Pause before a client that has reached its share tries the replicas again.
+const SHARE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A replica that takes part in a push.
 #[derive(Debug, Clone)]
@@ -57,6 +65,8 @@ pub(super) struct PackUpload {
     request: IngestRequest,
     targets: Vec<FileserverId>,
     readable_count: usize,
+    /// Whether a replica declined the push for lack of capacity.
+    pub(super) found_busy: bool,
 }
 
 /// The result of a successful upload.
@@ -80,30 +90,35 @@ pub(super) enum UploadError {
     Rejected(String),
     /// Too few replicas staged the objects. Contains a message for the client.
     NoQuorum(String),
+    /// The client has reached its share on a replica. Contains the agent's message.
+    OverShare(String),
     /// The client disconnected.
     ClientGone,
 }
 
 impl PackUpload {
     /// Starts an upload to each replica and returns the sinks that feed them. An import has no
-    /// limits or object checks.
+    /// limits or object checks. Fails with a message if the client stays at its share on a replica.
     pub(super) async fn begin(
         coordinator: &Arc<PushCoordinator>,
         snapshot: &PushSnapshot,
+        client: &Client,
         commands: &[RefCommand],
         is_import: bool,
-    ) -> (Vec<ReplicaSink>, Self) {
+    ) -> Result<(Vec<ReplicaSink>, Self), String> {
         let repository = snapshot.repository.id;
         let (commands, settings) = (commands.to_vec(), &coordinator.settings);
         let ingest_request = if is_import {
-            unchecked_request(commands)
+            unchecked_request(client, commands)
         } else {
             IngestRequest {
+                client: client.clone(),
                 commands,
                 max_bytes: i64::try_from(settings.max_pack_size).unwrap_or(0),
                 skip_fsck: false,
                 limits: IngestLimits {
                     max_object_size: settings.max_object_size,
+                    max_inflated_size: settings.max_inflated_size,
                     max_memory: settings.max_memory,
                     max_repository_size: settings.max_repository_size,
                     repository_size: snapshot.repository.bytes,
@@ -111,18 +126,8 @@ impl PackUpload {
             }
         };
         let needed = quorum(snapshot.repository.voter_count) as usize;
-        let requests = snapshot.writable.iter().map(|replica| {
-            let straggler_timeout = if coordinator.is_offline(replica) {
-                OFFLINE_STRAGGLER_TIMEOUT
-            } else {
-                coordinator.settings.straggler_timeout
-            };
-            (straggler_timeout, begin_ingest(coordinator, repository, replica, &ingest_request))
-        });
-        let (participants, timed_out) = await_quorum(requests.collect(), needed).await;
-        for replica in timed_out.into_iter().filter_map(|index| snapshot.writable.get(index)) {
-            coordinator.record_try(replica, "late", RequestOutcome::Failure);
-        }
+        let (participants, found_busy) =
+            begin_ingests(coordinator, snapshot, &ingest_request, needed).await?;
         if participants.len() < needed {
             coordinator.metrics.quorum_missed();
         }
@@ -162,7 +167,7 @@ impl PackUpload {
             .map(|participant| (participant.replica.id, participant))
             .collect();
         let targets = snapshot.writable.iter().map(|replica| replica.id).collect();
-        (
+        Ok((
             sinks,
             Self {
                 repository,
@@ -172,8 +177,9 @@ impl PackUpload {
                 request: ingest_request,
                 targets,
                 readable_count: snapshot.readable_count,
+                found_busy,
             },
-        )
+        ))
     }
 
     /// Aborts the upload and tells each replica to discard its objects.
@@ -261,6 +267,11 @@ impl PackUpload {
 }
 
 impl StagedReplicas {
+    /// Returns the client that sent the push.
+    pub(super) fn client(&self) -> &Client {
+        &self.request.client
+    }
+
     /// Stages the objects on replicas that caught up after the upload began. Otherwise this push
     /// would leave them behind again at once. Each replica gets one try of at most
     /// `push.stall_timeout`. Returns whether there was any such replica.
@@ -277,8 +288,8 @@ impl StagedReplicas {
             self.targets.push(replica.id);
             self.readable_count = snapshot.readable_count.max(self.targets.len());
             // A quorum has validated the pack already, and completing a thin pack has enlarged it.
-            let request = unchecked_request(self.request.commands.clone());
-            let Some(participant) = begin_ingest(coordinator, id, replica, &request).await else {
+            let request = unchecked_request(self.client(), self.request.commands.clone());
+            let Ok(participant) = begin_ingest(coordinator, id, replica, &request).await else {
                 continue;
             };
             match tokio::time::timeout(
@@ -326,8 +337,8 @@ impl StagedReplicas {
 }
 
 /// Builds a request without limits or object checks.
-fn unchecked_request(commands: Vec<RefCommand>) -> IngestRequest {
-    IngestRequest { commands, skip_fsck: true, ..IngestRequest::default() }
+fn unchecked_request(client: &Client, commands: Vec<RefCommand>) -> IngestRequest {
+    IngestRequest { client: client.clone(), commands, skip_fsck: true, ..IngestRequest::default() }
 }
 
 /// Returns a control that ends an upload when `cancel` fires or the agent is idle for too long.
@@ -365,19 +376,61 @@ async fn await_quorum<T>(
     (participants, pending.into_keys().collect())
 }
 
-/// Opens an ingest on one replica. Records and logs a failure, and then returns `None`.
+/// Opens an ingest on each writable replica. Returns the participants, and whether a replica was
+/// busy. While the client is at its share on any replica, releases the others and retries for up to
+/// `push.queue_timeout`, and then returns the agent's message.
+async fn begin_ingests(
+    coordinator: &Arc<PushCoordinator>,
+    snapshot: &PushSnapshot,
+    request: &IngestRequest,
+    needed: usize,
+) -> Result<(Vec<PushParticipant>, bool), String> {
+    let (id, until) = (snapshot.repository.id, Instant::now() + coordinator.settings.queue_timeout);
+    loop {
+        let errors = Mutex::new(Vec::new());
+        let mut requests = Vec::new();
+        for replica in &snapshot.writable {
+            let straggler_timeout = if coordinator.is_offline(replica) {
+                OFFLINE_STRAGGLER_TIMEOUT
+            } else {
+                coordinator.settings.straggler_timeout
+            };
+            let errors = &errors;
+            requests.push((straggler_timeout, async move {
+                let result = begin_ingest(coordinator, id, replica, request).await;
+                result.map_err(|error| errors.lock().push(error)).ok()
+            }));
+        }
+        let (participants, timed_out) = await_quorum(requests, needed).await;
+        for replica in timed_out.into_iter().filter_map(|index| snapshot.writable.get(index)) {
+            coordinator.record_try(replica, "late", RequestOutcome::Failure);
+        }
+        let errors = std::mem::take(&mut *errors.lock());
+        let Some(message) = errors.iter().find_map(CallError::over_share_message) else {
+            return Ok((participants, errors.iter().any(CallError::is_busy)));
+        };
+        discard_staged(coordinator, id, participants);
+        let retry_at = Instant::now() + coordinator.rng.jitter(SHARE_RETRY_INTERVAL);
+        if retry_at >= until {
+            return Err(message.to_owned());
+        }
+        tokio::time::sleep_until(retry_at).await;
+    }
+}
+
+/// Opens an ingest on one replica. Records and logs a failure.
 async fn begin_ingest(
     coordinator: &PushCoordinator,
     id: RepositoryId,
     replica: &PushReplica,
     ingest_request: &IngestRequest,
-) -> Option<PushParticipant> {
+) -> Result<PushParticipant, CallError> {
     let call = coordinator
         .agents
         .ingest(&replica.endpoint, id, ingest_request, coordinator.settings.rpc_timeout)
         .await;
     match call {
-        Ok(response) => Some(PushParticipant {
+        Ok(response) => Ok(PushParticipant {
             replica: replica.clone(),
             ingest: response.ingest,
             highest_epoch: response.pushed,
@@ -389,13 +442,15 @@ async fn begin_ingest(
                 RequestOutcome::Inconclusive
             };
             coordinator.record_try(replica, error.metric_label(), outcome);
-            let error = &error as &dyn std::error::Error;
-            tracing::info!(
-                error,
-                fileserver.name = replica.endpoint.name,
-                "replica did not accept push"
-            );
-            None
+            // A client at its share retries, and would flood the log.
+            if error.over_share_message().is_none() {
+                tracing::info!(
+                    error = &error as &dyn std::error::Error,
+                    fileserver.name = replica.endpoint.name,
+                    "replica did not accept push"
+                );
+            }
+            Err(error)
         }
     }
 }
@@ -479,6 +534,9 @@ fn find_quorum(
     failed: &[(FileserverId, CallError)],
     needed: usize,
 ) -> Result<(Vec<PushParticipant>, BTreeMap<RefName, String>), UploadError> {
+    if let Some(message) = failed.iter().find_map(|(_, error)| error.over_share_message()) {
+        return Err(UploadError::OverShare(message.to_owned()));
+    }
     let received = results.len();
     let mut groups: BTreeMap<Vec<RefName>, Vec<(FileserverId, IngestResult)>> = BTreeMap::new();
     for (id, ready) in results {
@@ -502,6 +560,9 @@ fn find_quorum(
         Some(message) if rejected.len() >= needed || received == 0 => {
             Err(UploadError::Rejected((*message).to_owned()))
         }
+        _ if failed.iter().any(|(_, error)| error.is_busy()) => Err(UploadError::NoQuorum(
+            "the fileservers are busy (agent.max_concurrent_uploads); try again later".to_owned(),
+        )),
         _ => Err(UploadError::NoQuorum(format!(
             "{received} replicas received the objects, {needed} required: try again"
         ))),
@@ -531,7 +592,11 @@ mod tests {
         let participant = |id: i64| {
             let replica = PushReplica {
                 id: FileserverId(id),
-                endpoint: Endpoint { name: format!("fs-{id}"), url: String::new() },
+                endpoint: Endpoint {
+                    name: format!("fs-{id}"),
+                    url: String::new(),
+                    keys: Vec::new(),
+                },
                 rack: RackId(id),
                 state: ReplicaState::Live,
                 in_sync: true,
@@ -614,6 +679,13 @@ mod tests {
         let error = RpcError::new(RpcErrorCode::Rejected, format!("{LIMIT_EXCEEDED}memory"));
         let failed = [(FileserverId(2), error.into()), rejected(3)];
         assert_eq!(replicas_missing_objects(&[ready(1, &[])], &failed, 2), [FileserverId(3)]);
+    }
+
+    #[test]
+    fn share_reached_on_one_replica_rejects_the_push() {
+        let failed = [(FileserverId(3), RpcError::new(RpcErrorCode::OverShare, "share").into())];
+        let result = find_quorum(&participants(), vec![ready(1, &[]), ready(2, &[])], &failed, 2);
+        assert_eq!(result.err(), Some(UploadError::OverShare("share".to_owned())));
     }
 
     #[test]

@@ -203,7 +203,7 @@ async fn try_open(
     if staged.include_new_replicas(coordinator, &snapshot).await {
         return Ok(QueueStep::Joined(started.elapsed()));
     }
-    let Some(current) = snapshot.authoritative_refs(coordinator).await else {
+    let Some(current) = snapshot.authoritative_refs(coordinator, staged.client()).await else {
         return Ok(QueueStep::WaitFor("a replica with the authoritative refs".to_owned()));
     };
     let rules = CommandRules {

@@ -151,6 +151,7 @@ fn cache_key(
 mod tests {
     use super::*;
     use crate::authorize::Authorizer;
+    use crate::authorize::tokens::tests::ADDRESS;
     use axum::Router;
     use axum::extract::{Query, State};
     use axum::http::HeaderMap;
@@ -219,7 +220,7 @@ mod tests {
         let authorizer = Authorizer::new(None, Some(forge(&shutdown, Duration::ZERO).await.1));
         for access in [Access::Read, Access::Write] {
             assert_eq!(
-                authorizer.authorize(access, target("closed"), None).await,
+                authorizer.authorize(access, target("closed"), None, ADDRESS).await,
                 AuthDecision::Unauthenticated
             );
         }
@@ -239,7 +240,7 @@ mod tests {
         assert_eq!(request_count.load(Ordering::Relaxed), 2);
         let authorizer = Authorizer::new(None, Some(forge));
         let decision =
-            authorizer.authorize(Access::Write, target("half"), Some(&credentials)).await;
+            authorizer.authorize(Access::Write, target("half"), Some(&credentials), ADDRESS).await;
         assert_eq!(decision, AuthDecision::Unavailable, "the repository may exist and be readable");
     }
 

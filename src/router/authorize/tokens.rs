@@ -6,14 +6,16 @@
 use crate::route_cache::RouteCache;
 use parking_lot::Mutex;
 use std::collections::HashMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 use trued_db::Database;
 use trued_db::git_tokens::{self, ValidGitToken};
+use trued_model::client::Client;
 use trued_model::git_token;
 use trued_model::permissions::Access;
+use trued_runtime::fair_share::FairSemaphore;
 
 /// How long a lookup is reused, and so how long a revoked token remains usable.
 const CACHE_TTL: Duration = Duration::from_secs(5);
@@ -21,6 +23,8 @@ const CACHE_TTL: Duration = Duration::from_secs(5);
 const CAPACITY: usize = 10_000;
 /// Maximum number of concurrent queries for uncached tokens, which any client can cause.
 const MAX_UNCACHED_LOOKUPS: usize = 2;
+/// Maximum number of lookups that wait for a permit.
+const MAX_WAITING_LOOKUPS: usize = 1_024;
 /// Timeout of a lookup, including the wait for a permit.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a request waits for the token's last use to be recorded.
@@ -57,28 +61,37 @@ impl CachedToken {
 #[derive(Debug)]
 pub(crate) struct TokenCache {
     db: Database,
-    /// Tracks database outages. Every request resolves its route first.
+    /// Tracks database outages. A request with an unverifiable token still resolves its route.
     routes: Arc<RouteCache>,
     max_stale: Duration,
-    uncached_lookups: Semaphore,
+    uncached_lookups: FairSemaphore,
     entries: Mutex<HashMap<[u8; 32], CachedToken>>,
 }
 
 impl TokenCache {
     /// Creates an empty cache. `max_stale` is that of the route cache.
     pub(crate) fn new(db: Database, routes: Arc<RouteCache>, max_stale: Duration) -> Self {
-        let uncached_lookups = Semaphore::new(MAX_UNCACHED_LOOKUPS);
+        let uncached_lookups = FairSemaphore::new(
+            "the limit on token lookups",
+            MAX_UNCACHED_LOOKUPS,
+            MAX_WAITING_LOOKUPS,
+        );
         Self { db, routes, max_stale, uncached_lookups, entries: Mutex::default() }
     }
 
-    /// Verifies a token that is presented for `access`.
-    pub(crate) async fn verify(&self, secret: &str, access: Access) -> TokenStatus {
+    /// Verifies a token that is presented for `access`. Lookups are shared fairly by `address`.
+    pub(crate) async fn verify(
+        &self,
+        secret: &str,
+        access: Access,
+        address: IpAddr,
+    ) -> TokenStatus {
         let Some(hash) = git_token::hash(secret) else { return TokenStatus::Invalid };
         if let Some(token) = self.cached(&hash, CACHE_TTL) {
             return TokenStatus::Valid(token);
         }
         if !self.routes.is_database_down() {
-            match timeout(LOOKUP_TIMEOUT, self.refresh(&hash)).await {
+            match timeout(LOOKUP_TIMEOUT, self.refresh(&hash, address)).await {
                 Ok(Ok(Some(token))) => {
                     if token.usage_outdated {
                         // Tokens must still work while the database is read-only or slow to write.
@@ -106,10 +119,19 @@ impl TokenCache {
     }
 
     /// Queries the database and updates the token's entry.
-    async fn refresh(&self, hash: &[u8; 32]) -> trued_db::Result<Option<Arc<ValidGitToken>>> {
+    async fn refresh(
+        &self,
+        hash: &[u8; 32],
+        address: IpAddr,
+    ) -> anyhow::Result<Option<Arc<ValidGitToken>>> {
         // Cached tokens skip the queue, so that a flood of invalid ones cannot delay a revocation.
         let is_cached = self.entries.lock().contains_key(hash);
-        let _permit = if is_cached { None } else { self.uncached_lookups.acquire().await.ok() };
+        let _permit = if is_cached {
+            None
+        } else {
+            let client = Client::unauthenticated(address);
+            Some(self.uncached_lookups.acquire(&client, LOOKUP_TIMEOUT).await?)
+        };
         let verified_at = Instant::now();
         let found = match git_tokens::authenticate(&self.db, hash).await {
             Err(error) if error.is_connection_lost() => {

@@ -13,9 +13,10 @@ use trued_model::grant::SignedReceipt;
 use trued_model::push::RefListing;
 use trued_model::wire::{ImportResponse, RpcError, RpcErrorCode};
 use trued_replication::push::testing::{checksum_key, coordinator, fileserver};
+use trued_runtime::testing::stub_agent;
 
-/// Starts an agent that creates every requested replica. Returns its URL.
-async fn agent(running: &mut JoinSet<()>) -> String {
+/// Returns an import handler that creates every requested replica.
+fn accept() -> MethodRouter {
     let empty = RefListing {
         head: RefTarget::Symbolic("refs/heads/main".to_owned()),
         refs: BTreeMap::new(),
@@ -27,26 +28,30 @@ async fn agent(running: &mut JoinSet<()>) -> String {
         let response = response.clone();
         async move { Json(response) }
     };
-    spawn_agent(running, post(created)).await
+    post(created)
 }
 
-/// Starts an agent that rejects every replica as disk full, although its status shows free space.
-async fn full_agent(running: &mut JoinSet<()>) -> String {
+/// Returns an import handler that reports a full disk, although the status shows free space.
+fn disk_full() -> MethodRouter {
     async fn reject() -> (StatusCode, Json<RpcError>) {
         (
             StatusCode::INSUFFICIENT_STORAGE,
             Json(RpcError::new(RpcErrorCode::DiskFull, "no space left")),
         )
     }
-    spawn_agent(running, post(reject)).await
+    post(reject)
 }
 
-async fn spawn_agent(running: &mut JoinSet<()>, import: MethodRouter) -> String {
+async fn add_agent(
+    db: &Database,
+    running: &mut JoinSet<()>,
+    number: u8,
+    import: MethodRouter,
+) -> FileserverId {
     let routes = axum::Router::new().route("/v1/repositories/{id}/import", import);
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let url = format!("http://{}", listener.local_addr().unwrap());
-    running.spawn(async move { axum::serve(listener, routes).await.unwrap() });
-    url
+    let (url, server) = stub_agent(number, routes).await;
+    running.spawn(server);
+    fileserver(db, number, &url).await
 }
 
 async fn execute(db: &Database, text: &'static str) {
@@ -76,9 +81,8 @@ async fn holders(db: &Database, name: &str) -> Vec<FileserverId> {
 async fn replans_when_planned_fileservers_are_offline() {
     let scratch = ScratchDatabase::sqlite().await.unwrap();
     let (db, mut running, mut ids) = (scratch.database(), JoinSet::new(), Vec::new());
-    let url = agent(&mut running).await;
     for number in 1..=5 {
-        ids.push(fileserver(db, number, &url).await);
+        ids.push(add_agent(db, &mut running, number, accept()).await);
     }
     execute(db, "UPDATE fileservers SET capacity = 1000000000, disk_free = 1000000000").await;
     let creator = creator(db);
@@ -99,9 +103,8 @@ async fn replans_when_planned_fileservers_are_offline() {
 async fn follows_the_default_replication_factor_without_a_restart() {
     let scratch = ScratchDatabase::sqlite().await.unwrap();
     let (db, mut running) = (scratch.database(), JoinSet::new());
-    let url = agent(&mut running).await;
     for number in 1..=4 {
-        fileserver(db, number, &url).await;
+        add_agent(db, &mut running, number, accept()).await;
     }
     execute(db, "UPDATE fileservers SET capacity = 1000000000, disk_free = 1000000000").await;
     let creator = creator(db);
@@ -115,9 +118,9 @@ async fn follows_the_default_replication_factor_without_a_restart() {
 async fn replaces_fileservers_with_full_disks() {
     let scratch = ScratchDatabase::sqlite().await.unwrap();
     let (db, mut running, mut ids) = (scratch.database(), JoinSet::new(), Vec::new());
-    let (full, url) = (full_agent(&mut running).await, agent(&mut running).await);
     for number in 1..=5 {
-        ids.push(fileserver(db, number, if number <= 2 { &full } else { &url }).await);
+        let import = if number <= 2 { disk_full() } else { accept() };
+        ids.push(add_agent(db, &mut running, number, import).await);
     }
     execute(db, "UPDATE fileservers SET capacity = 1000000000, disk_free = 1000000000").await;
     repositories::plan_import(db, "a/b", ObjectFormat::Sha1, 3, 0, &ids[..3]).await.unwrap();

@@ -10,10 +10,9 @@ use flate2::write::GzDecoder;
 use futures::{StreamExt as _, stream};
 use std::io::{self, Write as _};
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::sync::OwnedSemaphorePermit;
 use trued_replication::push::{self, PushContext, PushCoordinator, PushError, PushResult};
-use trued_runtime::body::{ByteStream, with_idle_timeout};
+use trued_runtime::body::{ByteStream, into_stream};
+use trued_runtime::fair_share::FairPermit;
 
 /// Compressed bytes to inflate at a time. They expand by a factor of about 1,000 at most.
 const INFLATE_CHUNK_SIZE: usize = 4 * 1024;
@@ -24,8 +23,7 @@ pub(super) async fn receive(
     coordinator: &Arc<PushCoordinator>,
     context: Result<PushContext, String>,
     request: Request,
-    permit: OwnedSemaphorePermit,
-    idle_timeout: Duration,
+    permit: FairPermit,
 ) -> Response {
     let run = |body| async move {
         match context {
@@ -33,14 +31,13 @@ pub(super) async fn receive(
             Err(reason) => push::reject_unavailable(coordinator, &reason, body).await,
         }
     };
-    receive_with(request, permit, idle_timeout, run).await
+    receive_with(request, permit, run).await
 }
 
 /// Decodes the body of a push and passes it to `run`.
 pub(super) async fn receive_with<F: Future<Output = Result<PushResult, PushError>>>(
     request: Request,
-    permit: OwnedSemaphorePermit,
-    idle_timeout: Duration,
+    permit: FairPermit,
     run: impl FnOnce(ByteStream) -> F,
 ) -> Response {
     let (parts, body) = request.into_parts();
@@ -49,8 +46,7 @@ pub(super) async fn receive_with<F: Future<Output = Result<PushResult, PushError
     if header_value(header::CONTENT_TYPE) != Some("application/x-git-receive-pack-request") {
         return responses::bad_request("invalid Content-Type for a Git request");
     }
-    // Time out an idle client, which would otherwise hold agent slots and its permit.
-    let decoded = with_idle_timeout(body.into_data_stream(), idle_timeout);
+    let decoded = into_stream(body);
     let decoded = match header_value(header::CONTENT_ENCODING) {
         None | Some("identity") => decoded,
         Some("gzip" | "x-gzip") => decompress_gzip(decoded),
@@ -63,7 +59,7 @@ pub(super) async fn receive_with<F: Future<Output = Result<PushResult, PushError
 }
 
 /// Holds the concurrency permit until the response body is dropped.
-pub(super) fn hold_permit(response: Response, permit: OwnedSemaphorePermit) -> Response {
+pub(super) fn hold_permit(response: Response, permit: FairPermit) -> Response {
     response.map(|body| {
         Body::from_stream(body.into_data_stream().map(move |block| {
             let _permit = &permit;

@@ -51,6 +51,7 @@ fn push_error(error: &PushError) -> Response {
     *response.status_mut() = match error {
         PushError::NotFound => StatusCode::NOT_FOUND,
         PushError::Interrupted | PushError::Malformed(_) => StatusCode::BAD_REQUEST,
+        PushError::TooSlow(_) => StatusCode::REQUEST_TIMEOUT,
         PushError::TooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
         PushError::Unavailable(_) => {
             response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("5"));
@@ -153,6 +154,7 @@ mod tests {
             (PushError::NotFound, 404, "repository not found\n"),
             (PushError::Interrupted, 400, "the push was interrupted\n"),
             (PushError::Malformed("reason".into()), 400, "reason\n"),
+            (PushError::TooSlow("reason".into()), 408, "reason\n"),
             (PushError::TooLarge("reason".into()), 413, "reason\n"),
             (PushError::Unavailable("reason".into()), 503, "reason\n"),
         ] {

@@ -30,3 +30,18 @@ async fn git_failures_spend_no_retry_budget() {
     let fails = AgentBehaviour::GitFails(FailureKind::Other, 10);
     assert_eq!(served(fails, fails).await, 300);
 }
+
+#[tokio::test]
+async fn client_at_its_share_spends_no_retry_budget_and_demotes_no_fileserver() {
+    let fixture =
+        Fixture::open(&[AgentBehaviour::Reject(RpcErrorCode::OverShare), AgentBehaviour::Serve])
+            .await;
+    for _ in 0..300 {
+        assert_eq!(status_and_body(fixture.fetch(vec![1]).await).await.0, StatusCode::OK);
+    }
+    assert_eq!(fixture.requests(0).len(), 300, "the nearest replica must stay first");
+    *fixture.agents[1].behaviour.lock().unwrap() = AgentBehaviour::Reject(RpcErrorCode::OverShare);
+    let agents_message = "no\n".to_owned();
+    assert_eq!(fixture.get(REFS).await, (StatusCode::SERVICE_UNAVAILABLE, agents_message));
+    fixture.close().await;
+}

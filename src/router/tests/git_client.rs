@@ -11,20 +11,21 @@ use std::process::Output;
 use std::sync::Arc;
 use tokio::task::JoinSet;
 use trued_db::scratch::ScratchDatabase;
+use trued_model::client::Client;
 use trued_replication::on_each_engine;
 use trued_replication::push::testing::{ID, TestFleet, fleet};
 use trued_replication::push::{PushContext, PushCoordinator, advertise, receive_pack};
 use trued_runtime::body::ByteStream;
 
 async fn info(State(coordinator): State<Arc<PushCoordinator>>) -> Response {
-    responses::push_advertisement(advertise(&coordinator, ID, 0).await)
+    responses::push_advertisement(advertise(&coordinator, ID, &Client::default(), 0).await)
 }
 
 async fn receive(State(coordinator): State<Arc<PushCoordinator>>, request: Request) -> Response {
     let stream =
         request.into_body().into_data_stream().map(|chunk| chunk.map_err(std::io::Error::other));
     let stream: ByteStream = stream.boxed();
-    let context = PushContext { repository: ID, pusher: "p".to_owned() };
+    let context = PushContext { repository: ID, client: Client::new("p", [127, 0, 0, 1].into()) };
     responses::push_result(receive_pack(&coordinator, &context, stream).await)
 }
 

@@ -19,14 +19,7 @@ async fn accepting_agent() -> (StubAgent, Arc<Mutex<Vec<String>>>) {
         requested.lock().unwrap().push(format!("{} {path}", request.method()));
         respond(&path, request)
     });
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let url = format!("http://{}/", listener.local_addr().unwrap());
-    let mut server = tokio::task::JoinSet::new();
-    server.spawn(async move { axum::serve(listener, routes).await.unwrap() });
-    (
-        StubAgent { endpoint: Endpoint { name: "fs1".to_owned(), url }, observed, _server: server },
-        paths,
-    )
+    (StubAgent::start(routes, observed).await, paths)
 }
 
 fn respond(path: &str, request: Request) -> Response<Body> {
@@ -42,7 +35,7 @@ fn respond(path: &str, request: Request) -> Response<Body> {
         "fence" => {
             axum::Json(FenceResponse { checksum: sum(), journal_version: 3 }).into_response()
         }
-        "bring" => Body::from(line(&StreamMessage::Done(copy_response()))).into_response(),
+        "catch-up" => Body::from(line(&StreamMessage::Done(copy_response()))).into_response(),
         "pack" => Body::from_stream(progress_lines(request.into_body())).into_response(),
         _ => StatusCode::NO_CONTENT.into_response(),
     }
@@ -116,7 +109,7 @@ async fn pack_streams_while_progress_is_reported() {
 async fn push_grants_are_scoped_to_each_call() {
     let (agent, paths) = accepting_agent().await;
     let (agents, endpoint, timeout) = (client(), &agent.endpoint, Duration::from_secs(20));
-    let other = Endpoint { name: "fs2".to_owned(), url: "http://fs2".to_owned() };
+    let other = super::endpoint("fs2", "https://fs2");
     let request = IngestRequest::default();
     assert_eq!(agents.ingest(endpoint, ID, &request, timeout).await.unwrap().ingest, "5-1");
     let request = PrepareRequest { base_version: 3, commands: Vec::new() };
@@ -151,7 +144,7 @@ async fn push_grants_are_scoped_to_each_call() {
         format!("POST {prefix}/pushes/5-1/finish"),
         format!("DELETE {prefix}/pushes/5-1"),
         format!("POST {prefix}/fence"),
-        format!("POST {prefix}/bring"),
+        format!("POST {prefix}/catch-up"),
     ];
     assert_eq!(*paths.lock().unwrap(), expected);
     let grants = agent.observed.grants.lock().unwrap().clone();

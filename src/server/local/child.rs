@@ -90,7 +90,7 @@ impl AgentSupervisor {
         let line = |member: &LocalFileserver| {
             let pid = pids.get(&member.name).map_or("-".to_owned(), ToString::to_string);
             format!(
-                "fileserver   {}  pid {pid}  http://127.0.0.1:{}  {}",
+                "fileserver   {}  pid {pid}  https://127.0.0.1:{}  {}",
                 member.name,
                 member.port,
                 member.root.display()

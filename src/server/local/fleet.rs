@@ -75,13 +75,16 @@ pub async fn prepare(
         &first_unrevoked_name(db, "worker").await?,
         Role::Worker,
     )?;
-    components::add(db, &controller.component).await?;
     let mut router = load_or_create_credentials(
         data,
         fleet,
         &first_unrevoked_name(db, ROUTER).await?,
         Role::Router,
     )?;
+    for member in agents.iter().chain([&controller, &worker, &router]) {
+        credentials::check_current(db, member).await?;
+    }
+    components::add(db, &controller.component).await?;
     components::add(db, &worker.component).await?;
     components::add(db, &router.component).await?;
     let (members, router_port) = assign_ports(db, data, &agents, bound_port).await?;
@@ -155,7 +158,7 @@ async fn assign_ports(
         let listener = bind_free_port(saved_ports.get(name).copied().unwrap_or(0))?;
         let port = listener.local_addr()?.port();
         listeners.push(listener);
-        let url = format!("http://127.0.0.1:{port}");
+        let url = format!("https://127.0.0.1:{port}");
         let id =
             fileservers::add(db, name, &format!("rack-{number}"), &url, &agent.component).await?;
         fileservers::set_url(db, id, &url).await?;

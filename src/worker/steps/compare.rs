@@ -85,8 +85,7 @@ fn readable_endpoint(snapshot: &RepositorySnapshot, replica: &Replica) -> Option
     let fileserver = snapshot.fileservers.get(&replica.fileserver_id)?;
     let is_readable = matches!(replica.state, ReplicaState::Live | ReplicaState::Leaving);
     let is_reachable = fileserver.health != Health::Offline && fileserver.empty_since.is_none();
-    (is_readable && is_reachable)
-        .then(|| Endpoint { name: fileserver.name.clone(), url: fileserver.url.clone() })
+    (is_readable && is_reachable).then(|| fileserver.endpoint())
 }
 
 /// Builds the checksum records to write. An RPC error from the destination ends the attempt, unless

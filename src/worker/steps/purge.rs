@@ -63,7 +63,7 @@ pub(crate) async fn purge(
     ctx.resume_pushes().await;
     let target = match &plan.path {
         Some(path) => PurgeTarget::Quarantined { path: path.clone() },
-        None => PurgeTarget::Place { reason: format!("purged for goal {}", attempt.goal) },
+        None => PurgeTarget::Active { reason: format!("purged for goal {}", attempt.goal) },
     };
     let request = PurgeRequest { target, version };
     let response =

@@ -172,8 +172,7 @@ fn endpoint_if_counted(snapshot: &RepositorySnapshot, replica: &Replica) -> Opti
     let is_available = fileserver.counts_for_replication
         && fileserver.health != Health::Offline
         && fileserver.empty_since.is_none();
-    (is_healthy && is_available)
-        .then(|| Endpoint { name: fileserver.name.clone(), url: fileserver.url.clone() })
+    (is_healthy && is_available).then(|| fileserver.endpoint())
 }
 
 /// Finishes an interrupted removal whose replica is already in state `removing`.

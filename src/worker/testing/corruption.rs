@@ -1,13 +1,12 @@
 //! Simulated replica corruption and loss, and the matching inventory reports.
 
-use super::{FakeAgent, FakeAgentState, GENERATION, SECRET, WorkerTestFleet};
+use super::{FakeAgent, FakeAgentState, GENERATION, WORKER_SEED, WorkerTestFleet, verified_grant};
 use axum::extract::{Query, State};
 use axum::http::HeaderMap;
 use std::collections::BTreeMap;
 use trued_db::inventory::{InventoryDiff, record};
 use trued_model::contents::{ContentsPage, EpochsResponse, StoredReplica};
 use trued_model::fleet::ObjectFormat;
-use trued_model::grant::{GRANT_HEADER, Grant};
 use trued_model::id::RepositoryId;
 use trued_model::wire::{ReplicaIdentity, VerifyResponse};
 
@@ -17,8 +16,7 @@ pub(super) async fn contents(
     Query(query): Query<BTreeMap<String, i64>>,
     headers: HeaderMap,
 ) -> axum::Json<ContentsPage> {
-    let key = ed25519_dalek::SigningKey::from_bytes(&SECRET).verifying_key();
-    let grant = Grant::verify(headers[GRANT_HEADER].to_str().unwrap(), |_| Some(key)).unwrap();
+    let grant = verified_grant(&headers, WORKER_SEED);
     let repository = RepositoryId(query["after"] + 1);
     let name =
         agent.disks.lock().unwrap().names.get(&(grant.destination.name, repository)).cloned();

@@ -3,8 +3,8 @@
 
 use super::super::Worker;
 use super::{
-    FakeAgent, FakeAgentState, OpenCallGuard, SECRET, WorkerTestFleet, done_response, eventually,
-    fast_settings, handle_rpc, reject,
+    FakeAgent, FakeAgentState, OpenCallGuard, WORKER_SEED, WorkerTestFleet, done_response,
+    eventually, fast_settings, handle_rpc, reject, verified_grant,
 };
 use axum::body::Bytes;
 use axum::extract::{Path, State};
@@ -17,7 +17,6 @@ use tokio_util::sync::CancellationToken;
 use trued_db::{Database, attempts, fileservers};
 use trued_model::attempt::AttemptState;
 use trued_model::checksum::Checksum;
-use trued_model::grant::{Endpoint, GRANT_HEADER, Grant};
 use trued_model::id::RepositoryId;
 use trued_model::wire::{
     PurgeRequest, PurgeResponse, PurgeTarget, QuarantineRequest, QuarantineResponse, RpcErrorCode,
@@ -32,8 +31,7 @@ pub(super) async fn handle_freezable(
     headers: HeaderMap,
     body: Bytes,
 ) -> Response {
-    let key = ed25519_dalek::SigningKey::from_bytes(&SECRET).verifying_key();
-    let grant = Grant::verify(headers[GRANT_HEADER].to_str().unwrap(), |_| Some(key)).unwrap();
+    let grant = verified_grant(&headers, WORKER_SEED);
     let call = format!("{} {operation}", grant.destination.name);
     let frozen = agent.disks.lock().unwrap().frozen.get(&call).copied();
     let run = |agent: &FakeAgent| {
@@ -63,8 +61,7 @@ pub(super) async fn identify(
     Path((id, _)): Path<(i64, String)>,
     headers: HeaderMap,
 ) -> Response {
-    let key = ed25519_dalek::SigningKey::from_bytes(&SECRET).verifying_key();
-    let grant = Grant::verify(headers[GRANT_HEADER].to_str().unwrap(), |_| Some(key)).unwrap();
+    let grant = verified_grant(&headers, WORKER_SEED);
     let (id, epoch) = (RepositoryId(id), grant.epoch.unwrap());
     let mut disks = agent.disks.lock().unwrap();
     let highest = disks.epochs.entry(id).or_default();
@@ -101,7 +98,7 @@ pub(super) fn purge(
 ) -> Response {
     let request: PurgeRequest = serde_json::from_slice(body).unwrap();
     let existed = match request.target {
-        PurgeTarget::Place { .. } => disks.replicas.remove(replica_key).is_some(),
+        PurgeTarget::Active { .. } => disks.replicas.remove(replica_key).is_some(),
         PurgeTarget::Quarantined { path } => {
             disks.quarantined.remove(&(replica_key.0.clone(), path)).is_some()
         }
@@ -124,8 +121,7 @@ impl WorkerTestFleet {
         let all = fileservers::all(self.db()).await.unwrap();
         let fileserver =
             all.into_iter().find(|fileserver| fileserver.id == self.ids[number - 1]).unwrap();
-        let (endpoint, worker) =
-            (Endpoint { name: fileserver.name, url: fileserver.url }, self.worker(fast_settings()));
+        let (endpoint, worker) = (fileserver.endpoint(), self.worker(fast_settings()));
         let request = QuarantineRequest { reason: "late".into(), version: Some(1) };
         worker.agents.quarantine(&endpoint, self.repository.id, epoch, &request).await.map(drop)
     }

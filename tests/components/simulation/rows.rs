@@ -23,6 +23,7 @@ pub fn fileserver(id: i64, rack: i64) -> Fileserver {
         rack_id: RackId(rack),
         rack: format!("rack-{rack}"),
         url: String::new(),
+        keys: Vec::new(),
         intent: Intent::Serve,
         health: Health::Online,
         health_since: 0,

@@ -42,7 +42,7 @@ impl AgentPair {
     }
 
     fn to_beta(&self, action: Action, epoch: i64) -> Grant {
-        let source = Some(Endpoint { name: "alpha".into(), url: self.alpha.url.clone() });
+        let source = Some(self.alpha.endpoint());
         Grant { source, epoch: Some(epoch), ..grant(Role::Worker, action, Some(ID), "beta") }
     }
 
@@ -63,9 +63,13 @@ impl AgentPair {
         let origin = self.root.path().join("origin.git");
         create_repository(&origin);
         let import = grant(Role::Controller, Action::Import, Some(ID), "alpha");
-        let put = trued_runtime::testing::http_client()
-            .put(format!("{}/v1/repositories/{ID}/import/pack?object_format=sha1", self.alpha.url))
-            .header(GRANT_HEADER, import.sign(&key(&import.component)))
+        let put = self
+            .alpha
+            .call(
+                Method::PUT,
+                &format!("/v1/repositories/{ID}/import/pack?object_format=sha1"),
+                &import,
+            )
             .body(std::fs::read(pack_of(&origin)).unwrap());
         let response = put.send().await.unwrap();
         assert_eq!(response.status(), 200, "{}", response.text().await.unwrap());
@@ -138,9 +142,13 @@ async fn drains_body_of_rejected_import() {
         counter.fetch_add(1, Ordering::Relaxed);
         Ok::<_, std::io::Error>(vec![0_u8; 256 << 10])
     });
-    let put = trued_runtime::testing::http_client()
-        .put(format!("{}/v1/repositories/{ID}/import/pack?object_format=sha1", fleet.alpha.url))
-        .header(GRANT_HEADER, import.sign(&key(&import.component)))
+    let put = fleet
+        .alpha
+        .call(
+            Method::PUT,
+            &format!("/v1/repositories/{ID}/import/pack?object_format=sha1"),
+            &import,
+        )
         .body(reqwest::Body::wrap_stream(futures::stream::iter(chunks)));
     let error: RpcError = put.send().await.unwrap().json().await.unwrap();
     assert_eq!((error.code, read.load(Ordering::Relaxed)), (RpcErrorCode::Exists, 128), "{error}");
@@ -275,17 +283,10 @@ async fn failed_read_triggers_full_check() {
     );
 
     let read = grant(Role::Worker, Action::Read, Some(ID), "beta");
-    let mut clone = Command::new("git");
-    clone
-        .args([
-            "-c",
-            &format!("http.extraHeader={GRANT_HEADER}: {}", read.sign(&key(&read.component))),
-        ])
-        .args(["clone", "-q", "--bare", &format!("{}/v1/repositories/{ID}/git", fleet.beta.url)])
-        .arg(fleet.root.path().join("clone.git"))
-        .env("GIT_CONFIG_GLOBAL", "/dev/null");
-    let failed = tokio::task::spawn_blocking(move || clone.output().unwrap());
-    assert!(!failed.await.unwrap().status.success(), "the clone should fail on the corrupt object");
+    let to = fleet.root.path().join("clone.git");
+    let arguments = ["clone", "-q", "--bare", "URL", to.to_str().unwrap()];
+    let cloned = super::git(&fleet.beta, &read, &arguments, &[]).await;
+    assert!(!cloned.status.success(), "the clone should fail on the corrupt object");
     wait_for(async || Some(fleet.entry().await).filter(|entry| entry.changed)).await;
     let verified = fleet.verify(3).await;
     assert!(verified.deep && verified.problem.is_some(), "{verified:?}");
@@ -306,5 +307,45 @@ async fn failed_read_triggers_full_check() {
         run_operation(&fleet.beta, "resync", &fleet.to_beta(Action::Repair, 5), &request).await;
     assert!(repaired.rebuilt && repaired.checksum == authoritative);
     assert!(!fleet.verify(6).await.deep, "a rebuilt replica needs no full check");
+    fleet.stop().await;
+}
+
+#[tokio::test]
+async fn resync_accepts_only_a_source_with_a_listed_key() {
+    let fleet = AgentPair::start().await;
+    let imported = fleet.import().await;
+    let request = ResyncRequest {
+        identity: identity(),
+        fence: None,
+        bytes_per_second: 0,
+        rebuild: false,
+        incremental: false,
+    };
+    let expecting = |names: &[&str], epoch| {
+        let keys = names.iter().copied().map(public_key).collect();
+        let source = Some(Endpoint { keys, ..fleet.alpha.endpoint() });
+        Grant { source, ..fleet.to_beta(Action::Repair, epoch) }
+    };
+    let call = fleet.beta.call(Method::POST, "/v1/repositories/7/resync", &expecting(&["old"], 1));
+    let text = call.json(&request).send().await.unwrap().text().await.unwrap();
+    assert!(text.contains("source-failed") && text.contains("is not registered"), "{text}");
+    assert!(!fleet.replica_path().exists());
+
+    // A missing replica is copied file by file.
+    let copied: CopyResponse =
+        run_operation(&fleet.beta, "resync", &expecting(&["old", "alpha"], 2), &request).await;
+    assert!(copied.rebuilt && copied.checksum == imported, "{copied:?}");
+
+    // An existing replica is updated with `git fetch`.
+    let source = RootLayout::new(fleet.root.path().join("alpha")).repository(ID);
+    let tagged = Command::new("git")
+        .arg(format!("--git-dir={}", source.display()))
+        .args(["-c", "user.name=n", "-c", "user.email=e@localhost", "tag", "-m", "new", "new"])
+        .env("GIT_CONFIG_GLOBAL", "/dev/null")
+        .status();
+    assert!(tagged.unwrap().success());
+    let fetched: CopyResponse =
+        run_operation(&fleet.beta, "resync", &expecting(&["old", "alpha"], 3), &request).await;
+    assert!(!fetched.rebuilt && fetched.refs_changed == 1 && fetched.moved > 0, "{fetched:?}");
     fleet.stop().await;
 }

@@ -150,13 +150,7 @@ impl PushFixture {
         grant: &Grant,
         body: Vec<u8>,
     ) -> reqwest::Response {
-        trued_runtime::testing::http_client()
-            .request(method, format!("{}{path}", self.agent.url))
-            .header(GRANT_HEADER, grant.sign(&key(&grant.component)))
-            .body(body)
-            .send()
-            .await
-            .unwrap()
+        self.agent.call(method, path, grant).body(body).send().await.unwrap()
     }
 
     async fn post<T: DeserializeOwned>(
@@ -262,8 +256,7 @@ impl PushFixture {
 
     async fn listing(&self) -> RefListing {
         let grant = grant(Role::Router, Action::Read, Some(ID), "alpha");
-        let response =
-            self.agent.request(Method::GET, "/v1/repositories/7/references", &grant, "").await;
+        let response = self.agent.request(Method::GET, "/v1/repositories/7/refs", &grant, "").await;
         RefListing::parse(&response.bytes().await.unwrap(), self.format).unwrap()
     }
 

@@ -2,21 +2,11 @@
 
 use super::*;
 
-/// Starts an agent with one repository.
-async fn start_with_repository() -> (tempfile::TempDir, TestAgent) {
-    let root = tempfile::tempdir().unwrap();
-    start(options(root.path())).await.stop().await;
-    create_repository(&RootLayout::new(root.path()).repository(ID));
-    let agent = start(options(root.path())).await;
-    (root, agent)
-}
-
 /// Sends a raw protocol 0 request to `upload-pack`.
 async fn upload_pack(agent: &TestAgent, request: String) -> reqwest::Response {
     let read = grant(Role::Router, Action::Read, Some(ID), "alpha");
-    let builder = trued_runtime::testing::http_client()
-        .post(format!("{}/v1/repositories/{ID}/git/git-upload-pack", agent.url))
-        .header(GRANT_HEADER, read.sign(&key(&read.component)))
+    let builder = agent
+        .call(Method::POST, &format!("/v1/repositories/{ID}/git/git-upload-pack"), &read)
         .header("content-type", "application/x-git-upload-pack-request")
         .body(request);
     builder.send().await.unwrap()
@@ -110,12 +100,11 @@ async fn pinning_does_not_extend_a_grant() {
     let read = wait_for(async || {
         let expires_at = trued_runtime::clock::now() + 500;
         let read = Grant { expires_at, ..grant(Role::Router, Action::Read, Some(ID), "alpha") };
-        (request(Method::POST, "hold", &read).await == 200).then_some(read)
+        (request(Method::POST, "pins", &read).await == 200).then_some(read)
     })
     .await;
-    wait_for(async || (request(Method::POST, "hold", &read).await == 403).then_some(())).await;
-    for path in ["references", "files/objects/pack/x.pack", "git/info/refs?service=git-upload-pack"]
-    {
+    wait_for(async || (request(Method::POST, "pins", &read).await == 403).then_some(())).await;
+    for path in ["refs", "files/objects/pack/x.pack", "git/info/refs?service=git-upload-pack"] {
         assert_eq!(request(Method::GET, path, &read).await, 403, "{path}");
     }
     agent.stop().await;

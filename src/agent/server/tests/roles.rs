@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 /// Every route and the action that it requires.
 const ROUTES: [(Method, &str, Action); 38] = [
     (Method::GET, "/v1/status", Action::Observe),
-    (Method::PUT, "/v1/parts", Action::Configure),
+    (Method::PUT, "/v1/trusted-keys", Action::Configure),
     (Method::GET, "/v1/inventory", Action::Observe),
     (Method::POST, "/v1/repositories/7/checksum", Action::Verify),
     (Method::POST, "/v1/repositories/7/verify", Action::Verify),
@@ -23,16 +23,16 @@ const ROUTES: [(Method, &str, Action); 38] = [
     (Method::POST, "/v1/repositories/7/pushes/x/finish", Action::Push),
     (Method::DELETE, "/v1/repositories/7/pushes/x", Action::Push),
     (Method::POST, "/v1/repositories/7/fence", Action::RecoverPush),
-    (Method::POST, "/v1/repositories/7/bring", Action::RecoverPush),
-    (Method::GET, "/v1/repositories/7/references", Action::Read),
-    (Method::POST, "/v1/repositories/7/hold", Action::Read),
+    (Method::POST, "/v1/repositories/7/catch-up", Action::RecoverPush),
+    (Method::GET, "/v1/repositories/7/refs", Action::Read),
+    (Method::POST, "/v1/repositories/7/pins", Action::Read),
     (Method::GET, "/v1/repositories/7/files/objects/pack/x.pack", Action::Read),
-    (Method::DELETE, "/v1/repositories/7/hold/h", Action::Read),
+    (Method::DELETE, "/v1/repositories/7/pins/h", Action::Read),
     (Method::GET, "/v1/repositories/7/git/info/refs?service=git-upload-pack", Action::Read),
     (Method::POST, "/v1/repositories/7/git/git-upload-pack", Action::Read),
     (Method::POST, "/v1/repositories/7/git/git-upload-archive", Action::Read),
     (Method::POST, "/v1/repositories/7/read-failures", Action::Read),
-    (Method::GET, "/v1/parts", Action::Observe),
+    (Method::GET, "/v1/trusted-keys", Action::Observe),
     (Method::GET, "/v1/contents", Action::Observe),
     (Method::GET, "/v1/quarantine", Action::Observe),
     (Method::GET, "/v1/repositories/7/epochs", Action::Observe),
@@ -56,7 +56,7 @@ fn served() -> BTreeSet<String> {
     for call in include_str!("../../server.rs").split(".route(").skip(1) {
         let call = call.split(';').next().unwrap();
         let path = call.split('"').nth(1).unwrap();
-        let path = path.replace("{id}", "7").replace("{ingest}", "x").replace("{hold}", "h");
+        let path = path.replace("{id}", "7").replace("{ingest}", "x").replace("{pin}", "h");
         let path = path.replace("{*path}", "objects/pack/x.pack");
         let before = found.len();
         for method in ["get", "head", "post", "put", "patch", "delete", "options"] {
@@ -74,18 +74,14 @@ async fn every_route_requires_its_action() {
     let listed =
         ROUTES.map(|(method, path, _)| format!("{method} {}", path.split('?').next().unwrap()));
     let listed = BTreeSet::from(listed);
-    let mismatched: Vec<String> = served().symmetric_difference(&listed).cloned().collect();
-    assert_eq!(mismatched, ["GET /livez"], "every other route must be both served and listed");
+    assert_eq!(served(), listed, "every route must be both served and listed");
     let root = tempfile::tempdir().unwrap();
     let agent = start(options(root.path())).await;
     for (method, path, required) in ROUTES {
         for role in Role::ALL {
             for granted in Action::ALL {
                 let repository = path.contains("repositories").then_some(ID);
-                // A verify grant also permits observing that replica.
-                let is_implied = repository.is_some()
-                    && (*granted, required) == (Action::Verify, Action::Observe);
-                if role.allows(*granted) && (*granted == required || is_implied) {
+                if role.allows(*granted) && *granted == required {
                     continue;
                 }
                 let grant = grant(*role, *granted, repository, "alpha");

@@ -265,9 +265,9 @@ impl StagedObjects {
         let mut buffer = vec![0; 128 * 1024];
         buffer[..head.len()].copy_from_slice(&head);
         let mut count = head.len();
-        let (objects, max_size) = (object_count(head), self.limits.max_object_size);
-        let mut sizes =
-            (max_size > 0).then(|| ObjectSizeCheck::new(max_size, self.format, objects));
+        let (objects, limits) = (object_count(head), self.limits);
+        let mut sizes = (limits.max_object_size > 0 || limits.max_inflated_size > 0)
+            .then(|| ObjectSizeCheck::new(limits, self.format, objects));
         while count > 0 {
             let received = i64::try_from(count).unwrap_or(0);
             self.bytes = self.bytes.saturating_add(received);

@@ -1,6 +1,7 @@
-//! Enforces `push.max_object_size` on a pack as it arrives, before git reads the same bytes.
+//! Enforces `push.max_object_size` and `push.max_inflated_size` on a pack as it arrives, before git
+//! reads the same bytes.
 //!
-//! Git has no such limit. `GIT_ALLOC_LIMIT` misses large blobs, which git streams, and it also
+//! Git has no such limits. `GIT_ALLOC_LIMIT` misses large blobs, which git streams, and it also
 //! applies to git's own tables and to delta bases that the repository already contains.
 //!
 //! The format is described in `gitformat-pack(5)`. An entry declares its inflated size, and a delta
@@ -10,8 +11,9 @@
 use super::{limit_exceeded, rejected};
 use flate2::{Decompress, FlushDecompress, Status};
 use trued_model::fleet::ObjectFormat;
-use trued_model::humanize::format_size_pair;
+use trued_model::humanize::{format_size, format_size_pair};
 use trued_model::wire::RpcError;
+use trued_model::wire::push::IngestLimits;
 
 /// Maximum length of an encoded size or offset.
 const MAX_NUMBER_LEN: usize = 10;
@@ -20,9 +22,11 @@ const OFS_DELTA: u8 = 6;
 /// Entry type of a delta whose base is given by its object ID.
 const REF_DELTA: u8 = 7;
 
-/// Checks the size of every object in a pack, in constant memory.
+/// Checks the size of every object in a pack and their total, in constant memory.
 pub(super) struct ObjectSizeCheck {
-    max_size: i64,
+    limits: IngestLimits,
+    /// Inflated bytes that git must process for the entries so far.
+    total: i64,
     oid_len: usize,
     /// Entries that have not ended yet.
     remaining: u32,
@@ -38,14 +42,16 @@ pub(super) struct ObjectSizeCheck {
 struct EntryHeader {
     /// Length of the inflated data in bytes.
     size: i64,
-    is_delta: bool,
+    /// Entry type.
+    kind: u8,
 }
 
 impl ObjectSizeCheck {
-    /// Starts after the header of a pack with `objects` entries. `max_size` is in bytes.
-    pub(super) fn new(max_size: i64, format: ObjectFormat, objects: u32) -> Self {
+    /// Starts after the header of a pack with `objects` entries.
+    pub(super) fn new(limits: IngestLimits, format: ObjectFormat, objects: u32) -> Self {
         Self {
-            max_size,
+            limits,
+            total: 0,
             oid_len: format.hex_len() / 2,
             remaining: objects,
             entry: None,
@@ -58,15 +64,20 @@ impl ObjectSizeCheck {
     /// Checks the next bytes of the pack. Inflates up to 1,032 times as many, so it may block.
     ///
     /// # Errors
-    /// Returns `Rejected` if an object is too large or an entry is malformed.
+    /// Returns `Rejected` if a limit is exceeded or an entry is malformed.
     pub(super) fn update(&mut self, mut input: &[u8]) -> Result<(), RpcError> {
         while self.remaining > 0 {
             if let Some(entry) = self.entry {
                 if !self.inflate(entry, &mut input)? {
                     break;
                 }
-                if entry.is_delta {
-                    self.check(delta_result_size(&self.prefix).ok_or_else(malformed)?)?;
+                if matches!(entry.kind, OFS_DELTA | REF_DELTA) {
+                    let (base, result) = delta_sizes(&self.prefix).ok_or_else(malformed)?;
+                    self.check(result)?;
+                    if entry.kind == REF_DELTA {
+                        // Git completes a thin pack by appending a full copy of each base.
+                        self.add_to_total(base)?;
+                    }
                 }
                 self.remaining -= 1;
                 self.entry = None;
@@ -114,11 +125,25 @@ impl ObjectSizeCheck {
         }
     }
 
-    fn check(&self, size: i64) -> Result<(), RpcError> {
-        if size <= self.max_size {
+    fn add_to_total(&mut self, size: i64) -> Result<(), RpcError> {
+        self.total = self.total.saturating_add(size);
+        let limit = self.limits.max_inflated_size;
+        if limit <= 0 || self.total <= limit {
             return Ok(());
         }
-        let (size, limit) = format_size_pair(size, self.max_size);
+        Err(limit_exceeded(&format!(
+            "the uncompressed objects exceed push.max_inflated_size ({}); push fewer commits at a \
+             time",
+            format_size(limit)
+        )))
+    }
+
+    fn check(&mut self, size: i64) -> Result<(), RpcError> {
+        let limit = self.limits.max_object_size;
+        if limit <= 0 || size <= limit {
+            return self.add_to_total(size);
+        }
+        let (size, limit) = format_size_pair(size, limit);
         Err(limit_exceeded(&format!(
             "an object of {size} is larger than push.max_object_size ({limit}); remove it from \
              the pushed history"
@@ -142,13 +167,12 @@ fn parse_header(bytes: &[u8], oid_len: usize) -> Option<EntryHeader> {
         REF_DELTA => rest.len() == oid_len,
         _ => true,
     };
-    is_complete.then_some(EntryHeader { size, is_delta: matches!(kind, OFS_DELTA | REF_DELTA) })
+    is_complete.then_some(EntryHeader { size, kind })
 }
 
-/// Returns the second number of a delta. The first is the size of its base.
-fn delta_result_size(mut delta: &[u8]) -> Option<i64> {
-    take_number(&mut delta)?;
-    take_number(&mut delta)
+/// Returns the sizes of a delta's base and result.
+fn delta_sizes(mut delta: &[u8]) -> Option<(i64, i64)> {
+    Some((take_number(&mut delta)?, take_number(&mut delta)?))
 }
 
 /// Consumes a little-endian base-128 number. Saturates on overflow.
@@ -172,12 +196,20 @@ mod tests {
         encoder.finish().unwrap()
     }
 
+    fn each(max_object_size: i64) -> IngestLimits {
+        IngestLimits { max_object_size, ..IngestLimits::default() }
+    }
+
+    fn total(max_inflated_size: i64) -> IngestLimits {
+        IngestLimits { max_inflated_size, ..IngestLimits::default() }
+    }
+
     /// Checks a 64 KiB blob followed by `second`, split into chunks of several lengths.
-    fn check(format: ObjectFormat, max_size: i64, second: &[u8]) -> Result<(), String> {
+    fn check(format: ObjectFormat, limits: IngestLimits, second: &[u8]) -> Result<(), String> {
         let blob = entry(&[0xb0, 0x80, 0x20], &vec![0; 1 << 16]);
         let pack = [blob.as_slice(), second, &[0xff; 20]].concat();
         let results = [1, 7, pack.len()].map(|length| {
-            let mut check = ObjectSizeCheck::new(max_size, format, 2);
+            let mut check = ObjectSizeCheck::new(limits, format, 2);
             let result = pack.chunks(length).try_for_each(|chunk| check.update(chunk));
             result.map(|()| assert_eq!(check.remaining, 0)).map_err(|error| error.message)
         });
@@ -186,19 +218,22 @@ mod tests {
     }
 
     #[test]
-    fn limit_is_exact_for_blobs_and_delta_results() {
+    fn limits_are_exact_for_blobs_and_delta_results() {
         // Copies the 64 KiB base twice.
         let delta = [0x80, 0x80, 0x04, 0x80, 0x80, 0x08, 0x80, 0x80];
         let by_id = |length| entry(&[vec![0x78], vec![0xee; length]].concat(), &delta);
-        for (format, second) in [
-            (ObjectFormat::Sha1, entry(&[0xb0, 0x80, 0x40], &vec![0; 1 << 17])),
-            (ObjectFormat::Sha1, entry(&[0x68, 0x80, 0x01], &delta)),
-            (ObjectFormat::Sha1, by_id(20)),
-            (ObjectFormat::Sha256, by_id(32)),
+        for (format, second, inflated) in [
+            (ObjectFormat::Sha1, entry(&[0xb0, 0x80, 0x40], &vec![0; 1 << 17]), 3 << 16),
+            (ObjectFormat::Sha1, entry(&[0x68, 0x80, 0x01], &delta), (3 << 16) + 8),
+            (ObjectFormat::Sha1, by_id(20), (4 << 16) + 8),
+            (ObjectFormat::Sha256, by_id(32), (4 << 16) + 8),
         ] {
-            assert_eq!(check(format, 1 << 17, &second), Ok(()));
-            let message = check(format, (1 << 17) - 1, &second).unwrap_err();
+            assert_eq!(check(format, each(1 << 17), &second), Ok(()));
+            let message = check(format, each((1 << 17) - 1), &second).unwrap_err();
             assert!(message.contains("push.max_object_size"), "{message}");
+            assert_eq!(check(format, total(inflated), &second), Ok(()));
+            let message = check(format, total(inflated - 1), &second).unwrap_err();
+            assert!(message.contains("push.max_inflated_size"), "{message}");
         }
     }
 
@@ -211,7 +246,7 @@ mod tests {
             vec![0xb0; 64],
             vec![0x31; 64],
         ] {
-            assert_eq!(check(ObjectFormat::Sha1, 1 << 20, &second), Err(malformed().message));
+            assert_eq!(check(ObjectFormat::Sha1, each(1 << 20), &second), Err(malformed().message));
         }
     }
 }

@@ -139,8 +139,9 @@ async fn import_is_idempotent_and_rejects_different_content() {
     let origin = Origin::new(Sha1);
     let first = one.import(&origin).await.unwrap();
     assert!(!first.existed);
-    let key = one.store.signer.verifying_key();
-    let receipt = first.receipt.verify(|name| (name == "fs1").then_some(key)).unwrap();
+    let key = (&one.store.signer).into();
+    let receipt =
+        first.receipt.verify(|name| Vec::from_iter((name == "fs1").then_some(key))).unwrap();
     assert_eq!(receipt.checksum, first.checksum);
     let again = one.import(&origin).await.unwrap_err();
     assert_eq!(again.code, RpcErrorCode::Exists, "a second pack upload should be rejected");

@@ -360,7 +360,7 @@ async fn transfer_pin_prevents_deletion() {
             file.path
         );
     }
-    storage::release_pin(&fileserver.store, ID, &manifest.hold).await.unwrap();
+    storage::release_pin(&fileserver.store, ID, &manifest.pin).await.unwrap();
     assert_eq!(fileserver.repack().await.packs, 2);
 }
 

@@ -93,7 +93,7 @@ async fn purge_deletes_only_target_and_is_idempotent() {
 async fn purges_live_replica_and_identity() {
     let (_, target) = pair(&Origin::new(Sha1)).await;
     let request = PurgeRequest {
-        target: PurgeTarget::Place { reason: "removed".to_owned() },
+        target: PurgeTarget::Active { reason: "removed".to_owned() },
         version: Some(5),
     };
     assert!(storage::purge(&target.store, ID, &request).await.unwrap().existed);
@@ -110,7 +110,7 @@ async fn rejects_quarantine_and_purge_of_replica_ahead_of_database() {
     let error = storage::quarantine(&target.store, ID, &request).await.unwrap_err();
     assert_eq!(error.code, RpcErrorCode::DatabaseBehind);
     let request = PurgeRequest {
-        target: PurgeTarget::Place { reason: "untracked".to_owned() },
+        target: PurgeTarget::Active { reason: "untracked".to_owned() },
         version: Some(6),
     };
     assert_eq!(

@@ -263,7 +263,7 @@ async fn replaces_hostile_config_without_executing_it() {
             "[core]\n\tbare = true\n\thooksPath = {}\n\tsshCommand = {program}\n\
              \taskPass = {program}\n\tgitProxy = {program}\n[include]\n\tpath = {}\n[credential]\n\
              \thelper = !{program}\n[uploadpack]\n\tpackObjectsHook = {program}\n\
-             [url \"ext::{program} \"]\n\tinsteadOf = http://\n[protocol]\n\tallow = always\n",
+             [url \"ext::{program} \"]\n\tinsteadOf = https://\n[protocol]\n\tallow = always\n",
             hooks.display(),
             included.display(),
         );

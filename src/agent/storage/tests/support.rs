@@ -4,6 +4,7 @@
 use crate::layout::RootLayout;
 use crate::storage;
 use crate::store::{OperationContext, ReplicaStore, SourceReplica};
+use crate::testing::{endpoint, tls_identity};
 use axum::body::{Body, Bytes};
 use axum::extract::{Path as At, RawQuery, State};
 use axum::http::{HeaderMap, Response, StatusCode};
@@ -24,6 +25,7 @@ use trued_model::wire::{
     CopyResponse, ImportRequest, ImportResponse, Manifest, RepackResponse, ReplicaIdentity,
     ReplicateRequest, ResyncRequest, RpcError, RpcErrorCode, VerifyResponse,
 };
+use trued_runtime::testing::serve_mtls;
 
 pub(super) const ID: RepositoryId = RepositoryId(0x1234);
 
@@ -191,7 +193,7 @@ pub(super) fn operation_context() -> OperationContext {
     OperationContext { cancel: CancellationToken::new(), progress: Arc::new(|_| {}) }
 }
 
-/// A root directory and an HTTP server for peers.
+/// A root directory and an HTTPS server for peers.
 pub(super) struct TestFileserver {
     pub(super) root: tempfile::TempDir,
     pub(super) store: Arc<ReplicaStore>,
@@ -219,13 +221,13 @@ impl TestFileserver {
         let store = Arc::new(store(root.path(), name));
         let interruptions = Arc::new(AtomicI64::new(0));
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let url = format!("http://{}", listener.local_addr().unwrap());
+        let url = format!("https://{}", listener.local_addr().unwrap());
         let routes = routes(ServerState {
             store: Arc::clone(&store),
             interruptions: Arc::clone(&interruptions),
         });
         let mut server = tokio::task::JoinSet::new();
-        server.spawn(async move { axum::serve(listener, routes).await.unwrap() });
+        server.spawn(serve_mtls(listener, tls_identity(name), routes));
         Self { root, store, url, interruptions, _server: server }
     }
 
@@ -235,8 +237,7 @@ impl TestFileserver {
 
     pub(super) fn source(&self) -> SourceReplica {
         SourceReplica {
-            name: self.store.fileserver.clone(),
-            url: self.url.clone(),
+            endpoint: endpoint(&self.store.fileserver, &self.url),
             grant: "grant".to_owned(),
         }
     }
@@ -311,9 +312,9 @@ pub(super) async fn pair(origin: &Origin) -> (TestFileserver, TestFileserver) {
 
 fn routes(state: ServerState) -> axum::Router {
     axum::Router::new()
-        .route("/v1/repositories/{id}/references", get(list_refs))
-        .route("/v1/repositories/{id}/hold", post(pin))
-        .route("/v1/repositories/{id}/hold/{hold}", delete(release))
+        .route("/v1/repositories/{id}/refs", get(list_refs))
+        .route("/v1/repositories/{id}/pins", post(pin))
+        .route("/v1/repositories/{id}/pins/{pin}", delete(release))
         .route("/v1/repositories/{id}/files/{*path}", get(file))
         .route("/v1/repositories/{id}/git/info/refs", get(advertise))
         .route("/v1/repositories/{id}/git/git-upload-pack", post(upload))

@@ -5,8 +5,10 @@ use super::support::{
     ref_snapshot, try_git,
 };
 use crate::storage;
+use crate::storage::objects::{self, GitContext};
+use crate::storage::peer::PeerClient;
 use crate::store::{OperationContext, ReplicaStore};
-use crate::testing::credentials;
+use crate::testing::{credentials, public_key};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -57,13 +59,43 @@ async fn gives_up_on_failing_or_unreachable_source() {
     let error = target.replicate_from(&source).await.unwrap_err();
     assert_eq!(error.code, RpcErrorCode::SourceFailed, "{error}");
     let mut gone = source.source();
-    gone.url = "http://127.0.0.1:1".to_owned();
+    gone.endpoint.url = "https://127.0.0.1:1".to_owned();
     let request = ReplicateRequest { identity: identity(Sha1, 1), bytes_per_second: 0 };
     let error = storage::replicate(&target.store, ID, &gone, &request, &operation_context())
         .await
         .unwrap_err();
     assert_eq!(error.code, RpcErrorCode::SourceFailed);
     assert!(!target.path().exists());
+}
+
+// A resync checks the source's key in its own requests first, so only a direct call shows that git
+// checks it too.
+#[tokio::test]
+async fn git_fetch_accepts_only_a_source_with_a_listed_key() {
+    let (source, target) = pair(&Origin::new(Sha1)).await;
+    let blob = git(&source.path(), &["hash-object", "-w", "--stdin"], b"new");
+    let oids = [String::from_utf8(blob).unwrap().trim().to_owned()];
+    git(&source.path(), &["update-ref", "refs/tags/new", &oids[0]], b"");
+    let (repository, cancel) = (target.path(), CancellationToken::new());
+    let fetch = async |names: &[&str]| {
+        let mut from = source.source();
+        from.endpoint.keys = names.iter().copied().map(public_key).collect();
+        let context = GitContext {
+            git: &target.store.git,
+            repository: &repository,
+            lock: None,
+            cancel: &cancel,
+            on_progress: None,
+        };
+        objects::fetch(context, &PeerClient::new(&target.store, &from, &cancel), ID, &oids).await
+    };
+    for names in [&["other"][..], &[]] {
+        let error = fetch(names).await.unwrap_err();
+        assert_eq!(error.code, RpcErrorCode::SourceFailed);
+        assert!(error.message.contains("pinned public key"), "{names:?}: {error}");
+    }
+    fetch(&["other", "fs1"]).await.unwrap();
+    assert_eq!(git(&repository, &["cat-file", "blob", &oids[0]], b""), b"new");
 }
 
 #[tokio::test]
@@ -180,7 +212,8 @@ async fn discards_corrupt_partial_data_without_blaming_source() {
     std::fs::create_dir_all(staging.join("hooks")).unwrap();
     std::fs::write(staging.join("hooks/post-update"), "#!/bin/sh\n").unwrap();
     let response = target.replicate_from(&source).await.unwrap();
-    assert!(response.moved > 400_000, "the transfer should start over: {}", response.moved);
+    let files = bytes_to_copy(&source).await;
+    assert!(response.moved >= files, "the transfer should start over: {}", response.moved);
     assert_eq!(ref_snapshot(&target.path()), ref_snapshot(&origin.path));
     assert!(target.staging_is_empty() && !target.path().join("hooks").exists());
 }
@@ -276,10 +309,10 @@ async fn serves_only_object_files_and_tracks_pins() {
         let error = storage::open_file(&source.store, ID, path).await.unwrap_err();
         assert_eq!(error.code, RpcErrorCode::NotFound, "{path}");
     }
-    storage::release_pin(&source.store, ID, &manifest.hold).await.unwrap();
+    storage::release_pin(&source.store, ID, &manifest.pin).await.unwrap();
     assert!(!storage::is_pinned(&source.store, ID, update));
     assert_eq!(
-        storage::release_pin(&source.store, ID, &manifest.hold).await.unwrap_err().code,
+        storage::release_pin(&source.store, ID, &manifest.pin).await.unwrap_err().code,
         RpcErrorCode::NotFound
     );
 }

@@ -58,11 +58,11 @@ impl AuditChecker {
 }
 
 async fn change_fileservers(checker: &mut AuditChecker) {
-    let public_key = STANDARD.encode(key(9).verifying_key().as_bytes());
-    let url = "http://127.0.0.1:1";
+    let public_key = public_key(9);
+    let url = "https://127.0.0.1:1";
     let new = json!({ "name": "fs-9", "rack": "r", "url": url, "public_key": public_key, "reason": REASON });
     checker.change("POST", "/fileservers", "", new).await;
-    let payload = json!({ "url": "http://127.0.0.1:2", "reason": REASON });
+    let payload = json!({ "url": "https://127.0.0.1:2", "reason": REASON });
     checker.change("PUT", "/fileservers/{name}/url", "fs-9", payload).await;
     let payload = json!({ "weight": 50, "reason": REASON });
     checker.change("PUT", "/fileservers/{name}/weight", "fs-9", payload).await;
@@ -135,8 +135,10 @@ async fn change_repositories(checker: &mut AuditChecker) {
 }
 
 async fn change_imports(checker: &mut AuditChecker) {
-    let payload =
-        json!({ "name": "e", "object_format": "sha1", "replication_factor": 3, "bytes": 10 });
+    let payload = json!({
+        "name": "e", "object_format": "sha1", "replication_factor": 3,
+        "bytes": 10, "client_key": CLIENT_KEY,
+    });
     let plan = checker.change("POST", "/imports", "", payload).await;
     checker.change("POST", "/imports/{id}/abandon", &plan["id"].to_string(), json!({})).await;
     let plan = checker.fixture.plan("f").await;
@@ -216,11 +218,14 @@ async fn change_backlog(checker: &mut AuditChecker) {
 
 async fn change_components_and_tokens(checker: &mut AuditChecker) {
     for (name, number) in [("w-1", 7), ("w-2", 8)] {
-        let public_key = STANDARD.encode(key(number).verifying_key().as_bytes());
+        let public_key = public_key(number);
         let payload =
             json!({ "name": name, "role": "worker", "public_key": public_key, "reason": REASON });
         checker.change("POST", "/components", "", payload).await;
     }
+    let public_key = trued_model::key::PublicKey::from(&key(77));
+    let payload = json!({ "public_key": public_key, "reason": REASON });
+    checker.change("POST", "/components/{name}/rotate", "w-2", payload).await;
     checker.change("POST", "/components/{name}/revoke", "w-1", json!({ "reason": REASON })).await;
     checker
         .change("POST", "/tokens", "", json!({ "name": "ann", "role": "viewer", "reason": REASON }))

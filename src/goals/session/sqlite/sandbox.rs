@@ -3,14 +3,12 @@
 //! SQLite has no roles, so this replaces the privileges of the PostgreSQL goal role: no writes, and
 //! only published tables on the fleet's database. The bytecode refers to tables by root page. Pages
 //! are resolved in the same transaction, so that both are consistent.
-//!
-//! Queries run in this process, so the direct ways to build a huge value are rejected too. This is
-//! not a complete memory limit; see `docs/decisions/0002-goals-role.md`.
 
-use super::dynamic_sql;
+use super::memory;
 use crate::sqlstate::{self, FORBIDDEN, READ_ONLY};
+use futures::TryStreamExt as _;
 use parking_lot::Mutex;
-use sqlx::sqlite::SqliteRow;
+use sqlx::sqlite::{SqliteArguments, SqliteRow};
 use sqlx::{Row as _, SqliteConnection};
 use std::collections::BTreeMap;
 
@@ -38,32 +36,6 @@ const WRITE_OPCODES: [&str; 14] = [
 /// Functions that access resources outside the database.
 const EXTERNAL_FUNCTIONS: [&str; 5] =
     ["sqlite_attach", "sqlite_detach", "load_extension", "readfile", "writefile"];
-
-/// Functions that build a value of any size from a short argument.
-const ALLOCATING_FUNCTIONS: [&str; 5] =
-    ["zeroblob", "randomblob", "printf", "format", "json_pretty"];
-
-/// The functions allowed in the step of a recursive query. None can lengthen a value repeatedly.
-const RECURSION_FUNCTIONS: [&str; 18] = [
-    "abs",
-    "avg",
-    "count",
-    "glob",
-    "instr",
-    "length",
-    "like",
-    "lower",
-    "ltrim",
-    "max",
-    "min",
-    "nullif",
-    "round",
-    "rtrim",
-    "substr",
-    "substring",
-    "sum",
-    "trim",
-];
 
 /// The reason a query may not run.
 pub struct SandboxViolation {
@@ -115,57 +87,22 @@ async fn inspect(
     text: &str,
     published: Option<&[&str]>,
 ) -> Result<Option<SandboxViolation>, sqlx::Error> {
-    let program = sqlx::query(dynamic_sql(format!("EXPLAIN {text}")))
-        .persistent(false)
-        .fetch_all(&mut *connection)
-        .await?;
-    let pages: Vec<(i64, String)> = sqlx::query_as(
-        "/* goal.pages */ SELECT rootpage, lower(tbl_name) FROM sqlite_schema WHERE rootpage > 0",
-    )
-    .persistent(false)
-    .fetch_all(connection)
-    .await?;
-    let pages: BTreeMap<i64, String> = pages.into_iter().collect();
+    let program = fetch_all(connection, format!("EXPLAIN {text}")).await?;
     let program = program.iter().map(Instruction::decode).collect::<Result<Vec<_>, _>>()?;
-    let violation = program.iter().find_map(|step| step.find_violation(&pages, published));
-    Ok(violation.or_else(|| find_huge_value(&program)))
+    let text =
+        "/* goal.pages */ SELECT rootpage, lower(tbl_name) FROM sqlite_schema WHERE rootpage > 0";
+    let mut pages = BTreeMap::new();
+    for row in fetch_all(connection, text.to_owned()).await? {
+        pages.insert(row.try_get(0)?, row.try_get(1)?);
+    }
+    Ok(program.iter().find_map(|step| step.find_violation(&pages, published)))
 }
 
-/// Finds an instruction that can build a huge value by itself, or by running recursively.
-fn find_huge_value(program: &[Instruction]) -> Option<SandboxViolation> {
-    let reject = |what: &str, hint: &str| {
-        let problem = format!("{what} is not allowed on SQLite: it can build a huge value");
-        Some(SandboxViolation {
-            message: sqlstate::message(&problem, FORBIDDEN, hint),
-            table: None,
-        })
-    };
-    let mut recursion_end = 0;
-    for (address, step) in program.iter().enumerate() {
-        // A recursive query loops over a queue, and each iteration starts by removing one row.
-        if let Some([rewind, clear, _, delete, ..]) = program.get(address..)
-            && rewind.name == "Rewind"
-            && clear.name == "NullRow"
-            && delete.name == "Delete"
-        {
-            recursion_end = recursion_end.max(usize::try_from(rewind.p2).unwrap_or(usize::MAX));
-        }
-        let is_recursive = address < recursion_end;
-        let recursion_hint = "move it out of the recursive query";
-        match step.function() {
-            Some(name) if ALLOCATING_FUNCTIONS.contains(&name) => {
-                return reject(&format!("{name}()"), "build text with || or a reason template");
-            }
-            Some(name) if is_recursive && !RECURSION_FUNCTIONS.contains(&name) => {
-                return reject(&format!("{name}() in a recursive step"), recursion_hint);
-            }
-            None if is_recursive && step.name == "Concat" => {
-                return reject("|| in a recursive step", recursion_hint);
-            }
-            _ => {}
-        }
-    }
-    None
+async fn fetch_all(
+    connection: &mut SqliteConnection,
+    text: String,
+) -> Result<Vec<SqliteRow>, sqlx::Error> {
+    memory::fetch(connection, text, SqliteArguments::default()).try_collect().await
 }
 
 /// One bytecode instruction.

@@ -57,7 +57,7 @@ pub(in crate::push) enum HookResult {
 }
 
 /// The JSON input of the hook.
-#[derive(Debug, serde::Serialize)]
+#[derive(serde::Serialize)]
 struct HookInput<'a> {
     version: u8,
     repository: &'a str,
@@ -103,20 +103,22 @@ impl PreReceiveHook {
     /// Builds the configured hook, if any. `reaper` tracks the termination of abandoned programs.
     ///
     /// # Errors
-    /// Fails unless `push.policy` is an absolute path to a permitted program or an HTTP(S) URL.
+    /// Fails unless `push.pre_receive_hook` is the path of a permitted program or an HTTP(S) URL.
     pub fn new(settings: &PreReceiveSettings, reaper: TaskTracker) -> anyhow::Result<Option<Self>> {
         let text = settings.target.as_str();
         let kind = if text.is_empty() {
             return Ok(None);
         } else if text.starts_with('/') {
             subprocess::check_executable(text)
-                .map_err(|reason| anyhow::anyhow!("push.policy: {reason}"))?;
+                .map_err(|reason| anyhow::anyhow!("push.pre_receive_hook: {reason}"))?;
             HookKind::Program(text.to_owned(), reaper)
         } else {
             let url: Option<reqwest::Url> = text.parse().ok();
             let url = url.filter(|url| matches!(url.scheme(), "http" | "https"));
             let url = url.with_context(|| {
-                format!("push.policy: {text:?} is neither an absolute path nor an HTTP(S) URL")
+                format!(
+                    "push.pre_receive_hook: {text:?} is neither an absolute path nor an HTTP(S) URL"
+                )
             })?;
             let http = client_builder(&url, &settings.roots)?
                 .timeout(settings.timeout)

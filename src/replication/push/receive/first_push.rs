@@ -14,6 +14,7 @@ use std::io;
 use std::sync::Arc;
 use tokio::time::Instant;
 use tracing::Instrument as _;
+use trued_model::client::Client;
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::RepositoryId;
 use trued_model::refname::is_valid_ref;
@@ -38,7 +39,7 @@ pub enum CreationFailure {
 /// Fails if the request is invalid or interrupted.
 pub async fn receive_first_push(
     coordinator: &Arc<PushCoordinator>,
-    pusher: &str,
+    client: &Client,
     body: ByteStream,
     create: impl Future<Output = Result<RepositoryId, CreationFailure>>,
 ) -> Result<PushResult, PushError> {
@@ -60,10 +61,10 @@ pub async fn receive_first_push(
     let created = if let Some(reason) = rejection {
         Err(CreationFailure::Rejected(reason))
     } else {
-        let Ok((start, whole)) = peek(rest, PACK_HEADER_BYTES).await else {
+        let (start, whole) = peek(rest, PACK_HEADER_BYTES).await.map_err(|cause| {
             coordinator.metrics.rejected_early(OUTCOME_REJECTED);
-            return Err(PushError::Interrupted);
-        };
+            PushError::from_body(&cause)
+        })?;
         rest = whole;
         if is_nonempty_pack(&start) {
             create.await
@@ -75,8 +76,9 @@ pub async fn receive_first_push(
     let (outcome, reason) = match created {
         Ok(id) => match PushSnapshot::read(coordinator, id).await {
             Ok(Some(snapshot)) if snapshot.repository.object_format == ObjectFormat::Sha1 => {
-                let span = tracing::info_span!("router.push", repository.id = %id, pusher);
-                let result = push(coordinator, &snapshot, request, rest, pusher, started);
+                let span =
+                    tracing::info_span!("router.push", repository.id = %id, pusher = client.user);
+                let result = push(coordinator, &snapshot, request, rest, client, started);
                 return result.instrument(span).await;
             }
             Ok(_) => (OUTCOME_REJECTED, "the repository changed concurrently: try again".into()),

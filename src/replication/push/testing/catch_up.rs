@@ -14,7 +14,7 @@ pub(super) async fn handle_catch_up(
     headers: HeaderMap,
     _: Bytes,
 ) -> Response {
-    if agent.fault_for("bring") == Some("stuck") {
+    if agent.fault_for("catch-up") == Some("stuck") {
         return stuck();
     }
     let grant = grant(&headers);
@@ -25,7 +25,7 @@ pub(super) async fn handle_catch_up(
         (replica.listing.clone(), replica.journal)
     };
     agent
-        .handle("bring", |replica| {
+        .handle("catch-up", |replica| {
             if grant.epoch.unwrap() <= replica.fence {
                 return reject(RpcErrorCode::StaleEpoch);
             }

@@ -6,6 +6,7 @@ use crate::push::{PushContext, PushError, PushResult, receive_pack};
 use bytes::{Bytes, BytesMut};
 use futures::StreamExt as _;
 use trued_model::checksum::RefTarget;
+use trued_model::client::Client;
 use trued_model::wire::push::RefCommand;
 
 pub const CAPABILITIES: &str = "report-status side-band-64k";
@@ -36,7 +37,10 @@ pub fn create(name: &str) -> (String, String, &str) {
 ///
 /// Returns the error from [`receive_pack`].
 pub async fn send(fleet: &TestFleet, body: Bytes) -> Result<PushResult, PushError> {
-    let context = PushContext { repository: fleet.repository.id, pusher: "p".to_owned() };
+    let context = PushContext {
+        repository: fleet.repository.id,
+        client: Client::new("p", [127, 0, 0, 1].into()),
+    };
     receive_pack(&fleet.coordinator, &context, futures::stream::iter([Ok(body)]).boxed()).await
 }
 

@@ -85,7 +85,7 @@ on_each_engine! {
         let (database, agents) = (fleet.db(), &fleet.coordinator.agents);
         let recovery = PushRecovery { database, agents, owner: "s", timeouts, progress: None };
         for (hangs, commands) in
-            [("fs-3 fence silent", change('a', 'b')), ("fs-3 bring silent", change('b', 'c'))]
+            [("fs-3 fence silent", change('a', 'b')), ("fs-3 catch-up silent", change('b', 'c'))]
         {
             fleet.abandon_push(&commands, true).await;
             fleet.commit_on(1, &commands);
@@ -118,7 +118,7 @@ on_each_engine! {
         for number in 1..=3 {
             fleet.commit_on(number, &change('a', 'd'));
         }
-        let text = advertise(&fleet.coordinator, fleet.repository.id, 0).await.unwrap();
+        let text = advertise(&fleet.coordinator, fleet.repository.id, &Client::default(), 0).await.unwrap();
         assert!(!text.is_empty());
     }
 
@@ -126,7 +126,7 @@ on_each_engine! {
         let fleet = fleet(scratch, 3).await;
         fleet.abandon_push(&change('a', 'b'), true).await;
         fleet.commit_on(1, &change('a', 'b'));
-        fleet.inject_fault("fs-2 bring stuck");
+        fleet.inject_fault("fs-2 catch-up stuck");
         fleet.inject_fault("fs-3 fence refused");
         let timeouts = RecoveryTimeouts {
             stall: Some(Duration::from_millis(100)),

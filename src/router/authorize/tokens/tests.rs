@@ -8,6 +8,7 @@ use trued_model::permissions::Permissions;
 use trued_replication::on_each_engine;
 use trued_runtime::telemetry::metrics::Metrics;
 
+pub(crate) const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 const MAX_STALE: Duration = Duration::from_mins(1);
 
 /// Stores the token `t{seed}` of the user `ci`, with `access` to `pattern`. Returns its secret.
@@ -45,25 +46,25 @@ fn age_entries(cache: &TokenCache, by: Duration) {
 }
 
 async fn can_read(cache: &TokenCache, secret: &str) -> bool {
-    matches!(cache.verify(secret, Access::Read).await, TokenStatus::Valid(_))
+    matches!(cache.verify(secret, Access::Read, ADDRESS).await, TokenStatus::Valid(_))
 }
 
 on_each_engine! {
     async fn new_token_works_at_once_and_revoked_token_until_the_ttl(scratch) {
         let (db, secret) = (scratch.database(), git_token::encode(&[1; 32]));
         let cache = new_cache(db);
-        assert_eq!(cache.verify(&secret, Access::Read).await, TokenStatus::Invalid);
+        assert_eq!(cache.verify(&secret, Access::Read, ADDRESS).await, TokenStatus::Invalid);
         assert!(cache.entries.lock().is_empty(), "invalid tokens must not use the cache");
         create_token(db, 1, Access::Write, "**", Some(3_600_000)).await;
         assert!(can_read(&cache, &secret).await);
         git_tokens::revoke(db, "t1").await.unwrap();
         assert!(can_read(&cache, &secret).await);
         age_entries(&cache, CACHE_TTL);
-        assert_eq!(cache.verify(&secret, Access::Read).await, TokenStatus::Invalid);
+        assert_eq!(cache.verify(&secret, Access::Read, ADDRESS).await, TokenStatus::Invalid);
         assert!(cache.entries.lock().is_empty(), "an outage must not restore the token");
 
         let expired = create_token(db, 2, Access::Write, "**", Some(-1)).await;
-        assert_eq!(cache.verify(&expired, Access::Read).await, TokenStatus::Invalid);
+        assert_eq!(cache.verify(&expired, Access::Read, ADDRESS).await, TokenStatus::Invalid);
 
         let unused = create_token(db, 3, Access::Write, "**", None).await;
         let hash = git_token::hash(&unused).unwrap();
@@ -87,11 +88,11 @@ async fn outage_allows_only_reads_with_recent_unexpired_tokens() {
     db.close().await;
     age_entries(&cache, CACHE_TTL);
     assert!(can_read(&cache, &lasting).await && can_read(&cache, &expiring).await);
-    assert_eq!(cache.verify(&lasting, Access::Write).await, TokenStatus::Unverifiable);
+    assert_eq!(cache.verify(&lasting, Access::Write, ADDRESS).await, TokenStatus::Unverifiable);
     age_entries(&cache, Duration::from_secs(25));
     assert!(can_read(&cache, &lasting).await && !can_read(&cache, &expiring).await);
     age_entries(&cache, Duration::from_secs(35));
-    assert_eq!(cache.verify(&lasting, Access::Read).await, TokenStatus::Unverifiable);
+    assert_eq!(cache.verify(&lasting, Access::Read, ADDRESS).await, TokenStatus::Unverifiable);
 
     let authorizer = Authorizer::new(None, None).with_tokens(cache);
     for (secret, expected) in [
@@ -102,7 +103,8 @@ async fn outage_allows_only_reads_with_recent_unexpired_tokens() {
     ] {
         let credentials = ClientCredentials::parse(&format!("Bearer {secret}"));
         let target = AuthTarget { name: "a", id: None };
-        let decision = authorizer.authorize(Access::Read, target, credentials.as_ref()).await;
+        let decision =
+            authorizer.authorize(Access::Read, target, credentials.as_ref(), ADDRESS).await;
         assert_eq!(decision, expected, "{secret}");
     }
     scratch.close().await;
@@ -116,9 +118,9 @@ async fn flood_of_unknown_tokens_queues_and_does_not_delay_revocation() {
     assert!(can_read(&cache, &secret).await);
     git_tokens::revoke(db, "t1").await.unwrap();
     age_entries(&cache, CACHE_TTL);
-    let all = u32::try_from(MAX_UNCACHED_LOOKUPS).unwrap();
-    let _flood = cache.uncached_lookups.acquire_many(all).await.unwrap();
-    assert_eq!(cache.verify(&secret, Access::Read).await, TokenStatus::Invalid);
+    let _flood =
+        cache.uncached_lookups.try_acquire_many(&Client::default(), MAX_UNCACHED_LOOKUPS).unwrap();
+    assert_eq!(cache.verify(&secret, Access::Read, ADDRESS).await, TokenStatus::Invalid);
     // The token is no longer cached, so it waits for a permit.
     assert!(timeout(Duration::from_millis(50), can_read(&cache, &secret)).await.is_err());
     scratch.close().await;

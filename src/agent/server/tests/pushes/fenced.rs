@@ -147,7 +147,7 @@ fn identity(version: i64) -> ReplicaIdentity {
 }
 
 fn to_beta(fixture: &PushFixture, role: Role, action: Action, epoch: i64) -> Grant {
-    let source = Some(Endpoint { name: "alpha".into(), url: fixture.agent.url.clone() });
+    let source = Some(fixture.agent.endpoint());
     Grant { source, epoch: Some(epoch), ..grant(role, action, Some(ID), "beta") }
 }
 
@@ -188,7 +188,7 @@ async fn recovery_resyncs_replica_and_rejects_stale_epoch() {
     };
     let recovery_grant = |epoch| to_beta(&fixture, Role::Router, Action::RecoverPush, epoch);
     let resynced: CopyResponse =
-        run_operation(&beta, "bring", &recovery_grant(3), &request).await.unwrap();
+        run_operation(&beta, "catch-up", &recovery_grant(3), &request).await.unwrap();
     assert_eq!(resynced.checksum, done.checksum);
     let grant =
         Grant { epoch: Some(4), ..grant(Role::Router, Action::RecoverPush, Some(ID), "beta") };
@@ -197,13 +197,16 @@ async fn recovery_resyncs_replica_and_rejects_stale_epoch() {
     let fenced: FenceResponse = fenced.json().await.unwrap();
     assert_eq!((fenced.checksum, fenced.journal_version), (done.checksum, 2));
     // A recovery with a higher epoch has made the first one stale.
-    let error = run_operation::<CopyResponse>(&beta, "bring", &recovery_grant(3), &request)
+    let error = run_operation::<CopyResponse>(&beta, "catch-up", &recovery_grant(3), &request)
         .await
         .unwrap_err();
     assert_eq!(error.code, RpcErrorCode::StaleEpoch);
     let without = Grant { epoch: None, ..recovery_grant(5) };
     assert_eq!(
-        run_operation::<CopyResponse>(&beta, "bring", &without, &request).await.unwrap_err().code,
+        run_operation::<CopyResponse>(&beta, "catch-up", &without, &request)
+            .await
+            .unwrap_err()
+            .code,
         RpcErrorCode::Forbidden
     );
     beta.stop().await;

@@ -200,16 +200,15 @@ async fn disconnect_during_upload_leaves_nothing() {
         Some((block, blocks))
     });
     let grant = push_grant(None);
-    let client = trued_runtime::testing::http_client();
-    let sent = client
-        .put(format!("{}/v1/repositories/{ID}/pushes/{ingest}/pack", fixture.agent.url))
-        .header(GRANT_HEADER, grant.sign(&key(&grant.component)))
+    let sent = fixture
+        .agent
+        .call(Method::PUT, &format!("/v1/repositories/{ID}/pushes/{ingest}/pack"), &grant)
         .body(reqwest::Body::wrap_stream(body))
         .send();
     let response = tokio::time::timeout(Duration::from_secs(10), sent).await.unwrap().unwrap();
     assert_eq!(response.status(), 200, "the response should start during the upload");
     wait_for(async || (fixture.agent.status().await.processes > 0).then_some(())).await;
-    drop((response, client, more));
+    drop((response, more));
     wait_for(async || (fixture.agent.status().await.processes == 0).then_some(())).await;
     wait_for(async || {
         (std::fs::read_dir(fixture.layout().staging()).unwrap().count() == 0).then_some(())
@@ -248,12 +247,13 @@ async fn repack_releases_pins_of_stale_epochs() {
         (Action::RecoverPush, 3, true),
     ] {
         let fixture = PushFixture::new().await;
-        let source = Some(Endpoint { name: "alpha".to_owned(), url: String::new() });
+        let source = Some(fixture.agent.endpoint());
         let transfer_grant =
             Grant { epoch: Some(epoch), source, ..grant(Role::Worker, action, Some(ID), "beta") };
-        let manifest = fixture
-            .send(Method::POST, "/v1/repositories/7/hold", &transfer_grant, Vec::new())
-            .await;
+        let as_beta = async |method: Method, path: &str| {
+            fixture.agent.call_as("beta", method, path, &transfer_grant).send().await.unwrap()
+        };
+        let manifest = as_beta(Method::POST, "/v1/repositories/7/pins").await;
         let manifest: trued_model::wire::Manifest = manifest.json().await.unwrap();
         let (ingest, ..) = prepared(&fixture, 3).await;
         assert!(fixture.finish(&ingest, 3, true).await.unwrap().committed);
@@ -262,8 +262,8 @@ async fn repack_releases_pins_of_stale_epochs() {
         let repacked =
             fixture.send(Method::POST, "/v1/repositories/7/repack", &repair, Vec::new()).await;
         repacked.text().await.unwrap();
-        let path = format!("/v1/repositories/7/hold/{}", manifest.hold);
-        let released = fixture.send(Method::DELETE, &path, &transfer_grant, Vec::new()).await;
+        let path = format!("/v1/repositories/7/pins/{}", manifest.pin);
+        let released = as_beta(Method::DELETE, &path).await;
         assert_eq!(
             released.status().as_u16(),
             if retained { 204 } else { 404 },

@@ -57,7 +57,7 @@ impl ChildAgent {
             std::fs::read_to_string(address_file).ok().filter(|text| !text.is_empty())
         })
         .await;
-        Self { child, url: format!("http://{address}") }
+        Self { child, url: format!("https://{address}") }
     }
 
     /// Waits for the process to exit at the failpoint.
@@ -113,9 +113,9 @@ async fn killed_at(point: &str) -> (PushFixture, Vec<Change>, RefListing) {
     ];
     for (step, body) in requests {
         let grant = push_grant(Some(2));
-        let sent = trued_runtime::testing::http_client()
-            .post(format!("{}/v1/repositories/{ID}/pushes/{ingest}/{step}", child_agent.url))
-            .header(GRANT_HEADER, grant.sign(&key(&grant.component)))
+        let sent = fixture
+            .agent
+            .call(Method::POST, &format!("/v1/repositories/{ID}/pushes/{ingest}/{step}"), &grant)
             .body(body);
         if sent.send().await.is_err() {
             break;
@@ -174,11 +174,11 @@ async fn crash_during_repack_leaves_replica_intact() {
         fixture.agent.stop.cancel();
         (&mut fixture.agent.task).await.unwrap().unwrap();
         let mut child_agent = ChildAgent::start(&fixture, point).await;
+        fixture.agent.url.clone_from(&child_agent.url);
         let grant =
             Grant { epoch: Some(1), ..grant(Role::Worker, Action::Repair, Some(ID), "alpha") };
-        let sent = trued_runtime::testing::http_client()
-            .post(format!("{}/v1/repositories/{ID}/repack", child_agent.url))
-            .header(GRANT_HEADER, grant.sign(&key(&grant.component)));
+        let sent =
+            fixture.agent.call(Method::POST, &format!("/v1/repositories/{ID}/repack"), &grant);
         if let Ok(response) = sent.send().await {
             let _ = response.text().await;
         }
@@ -232,6 +232,21 @@ async fn traced_agent(fixture: &mut PushFixture, trace: &Path) -> ChildAgent {
     traced_agent
 }
 
+/// Kills a traced agent and returns its trace.
+async fn finish_trace(agent: ChildAgent, trace: &Path) -> String {
+    drop(agent);
+    let is_complete = |text: &String| text.contains("+++ killed by SIGKILL");
+    wait_for(async || std::fs::read_to_string(trace).ok().filter(is_complete)).await
+}
+
+/// Returns the position of the agent's last response. Responses are encrypted, so this finds the
+/// last TLS record that is not a 19-byte `close_notify` alert.
+fn last_response(trace: &[&str]) -> usize {
+    let is_alert = |line: &str| line.contains(r"\27\3\3\0\23") || line.contains(r"\27\3\3\0\023");
+    let is_response = |line: &&str| line.contains(r#""\27\3\3"#) && !is_alert(line);
+    trace.iter().rposition(is_response).expect("the trace should contain a response")
+}
+
 #[tokio::test]
 async fn import_is_synced_before_rename_and_response() {
     if !can_trace() {
@@ -247,12 +262,7 @@ async fn import_is_synced_before_rename_and_response() {
     // Simulate a crash that left this directory unsynced.
     std::fs::create_dir_all(fixture.root.path().join("repositories/00/07")).unwrap();
     fixture.import().await;
-    drop(agent);
-    let response_marker = "receipt\\\":";
-    let text = wait_for(async || {
-        std::fs::read_to_string(&trace).ok().filter(|text| text.contains(response_marker))
-    })
-    .await;
+    let text = finish_trace(agent, &trace).await;
     let trace: Vec<&str> = text.lines().filter(|line| !line.contains("resumed>")).collect();
     let placed =
         find_after(&trace, 0, &["rename", "staging/7-import.git\"", "repositories/00/07/7.git\""]);
@@ -278,11 +288,7 @@ async fn import_is_synced_before_rename_and_response() {
         );
     }
     let named = find_after(&trace, placed, &["fsync(", "repositories/00/07>"]);
-    find_after(&trace, named, &[response_marker]);
-    assert!(
-        !trace[..named].iter().any(|line| line.contains(response_marker)),
-        "the response must follow the fsync"
-    );
+    assert!(named < last_response(&trace), "the response must follow the fsync");
 }
 
 #[tokio::test]
@@ -302,13 +308,11 @@ async fn commit_is_synced_before_response() {
         change("refs/heads/main", Some(&first), Some(&second)),
         Change { name: name("HEAD"), old: to("main"), new: to("next") },
     ];
-    fixture.push(1, &commands, fixture.pack(&second, &first, &[])).await;
-    drop(traced_agent);
-    let response_marker = "committed\\\":true";
-    let text = wait_for(async || {
-        std::fs::read_to_string(&trace).ok().filter(|text| text.contains(response_marker))
-    })
-    .await;
+    let (ingest, _) = fixture.ready(&commands, fixture.pack(&second, &first, &[])).await;
+    let vote = fixture.prepare(&ingest, 1, &commands).await.unwrap();
+    let done = fixture.finish(&ingest, 1, true).await.unwrap();
+    assert!(done.committed && done.checksum == vote.after, "{done:?}");
+    let text = finish_trace(traced_agent, &trace).await;
     // strace splits an interrupted call into two lines. Only the first has the arguments.
     let trace: Vec<&str> = text.lines().filter(|line| !line.contains("resumed>")).collect();
     let pack = find_after(&trace, 0, &["fsync(", "-push/pack/", ".pack"]);
@@ -323,7 +327,5 @@ async fn commit_is_synced_before_response() {
     let directory = find_after(&trace, head, &["fsync(", "7.git/refs/heads>"]);
     let version = find_after(&trace, directory, &["rename", "/7.json"]);
     let identity_synced = find_after(&trace, version, &["fsync(", "repositories/00/07>"]);
-    find_after(&trace, identity_synced, &[response_marker]);
-    let early = trace[..identity_synced].iter().any(|line| line.contains(response_marker));
-    assert!(!early, "the response must follow the fsync");
+    assert!(identity_synced < last_response(&trace), "the response must follow the fsync");
 }

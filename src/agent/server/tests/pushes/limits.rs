@@ -43,6 +43,10 @@ async fn object_and_memory_limits_each_reject_a_delta_bomb() {
             "an object of 500 MiB is larger than push.max_object_size (100 MiB)",
         ),
         (
+            IngestLimits { max_inflated_size: 400 << 20, ..IngestLimits::default() },
+            "push.max_inflated_size (400 MiB)",
+        ),
+        (
             IngestLimits { max_memory: 256 << 20, ..IngestLimits::default() },
             "push.max_memory (256 MiB)",
         ),

@@ -1,0 +1,214 @@
+//! Tests of key distribution against a stub agent that enforces trust and list versions.
+
+use super::*;
+use crate::testing::{ControllerFixture, fast_settings, setup};
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::{get, put};
+use axum::{Json, Router};
+
+use parking_lot::Mutex;
+use std::sync::Arc;
+use tokio::task::JoinSet;
+use trued_db::fileservers;
+use trued_db::scratch::ScratchDatabase;
+use trued_model::grant::{GRANT_HEADER, Grant};
+use trued_model::wire::{RpcError, SignedKeyList};
+use trued_runtime::testing::{component, credentials, identity};
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+const CONTROLLER_SEED: u8 = 101;
+const AGENT_SEED: u8 = 102;
+const OTHER_SEED: u8 = 103;
+
+/// The stub agent's list version and trusted components.
+type AgentKeys = Arc<Mutex<(u64, Vec<Component>)>>;
+
+fn public_key(seed: u8) -> PublicKey {
+    identity(seed).public_key()
+}
+
+fn controller_client(seed: u8) -> AgentClient {
+    AgentClient::new(&credentials("c", Role::Controller, seed)).unwrap()
+}
+
+fn keys_of(components: &[Component], id: &str) -> Vec<PublicKey> {
+    components.iter().filter(|entry| entry.id == id).flat_map(Component::keys).collect()
+}
+
+fn reject(status: StatusCode, code: RpcErrorCode) -> Response {
+    (status, Json(RpcError::new(code, "rejected"))).into_response()
+}
+
+async fn status(State(keys): State<AgentKeys>, headers: HeaderMap) -> Response {
+    let (components_version, components) = keys.lock().clone();
+    let grant = headers[GRANT_HEADER].to_str().unwrap();
+    if Grant::verify(grant, |id| keys_of(&components, id)).is_err() {
+        return reject(StatusCode::FORBIDDEN, RpcErrorCode::Forbidden);
+    }
+    Json(AgentStatus {
+        fileserver: "fs".into(),
+        start_id: "start".into(),
+        root: "/root".into(),
+        root_id: "root".into(),
+        inventory_complete: false,
+        components_digest: TrustedComponents { components }.digest(),
+        components_version,
+        public_key: public_key(AGENT_SEED),
+        capacity: 1 << 40,
+        disk_used: 1,
+        disk_free: 1 << 40,
+        load: 0,
+        processes: 0,
+        long_reads: 0,
+        whole_disk: false,
+        agent_version: "1".into(),
+        git_version: "2".into(),
+        inventory_generation: 0,
+        locks_removed: 0,
+        highest_repair_epoch: 0,
+        highest_push_epoch: 0,
+        self_test_error: None,
+        saturation: None,
+    })
+    .into_response()
+}
+
+async fn replace(State(keys): State<AgentKeys>, Json(signed): Json<SignedKeyList>) -> Response {
+    let mut keys = keys.lock();
+    let Ok(list) = signed.verify(|id| keys_of(&keys.1, id)) else {
+        return reject(StatusCode::FORBIDDEN, RpcErrorCode::Forbidden);
+    };
+    if list.version != keys.0 + 1 {
+        return reject(StatusCode::CONFLICT, RpcErrorCode::StaleEpoch);
+    }
+    *keys = (list.version, list.trusted.components);
+    StatusCode::NO_CONTENT.into_response()
+}
+
+/// A database with controller `c`, worker `w` and fileserver `fs`, whose agent trusts all three.
+struct Fleet {
+    fixture: ControllerFixture,
+    keys: AgentKeys,
+    endpoint: Endpoint,
+    tasks: JoinSet<()>,
+}
+
+impl Fleet {
+    /// `registered_seed` selects the fileserver's key in the database.
+    async fn start(registered_seed: u8) -> Self {
+        let fixture = setup(ScratchDatabase::sqlite().await.unwrap(), 0).await;
+        let db = fixture.db();
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("https://{}", listener.local_addr().unwrap());
+        let agent = component("fs", Role::Agent, registered_seed);
+        fileservers::add(db, "fs", "rack", &url, &agent).await.unwrap();
+        components::add(db, &component("c", Role::Controller, CONTROLLER_SEED)).await.unwrap();
+        components::add(db, &component("w", Role::Worker, 1)).await.unwrap();
+        let keys = Arc::new(Mutex::new((0, components::list(db).await.unwrap())));
+        let routes = Router::new()
+            .route("/v1/status", get(status))
+            .route("/v1/trusted-keys", put(replace))
+            .with_state(Arc::clone(&keys));
+        let (identity, mut tasks) = (identity(AGENT_SEED), JoinSet::new());
+        tasks.spawn(trued_runtime::testing::serve_mtls(listener, identity, routes));
+        let endpoint = Endpoint { name: "fs".into(), url, keys: vec![public_key(AGENT_SEED)] };
+        Self { fixture, keys, endpoint, tasks }
+    }
+
+    fn distributor(&self, seed: u8, previous_seed: Option<u8>) -> KeyDistributor {
+        KeyDistributor {
+            database: self.fixture.db().clone(),
+            agents: controller_client(seed),
+            previous_agents: previous_seed.map(controller_client),
+        }
+    }
+
+    /// Starts a controller that polls an online agent only once an hour.
+    async fn run_controller(&mut self) {
+        let mut settings = fast_settings();
+        settings.heartbeat.online = Duration::from_hours(1);
+        let mut controller = self.fixture.controller(settings).await;
+        controller.agents = controller_client(CONTROLLER_SEED);
+        self.tasks.spawn(controller.run(tokio_util::sync::CancellationToken::new()));
+    }
+
+    fn trusted(&self, id: &str) -> Vec<PublicKey> {
+        keys_of(&self.keys.lock().1, id)
+    }
+}
+
+#[tokio::test]
+async fn update_sends_list_read_after_status_and_only_once_per_version() {
+    let fleet = Fleet::start(AGENT_SEED).await;
+    let (db, distributor) = (fleet.fixture.db(), fleet.distributor(CONTROLLER_SEED, None));
+    let status = distributor.poll(&fleet.endpoint, TIMEOUT).await.unwrap();
+    distributor.update(&fleet.endpoint, &status).await;
+    assert_eq!(fleet.keys.lock().0, 0, "an equal list is not sent");
+
+    components::revoke(db, "w").await.unwrap();
+    distributor.update(&fleet.endpoint, &status).await;
+    assert_eq!(fleet.trusted("w"), []);
+
+    components::add(db, &component("w-2", Role::Worker, 2)).await.unwrap();
+    distributor.update(&fleet.endpoint, &status).await;
+    assert_eq!(fleet.trusted("w-2"), [], "an outdated status loses the race");
+}
+
+#[tokio::test]
+async fn previous_key_updates_agent_that_missed_rotation() {
+    let fleet = Fleet::start(AGENT_SEED).await;
+    components::rotate(fleet.fixture.db(), "c", public_key(OTHER_SEED), false).await.unwrap();
+    components::promote(fleet.fixture.db(), "c", public_key(OTHER_SEED)).await.unwrap();
+    fleet.distributor(OTHER_SEED, None).poll(&fleet.endpoint, TIMEOUT).await.unwrap_err();
+    let distributor = fleet.distributor(OTHER_SEED, Some(CONTROLLER_SEED));
+    distributor.poll(&fleet.endpoint, TIMEOUT).await.unwrap();
+    assert_eq!(fleet.trusted("c"), [public_key(OTHER_SEED)]);
+}
+
+#[tokio::test]
+async fn agent_key_is_promoted_even_if_its_list_is_current() {
+    let fleet = Fleet::start(OTHER_SEED).await;
+    let (db, distributor) = (fleet.fixture.db(), fleet.distributor(CONTROLLER_SEED, None));
+    components::rotate(db, "fs", public_key(AGENT_SEED), false).await.unwrap();
+    let registered = components::list(db).await.unwrap();
+    fleet.keys.lock().1.clone_from(&registered);
+    let status = distributor.poll(&fleet.endpoint, TIMEOUT).await.unwrap();
+    let expected = ExpectedKeys::new(registered);
+    assert!(expected.needs_update("fs", &status));
+
+    let not_restarted = AgentStatus { public_key: public_key(OTHER_SEED), ..status.clone() };
+    assert!(!expected.needs_update("fs", &not_restarted));
+    distributor.update(&fleet.endpoint, &not_restarted).await;
+    assert_eq!(keys_of(&components::list(db).await.unwrap(), "fs").len(), 2);
+
+    distributor.update(&fleet.endpoint, &status).await;
+    assert_eq!(keys_of(&components::list(db).await.unwrap(), "fs"), [public_key(AGENT_SEED)]);
+    assert_eq!(fleet.trusted("fs"), [public_key(AGENT_SEED)]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn controller_without_lease_sends_revocation_before_next_heartbeat() {
+    let mut fleet = Fleet::start(AGENT_SEED).await;
+    let db = fleet.fixture.db().clone();
+    let mut lease =
+        crate::lease::LeaderLease::new(&db, "observe", "other", Duration::from_hours(1));
+    assert!(lease.ensure_held().await);
+    let (health, id) =
+        (trued_model::fleet::Health::Online, fileservers::all(&db).await.unwrap()[0].id);
+    let online = fileservers::HealthAssessment {
+        id,
+        health,
+        health_since: 1,
+        offline_ms: 0,
+        counts: true,
+        empty_since: None,
+    };
+    fileservers::record_assessments(&db, &[online]).await.unwrap();
+    components::add(&db, &component("w-2", Role::Worker, 2)).await.unwrap();
+    fleet.run_controller().await;
+    fleet.fixture.wait_until("w-2 is trusted", async |_| !fleet.trusted("w-2").is_empty()).await;
+    components::revoke(&db, "w").await.unwrap();
+    fleet.fixture.wait_until("w is revoked", async |_| fleet.trusted("w").is_empty()).await;
+}

@@ -1,0 +1,311 @@
+//! Serves one connection: the TLS handshake, then HTTP/1.1 requests.
+
+use super::shares::{Phase, Slot};
+use super::{Server, Transport};
+use crate::mtls::certificate_key;
+use axum::body::Body;
+use axum::extract::ConnectInfo;
+use axum::http::{HeaderValue, Request, Response, header};
+use bytes::Bytes;
+use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
+use hyper::server::conn::http1::Builder;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use rustix::net::sockopt;
+use std::collections::HashSet;
+use std::convert::Infallible;
+use std::io::{self, IoSlice};
+use std::net::SocketAddr;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::rustls::ServerConfig;
+use tokio_rustls::server::TlsStream;
+use tower::Service as _;
+use trued_model::key::PublicKey;
+
+/// Maximum size of a request's headers in bytes.
+const MAX_HEADER_BYTES: usize = 32 * 1024;
+/// Idle timeout for a peer with a trusted key. Clients drop pooled connections after 30 s.
+const TRUSTED_IDLE_TIMEOUT: Duration = Duration::from_mins(1);
+/// Socket send buffer in bytes. An auto-tuned buffer grows to megabytes and accepts data only when
+/// a third is free, so a slow reader would hold kernel memory and appear stalled.
+const SEND_BUFFER: usize = 256 * 1024;
+
+/// Why a connection ended early.
+#[derive(Debug, thiserror::Error)]
+enum ConnectionError {
+    #[error("TLS handshake failed: {0}")]
+    Handshake(io::Error),
+    #[error(transparent)]
+    Http(hyper::Error),
+    #[error("displaced by a new connection at the connection limit")]
+    Displaced,
+    #[error("the peer's key is no longer trusted")]
+    Revoked,
+}
+
+/// State shared by a connection and its requests.
+struct Connection {
+    server: Arc<Server>,
+    peer: SocketAddr,
+    slot: Slot,
+    /// Number of live [`RequestGuard`]s.
+    requests: AtomicUsize,
+}
+
+/// Serves a connection until it closes or is displaced.
+pub(super) async fn serve(
+    server: Arc<Server>,
+    mut stream: TcpStream,
+    peer: SocketAddr,
+    slot: Slot,
+) {
+    let _ = stream.set_nodelay(true);
+    let _ = sockopt::set_socket_send_buffer_size(&stream, SEND_BUFFER);
+    if let Some(timeout) = server.settings.send_timeout {
+        let millis = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
+        let _ = sockopt::set_tcp_user_timeout(&stream, millis);
+    }
+    let connection = Arc::new(Connection { server, peer, slot, requests: AtomicUsize::new(0) });
+    let result = tokio::select! {
+        biased;
+        () = connection.slot.displaced() => Err(ConnectionError::Displaced),
+        result = Box::pin(connection.run(&mut stream)) => result,
+    };
+    let Err(error) = result else { return };
+    tracing::debug!(%peer, %error, "connection closed");
+    let is_truncated = match error {
+        ConnectionError::Http(error) => error.is_user(),
+        _ => connection.slot.phase() == Phase::Running,
+    };
+    // An HTTP/1.0 client or proxy would take an orderly close for the end of a complete response.
+    // Components use HTTP/1.1, and need the buffered data that a reset would discard.
+    if is_truncated && !connection.slot.is_trusted() {
+        let _ = sockopt::set_socket_linger(&stream, Some(Duration::ZERO));
+    }
+}
+
+impl Connection {
+    async fn run(self: &Arc<Self>, stream: &mut TcpStream) -> Result<(), ConnectionError> {
+        match &self.server.transport {
+            Transport::Plain => self.serve_requests(stream, None).await,
+            Transport::Tls(certificate) => {
+                let stream = self.handshake(certificate.config(), stream).await?;
+                self.serve_requests(stream, None).await
+            }
+            Transport::MutualTls { config, trusted } => {
+                let stream = self.handshake(Arc::clone(config), stream).await?;
+                let key = peer_key(&stream).map_err(ConnectionError::Handshake)?;
+                let mut trusted = trusted.clone();
+                if trusted.borrow_and_update().contains(&key) {
+                    self.slot.trust(key);
+                }
+                tokio::select! {
+                    biased;
+                    () = self.wait_for_revocation(key, trusted) => Err(ConnectionError::Revoked),
+                    result = self.serve_requests(stream, Some(key)) => result,
+                }
+            }
+        }
+    }
+
+    async fn handshake<'a>(
+        &self,
+        config: Arc<ServerConfig>,
+        stream: &'a mut TcpStream,
+    ) -> Result<TlsStream<&'a mut TcpStream>, ConnectionError> {
+        let stop = self.server.tasks.token();
+        let result = tokio::select! {
+            result = TlsAcceptor::from(config).accept(stream) => result,
+            () = tokio::time::sleep(self.server.settings.header_timeout) => {
+                Err(io::ErrorKind::TimedOut.into())
+            }
+            () = stop.cancelled() => Err(io::ErrorKind::Interrupted.into()),
+        };
+        result.map_err(ConnectionError::Handshake)
+    }
+
+    /// Completes when `key` stops being trusted. It may first become trusted, because a new
+    /// component can connect before its key has been distributed.
+    async fn wait_for_revocation(
+        &self,
+        key: PublicKey,
+        mut trusted: watch::Receiver<HashSet<PublicKey>>,
+    ) {
+        while trusted.changed().await.is_ok() {
+            if trusted.borrow_and_update().contains(&key) {
+                self.slot.trust(key);
+            } else if self.slot.is_trusted() {
+                return;
+            }
+        }
+    }
+
+    async fn serve_requests<S>(
+        self: &Arc<Self>,
+        stream: S,
+        key: Option<PublicKey>,
+    ) -> Result<(), ConnectionError>
+    where
+        S: AsyncRead + AsyncWrite + Unpin + Send,
+    {
+        let mut timeout = self.server.settings.header_timeout;
+        if self.slot.is_trusted() {
+            timeout = timeout.max(TRUSTED_IDLE_TIMEOUT);
+        }
+        // HTTP/1.1 only: an HTTP/2 client could stall its response forever while its connection
+        // looks alive.
+        let mut builder = Builder::new();
+        builder
+            .timer(TokioTimer::new())
+            .header_read_timeout(timeout)
+            .max_buf_size(MAX_HEADER_BYTES);
+        let connection = Arc::clone(self);
+        let service = service_fn(move |request: Request<Incoming>| {
+            RequestGuard::new(Arc::clone(&connection)).respond(request, key)
+        });
+        let stream = TokioIo::new(TrackedStream { stream, connection: Arc::clone(self) });
+        let mut served = pin!(builder.serve_connection(stream, service));
+        let stop = self.server.tasks.token();
+        let result = tokio::select! {
+            result = served.as_mut() => result,
+            () = stop.cancelled() => {
+                served.as_mut().graceful_shutdown();
+                served.await
+            }
+        };
+        result.map_err(ConnectionError::Http)
+    }
+}
+
+fn peer_key(stream: &TlsStream<&mut TcpStream>) -> io::Result<PublicKey> {
+    let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+    let certificate = chain.first().ok_or_else(|| io::Error::other("no client certificate"))?;
+    certificate_key(certificate).map_err(io::Error::other)
+}
+
+/// Marks a connection as running, from a request's headers to the end of its response body.
+struct RequestGuard(Arc<Connection>);
+
+impl RequestGuard {
+    fn new(connection: Arc<Connection>) -> Self {
+        connection.requests.fetch_add(1, Ordering::Relaxed);
+        connection.slot.set_phase(Phase::Running);
+        Self(connection)
+    }
+
+    /// Adds the extensions and the upload limit to a request, and passes it to the routes.
+    async fn respond(
+        self,
+        request: Request<Incoming>,
+        key: Option<PublicKey>,
+    ) -> Result<Response<GuardedBody>, Infallible> {
+        let Connection { server, peer, slot, .. } = &*self.0;
+        let mut request = request.map(|body| match server.settings.upload {
+            Some(limit) if !slot.is_trusted() => limit.apply(Body::new(body)),
+            _ => Body::new(body),
+        });
+        let client = server.settings.trusted_proxies.client_address(peer.ip(), request.headers());
+        request.extensions_mut().insert(client);
+        request.extensions_mut().insert(ConnectInfo(*peer));
+        if let Some(key) = key {
+            request.extensions_mut().insert(key);
+        }
+        let mut response = server.routes.clone().call(request).await?;
+        // A key with neither trust nor a valid grant has no reason to keep its connection.
+        if key.is_some() && !slot.is_trusted() && response.status().is_client_error() {
+            response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+        }
+        Ok(response.map(|body| GuardedBody { body, _guard: self }))
+    }
+}
+
+impl Drop for RequestGuard {
+    fn drop(&mut self) {
+        self.0.requests.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// A response body that holds its request's guard.
+struct GuardedBody {
+    body: Body,
+    _guard: RequestGuard,
+}
+
+impl HttpBody for GuardedBody {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        Pin::new(&mut self.body).poll_frame(cx)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+/// Marks a connection as waiting once its response is flushed. The end of the body would be too
+/// early: displacing the connection would then discard the last bytes of a slow download.
+struct TrackedStream<S> {
+    stream: S,
+    connection: Arc<Connection>,
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for TrackedStream<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_read(cx, buffer)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for TrackedStream<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(cx, buffer)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffers: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write_vectored(cx, buffers)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(Pin::new(&mut self.stream).poll_flush(cx))?;
+        if self.connection.requests.load(Ordering::Relaxed) == 0 {
+            self.connection.slot.set_phase(Phase::Waiting);
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
