@@ -381,6 +381,35 @@ async fn replace_keys(
     StatusCode::NO_CONTENT
 }
 
+/// Returns the status of an idle agent `fs` with a nearly empty disk and an unfinished inventory.
+pub(crate) fn idle_status(public_key: trued_model::key::PublicKey) -> AgentStatus {
+    AgentStatus {
+        fileserver: "fs".into(),
+        start_id: "start".into(),
+        root: "/root".into(),
+        root_id: "root".into(),
+        capacity: 1 << 40,
+        disk_used: 1,
+        disk_free: 1 << 40,
+        load: 0,
+        processes: 0,
+        long_reads: 0,
+        whole_disk: false,
+        agent_version: "1".into(),
+        git_version: "2".into(),
+        inventory_generation: 0,
+        inventory_complete: false,
+        components_digest: String::new(),
+        components_version: 0,
+        public_key,
+        locks_removed: 0,
+        highest_repair_epoch: 0,
+        highest_push_epoch: 0,
+        saturation: None,
+        self_test_error: None,
+    }
+}
+
 async fn status(State((name, agents)): State<(String, FakeAgents)>) -> Response {
     let agent = agents.lock().unwrap()[&name].clone();
     if agent.dead {
@@ -391,25 +420,12 @@ async fn status(State((name, agents)): State<(String, FakeAgents)>) -> Response 
         start_id: agent.start,
         root: format!("/{}", agent.root),
         root_id: agent.root,
-        capacity: 1 << 40,
-        disk_used: 1,
-        disk_free: 1 << 40,
-        load: 0,
-        processes: 0,
-        long_reads: 0,
-        whole_disk: false,
-        agent_version: "1".into(),
-        git_version: "2".into(),
         inventory_generation: agent.generation,
         inventory_complete: true,
         components_digest: agent.trusted.digest(),
         components_version: agent.components_version,
-        public_key: agent.public_key,
-        locks_removed: 0,
-        highest_repair_epoch: 0,
-        highest_push_epoch: 0,
-        saturation: None,
         self_test_error: agent.problem,
+        ..idle_status(agent.public_key)
     };
     axum::Json(status).into_response()
 }

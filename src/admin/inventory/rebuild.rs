@@ -158,8 +158,8 @@ async fn resolve_targets(
         };
         pending.push((name, rack, normalize_url(url)?));
     }
-    // Agents are authenticated by key. The files know at least one, and each authenticated agent
-    // knows the current keys of the others. Later sources are more recent and replace earlier ones.
+    // Agents are authenticated by key. The files contain at least one key, and each authenticated
+    // agent returns the others. Later sources are more recent and replace earlier ones.
     let mut keys = agent_keys(&context.controller.components);
     keys.extend(agent_keys(&components::list(&context.db).await?));
     if let Some(credentials) = key_from {

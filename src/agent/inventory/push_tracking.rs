@@ -64,14 +64,20 @@ mod tests {
 
     const ID: RepositoryId = RepositoryId(7);
 
-    #[test]
-    fn push_does_not_hide_earlier_external_change() {
+    /// Returns a root, the path of its only replica and an inventory that has recorded it.
+    fn recorded_replica() -> (tempfile::TempDir, std::path::PathBuf, std::sync::Arc<Inventory>) {
         let root = tempfile::tempdir().unwrap();
         let layout = RootLayout::new(root.path());
         let path = layout.repository(ID);
         create_repository(&path);
         let inventory = Inventory::new(layout);
         inventory.record_write(ID).unwrap();
+        (root, path, inventory)
+    }
+
+    #[test]
+    fn push_does_not_hide_earlier_external_change() {
+        let (_root, path, inventory) = recorded_replica();
         let push = |name: &str| {
             fs::copy(path.join("refs/heads/loose"), path.join("refs/heads").join(name))
         };
@@ -95,12 +101,7 @@ mod tests {
 
     #[test]
     fn repack_does_not_hide_changed_config() {
-        let root = tempfile::tempdir().unwrap();
-        let layout = RootLayout::new(root.path());
-        let path = layout.repository(ID);
-        create_repository(&path);
-        let inventory = Inventory::new(layout);
-        inventory.record_write(ID).unwrap();
+        let (_root, path, inventory) = recorded_replica();
         let changed = || inventory.inner.lock().entries[&ID].changed;
 
         let _writers = (inventory.mark_writing(ID), inventory.mark_writing(ID));

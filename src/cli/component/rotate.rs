@@ -128,11 +128,11 @@ impl Rotation {
                     path.display()
                 ))
                 .hint(
-                    "agents learn the new key through the old one; if that is lost, add another \
+                    "the old key is needed to send agents the new one; if lost, add another \
                      controller and revoke this one",
                 )
             })?;
-            // Agents may not know a key that was never used.
+            // Agents may not have received a key that was never used.
             if is_next(&file) { file.previous_secret_key } else { Some(file.secret_key) }
         } else {
             None

@@ -1,7 +1,7 @@
 //! Tests of key distribution against a stub agent that enforces trust and list versions.
 
 use super::*;
-use crate::testing::{ControllerFixture, fast_settings, setup};
+use crate::testing::{ControllerFixture, fast_settings, idle_status, setup};
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse as _, Response};
@@ -48,29 +48,9 @@ async fn status(State(keys): State<AgentKeys>, headers: HeaderMap) -> Response {
         return reject(StatusCode::FORBIDDEN, RpcErrorCode::Forbidden);
     }
     Json(AgentStatus {
-        fileserver: "fs".into(),
-        start_id: "start".into(),
-        root: "/root".into(),
-        root_id: "root".into(),
-        inventory_complete: false,
         components_digest: TrustedComponents { components }.digest(),
         components_version,
-        public_key: public_key(AGENT_SEED),
-        capacity: 1 << 40,
-        disk_used: 1,
-        disk_free: 1 << 40,
-        load: 0,
-        processes: 0,
-        long_reads: 0,
-        whole_disk: false,
-        agent_version: "1".into(),
-        git_version: "2".into(),
-        inventory_generation: 0,
-        locks_removed: 0,
-        highest_repair_epoch: 0,
-        highest_push_epoch: 0,
-        self_test_error: None,
-        saturation: None,
+        ..idle_status(public_key(AGENT_SEED))
     })
     .into_response()
 }
