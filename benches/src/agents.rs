@@ -209,11 +209,13 @@ async fn status(State(agents): AgentsState, Path(name): Path<String>) -> Respons
         inventory_complete: true,
         components_digest,
         components_version,
+        quotas_digest: String::new(),
         public_key: agents.public_key,
         locks_removed: 0,
         highest_repair_epoch: 0,
         highest_push_epoch: 0,
         saturation: None,
+        traffic: trued_model::traffic::TrafficStatus::default(),
         self_test_error: None,
     })
     .into_response()

@@ -92,20 +92,35 @@ pub fn thread_cpu_time(name: &str) -> Duration {
 /// Resident memory of this process, in bytes.
 #[must_use]
 pub fn resident_bytes() -> u64 {
-    read_memory_bytes("VmRSS:")
+    read_memory_bytes("self", "VmRSS:")
 }
 
 /// Peak resident memory of this process, in bytes.
 #[must_use]
 pub fn peak_resident_bytes() -> u64 {
-    read_memory_bytes("VmHWM:")
+    read_memory_bytes("self", "VmHWM:")
 }
 
-/// Reads a size from `/proc/self/status`, or 0 if it is missing.
-fn read_memory_bytes(key: &str) -> u64 {
-    let text = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+/// Reads a size from `/proc/PID/status`, or 0 if it is missing.
+pub(crate) fn read_memory_bytes(pid: &str, key: &str) -> u64 {
+    let text = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let line = text.lines().find(|line| line.starts_with(key)).unwrap_or_default();
     1_024 * line.split_whitespace().nth(1).and_then(|word| word.parse().ok()).unwrap_or(0)
+}
+
+/// IDs of a process's running children.
+pub(crate) fn children(parent: u32) -> Vec<u32> {
+    let entries = std::fs::read_dir("/proc").into_iter().flatten();
+    let pids = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<u32>().ok());
+    let parent_of = |pid: u32| read_stat(&pid.to_string(), "")?.get(1).copied();
+    pids.filter(|pid| parent_of(*pid) == Some(u64::from(parent))).collect()
+}
+
+/// CPU time of a process and of its running and reaped descendants.
+pub(crate) fn tree_cpu_time(pid: u32) -> Duration {
+    let fields = read_stat(&pid.to_string(), "").unwrap_or_default();
+    let running: Duration = children(pid).into_iter().map(tree_cpu_time).sum();
+    sum_ticks(&fields, 11) + sum_ticks(&fields, 13) + running
 }
 
 /// CPU time of the server's exited and running processes.

@@ -1,7 +1,8 @@
 //! Benchmarks of trued itself, run against synthetic fleets.
 //!
 //! The `trued-bench` binary ([`cli`]) runs them and prints their results. Benchmarks write only to
-//! synthetic fleets and reject a database that contains anything else.
+//! synthetic fleets and reject a database that contains anything else. [`herd`] instead starts real
+//! processes in a temporary directory.
 
 pub mod agents;
 pub mod attempts;
@@ -11,6 +12,7 @@ pub mod cpu;
 pub mod dispatch;
 pub mod goals;
 pub mod growth;
+pub mod herd;
 pub mod isolated_runtime;
 pub mod loss;
 pub mod merge;

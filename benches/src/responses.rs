@@ -87,6 +87,7 @@ const COMMANDS: &[&str] = &[
     "fileserver show fs-1",
     "attempts",
     "limits",
+    "quota list",
     "component list",
     "token list",
     "git-token list",

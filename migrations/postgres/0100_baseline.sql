@@ -125,6 +125,27 @@ CREATE TABLE observations (
     PRIMARY KEY (observer, fileserver_id)
 );
 
+-- Git traffic per minute and fileserver: every operation, and the heaviest repositories, users and
+-- addresses. Read it through the view traffic.
+CREATE TABLE traffic_minutes (
+    minute        BIGINT NOT NULL,  -- start of the minute in which the requests ended
+    fileserver_id BIGINT NOT NULL,  -- fileserver that served them
+    dimension     TEXT NOT NULL,    -- repository, user, address or operation
+    name          TEXT NOT NULL,    -- repository ID, user, address or operation
+    bucket        BIGINT NOT NULL,  -- the agent's ID for these totals; a restart begins new ones
+    repository_id BIGINT,           -- NULL for other dimensions
+    requests      BIGINT NOT NULL,  -- number of requests
+    cpu_ms        BIGINT NOT NULL,  -- CPU time of git
+    bytes         BIGINT NOT NULL,  -- bytes sent and received
+    wait_ms       BIGINT NOT NULL,  -- time in the admission queue
+    cache_hits    BIGINT NOT NULL,  -- requests served from the fetch cache
+    queued        BIGINT NOT NULL,  -- requests that were queued
+    shed          BIGINT NOT NULL,  -- requests that were shed
+    PRIMARY KEY (minute, fileserver_id, dimension, name, bucket)
+);
+CREATE INDEX traffic_by_repository ON traffic_minutes (repository_id, minute)
+    WHERE repository_id IS NOT NULL;
+
 -- Permission to stop a fileserver. Later requests treat a leased fileserver as stopped.
 CREATE TABLE maintenance_leases (
     fileserver_id BIGINT PRIMARY KEY REFERENCES fileservers (id),  -- fileserver that may stop
@@ -181,6 +202,17 @@ CREATE TABLE git_tokens (
     expires_at  BIGINT,                 -- expiry, or NULL if valid until revoked
     used_at     BIGINT,                 -- last use, accurate to ten minutes
     revoked_at  BIGINT                  -- when the token was revoked
+);
+
+-- Temporary overrides of quotas. Expired rows are deleted when the next override is set.
+CREATE TABLE quota_overrides (
+    dimension  TEXT NOT NULL,    -- repository, user or address
+    name       TEXT NOT NULL,    -- the user, the address, or the repository's ID in decimal
+    percent    BIGINT NOT NULL CHECK (percent BETWEEN 0 AND 100),  -- share of each fileserver
+    expires_at BIGINT NOT NULL,  -- when the default applies again
+    set_by     TEXT NOT NULL,    -- operator
+    reason     TEXT NOT NULL,    -- the operator's reason
+    PRIMARY KEY (dimension, name)
 );
 
 -- Web UI sessions. Expired rows are deleted at the next login.
@@ -1002,9 +1034,16 @@ CREATE VIEW repository_health AS
     FROM repositories p
    WHERE p.removed_at IS NULL;
 
+-- Goals can read this view too.
+CREATE VIEW traffic AS
+  SELECT minute, fileserver_id, dimension, name, repository_id, requests, cpu_ms, bytes, wait_ms,
+         cache_hits, queued, shed
+    FROM traffic_minutes;
+
 CREATE VIEW dashboard_views AS
   SELECT 'fileserver_status' AS name, 1 AS version
   UNION ALL SELECT 'goal_status', 1
   UNION ALL SELECT 'repair_backlog', 1
   UNION ALL SELECT 'repair_history', 1
-  UNION ALL SELECT 'repository_health', 1;
+  UNION ALL SELECT 'repository_health', 1
+  UNION ALL SELECT 'traffic', 1;

@@ -274,3 +274,39 @@ tests:
       - eval_time: 80m
         alertname: TruedFileserverDown
         exp_alerts: []
+  - name: TruedSaturated by shedding
+    interval: 1m
+    input_series:
+      - series: 'trued_health_code{code="SATURATED",instance="ctl-1"}'
+        values: '0 1x24 0x10'
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: TruedSaturated
+        exp_alerts:
+          - exp_labels: { severity: ticket }
+            exp_annotations:
+              summary: "Git requests have been queued or rejected for 15 minutes"
+              runbook: docs/runbook/SATURATED.md
+      - eval_time: 30m
+        alertname: TruedSaturated
+        exp_alerts: []
+  - name: TruedSaturated by a standing queue, but not by bursts
+    interval: 1m
+    input_series:
+      - series: 'trued_fileserver_admission_waiting{fileserver="fs-1",instance="ctl-1"}'
+        values: '0 9x29 0 9x2 0 9x2 0 9x2 0 9x2 0 9x2 0 9x2 0'
+      - series: 'trued_fileserver_admission_waiting{fileserver="fs-1",instance="ctl-2"}'
+        values: '0 9x29 0x24'
+      - series: 'trued_fileserver_admission_waiting{fileserver="fs-2",instance="ctl-1"}'
+        values: '0x29 9x2 0 9x2 0 9x2 0 9x2 0 9x2 0 9x2 0 0'
+    alert_rule_test:
+      - eval_time: 25m
+        alertname: TruedSaturated
+        exp_alerts:
+          - exp_labels: { severity: ticket }
+            exp_annotations:
+              summary: "Git requests have been queued or rejected for 15 minutes"
+              runbook: docs/runbook/SATURATED.md
+      - eval_time: 52m
+        alertname: TruedSaturated
+        exp_alerts: []

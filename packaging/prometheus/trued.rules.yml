@@ -1,4 +1,4 @@
-# Alerting rules for trued. Keep to at most twelve alerts, each requiring operator action.
+# Alerting rules for trued. Keep to at most thirteen alerts, each requiring operator action.
 # The `runbook` annotation names the page with instructions. All controllers export the same
 # values, so expressions aggregate with max().
 # `trued health mute CODE` silences the alerts that use that code. Alerts on counts also test the
@@ -106,3 +106,15 @@ groups:
         annotations:
           summary: "{{ $value }} fileservers are offline"
           runbook: docs/runbook/FILESERVER_DOWN.md
+
+      # Shedding raises SATURATED. Queueing is normal during a burst, so it counts only if one
+      # fileserver's queue does not empty.
+      - alert: TruedSaturated
+        expr: |
+          max(trued_health_code{code="SATURATED"}) == 1
+            or max(min_over_time(trued_fileserver_admission_waiting[5m])) > 0
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: "Git requests have been queued or rejected for 15 minutes"
+          runbook: docs/runbook/SATURATED.md

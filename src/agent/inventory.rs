@@ -11,6 +11,7 @@ mod push_tracking;
 pub(super) mod scan;
 
 use super::durable::{self, Durability};
+use super::fetch_cache::{FetchCache, Scope};
 use super::layout::RootLayout;
 use super::storage::identity;
 use failures::FailureTracker;
@@ -55,6 +56,7 @@ struct InventoryState {
     scan_error: Option<String>,
     locks_removed: u64,
     failed: FailureTracker,
+    cache: Option<Arc<FetchCache>>,
 }
 
 /// One replica's observed and expected fingerprints and its size.
@@ -101,6 +103,11 @@ struct PersistedEntry {
 impl Inventory {
     pub(super) fn new(layout: RootLayout) -> Arc<Self> {
         Arc::new(Self { layout, inner: Mutex::default() })
+    }
+
+    /// Makes every flag and external change remove the repository's cached responses.
+    pub(super) fn invalidate_on_change(&self, cache: Arc<FetchCache>) {
+        self.inner.lock().cache = Some(cache);
     }
 
     /// Marks the start of a write. The scan skips the repository until the guard is dropped.
@@ -174,6 +181,7 @@ impl Inventory {
     pub(super) fn flag(&self, id: RepositoryId) {
         let mut inner = self.inner.lock();
         inner.failed.record_failure(id);
+        inner.invalidate_cache(id);
         if inner.entries.get(&id).is_some_and(|entry| entry.observed.is_some() && !entry.changed) {
             inner.update_entry(id, |entry| entry.changed = true);
         }
@@ -353,7 +361,16 @@ impl InventoryState {
         change(entry);
         entry.generation = self.generation;
         self.used += entry.bytes;
+        if entry.changed {
+            self.invalidate_cache(id);
+        }
         self.generation
+    }
+
+    fn invalidate_cache(&self, id: RepositoryId) {
+        if let Some(cache) = &self.cache {
+            cache.invalidate(id, Scope::Objects);
+        }
     }
 }
 

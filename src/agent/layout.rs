@@ -15,6 +15,7 @@
 //! ROOT/journal/highest.json          highest epochs across all repositories
 //! ROOT/journal/spare                 space reserved for epochs on a full disk
 //! ROOT/journal/pushes/<id>.json      prepared push, until it is finished
+//! ROOT/log/operations.jsonl          operation log; older files end in .1 to .3
 //! ROOT/self-test/                    scratch files of the self-test
 //! ```
 use std::path::{Path, PathBuf};
@@ -79,6 +80,12 @@ impl RootLayout {
     #[must_use]
     pub fn journal(&self) -> PathBuf {
         self.root.join("journal")
+    }
+
+    /// The directory of the operation log.
+    #[must_use]
+    pub fn log(&self) -> PathBuf {
+        self.root.join("log")
     }
 
     /// The directory that the self-test writes to.

@@ -7,12 +7,15 @@ pub mod layout;
 pub mod storage;
 pub mod store;
 
+mod admission;
 mod auth;
 mod bandwidth;
 mod durable;
 mod fencing;
+mod fetch_cache;
 mod inventory;
 mod operation;
+mod operation_log;
 mod peer_connector;
 mod pins;
 mod push;
@@ -26,15 +29,18 @@ pub(crate) mod testing;
 mod trusted_keys;
 mod upload_pack;
 
+pub use admission::AdmissionSettings;
 pub use inventory::scan::InventoryScanSettings;
 pub use push::PushSettings;
 pub use root::lock_exclusive;
 
+use admission::{Admission, Machine};
 use auth::Authorizer;
 use bandwidth::BandwidthLimiter;
 use fencing::EpochRegistry;
 use inventory::scan::InventoryScanner;
 use layout::RootLayout;
+use operation_log::OperationLog;
 use push::PushSessions;
 use server::AgentState;
 use status::StatusMonitor;
@@ -54,7 +60,7 @@ use trued_runtime::fair_share::FairSemaphore;
 use trued_runtime::listener::Transport;
 use trued_runtime::shutdown::Shutdown;
 use trusted_keys::TrustedKeys;
-use upload_pack::ActiveReads;
+use upload_pack::ReadServer;
 
 /// Time allowed for running work to stop at shutdown. Git gets SIGTERM, then SIGKILL two seconds
 /// later.
@@ -63,6 +69,9 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(8);
 /// Maximum number of client requests that wait for one limit. Each holds a connection, so all
 /// queues together must stay below the connection limit.
 const MAX_WAITERS: usize = 512;
+
+/// Maximum number of responses to clients in progress, unless more git processes are allowed.
+const MAX_RESPONSES: usize = 2_048;
 
 /// The address or socket on which the agent listens.
 #[derive(Debug)]
@@ -98,8 +107,14 @@ pub struct AgentOptions {
     /// Maximum concurrent checksum and ref listing requests, queued in the same way. Pushes and
     /// repairs each have this limit. Default: 16.
     pub max_checks: usize,
-    /// Maximum concurrent Git reads, queued in the same way. Default: 256.
+    /// Maximum concurrent git processes for reads, queued in the same way. Default: 256.
     pub max_reads: usize,
+    /// Maximum bytes of the fetch cache on disk; 0 disables the cache. Default: 4 GiB.
+    pub fetch_cache_size: i64,
+    /// Maximum bytes of the operation log's files; 0 writes none. Default: 256 MiB.
+    pub operation_log_size: i64,
+    /// Settings of admission control. Default: [`AdmissionSettings::default`].
+    pub admission: AdmissionSettings,
     /// Push limits. Default: [`PushSettings::default`].
     pub pushes: PushSettings,
     /// Severities of fsck messages for pushed objects, as `msg-id=ignore|warn|error, …` with git's
@@ -122,6 +137,9 @@ impl AgentOptions {
             max_transfers: 32,
             max_checks: 16,
             max_reads: 256,
+            fetch_cache_size: 4 << 30,
+            operation_log_size: 256 << 20,
+            admission: AdmissionSettings::default(),
             pushes: PushSettings::default(),
             fsck: String::new(),
         }
@@ -232,24 +250,38 @@ pub async fn run(
         .map_err(AgentError::InvalidCredentials)?;
     store.bandwidth = Arc::new(BandwidthLimiter::new(options.bytes_per_second));
     store.fsck = fsck;
+    store.cache.set_max_size(u64::try_from(options.fetch_cache_size).unwrap_or(0));
     let config = store.peers.identity().server_config();
     let config = config.map_err(io::Error::other).map_err(AgentError::io("initializing TLS"))?;
     let transport = Transport::MutualTls { config, trusted: trusted_keys.subscribe() };
-    let tasks = Shutdown::new();
+    let (store, tasks) = (Arc::new(store), Shutdown::new());
+    let admission = Admission::new(options.admission, Machine::detect(&options.admission));
+    let operation_log = OperationLog::new();
+    let read_server = ReadServer::new(
+        Arc::clone(&store),
+        tasks.clone(),
+        Arc::clone(&admission),
+        Arc::clone(&operation_log),
+    );
+    let max_responses = MAX_RESPONSES.max(options.max_reads);
     let agent = Arc::new(AgentState {
         authorizer: Authorizer::new(store.fleet.clone(), store.fileserver.clone(), trusted_keys),
-        store: Arc::new(store),
+        store,
         epochs: EpochRegistry::new(layout),
         monitor: StatusMonitor::new(root.owner.clone()),
-        reads: Arc::new(ActiveReads::default()),
+        reads: read_server,
+        admission,
+        operation_log,
         tasks: tasks.clone(),
         transfer_permits: Arc::new(Semaphore::new(options.max_transfers)),
         check_permits: Arc::new(Semaphore::new(options.max_checks)),
         peer_read_permits: Arc::new(Semaphore::new(options.max_reads)),
+        response_permits: FairSemaphore::new("the limit on concurrent responses", max_responses, 0),
         read_permits: client_limit("agent.max_concurrent_reads", options.max_reads),
         ref_list_permits: client_limit("the limit on concurrent ref listings", options.max_checks),
         pushes: PushSessions::new(options.pushes),
     });
+    agent.operation_log.spawn_writer(&tasks, &agent.store, options.operation_log_size);
     push::recover_interrupted(&agent).await;
     spawn_background_tasks(&agent, root.owner.clone(), options.inventory_scan).await;
     if options.pack_verify_rate > 0 {
@@ -294,6 +326,10 @@ async fn spawn_background_tasks(
     tasks.spawn("staging-gc", move |stop| {
         staging_gc::run(layout.clone(), Arc::clone(&space), Arc::clone(&epochs), stop)
     });
+    let cache = Arc::clone(&store.cache);
+    tasks.spawn("fetch-cache", move |stop| Arc::clone(&cache).run_eviction(stop));
+    let admission = Arc::clone(&agent.admission);
+    tasks.spawn("admission", move |stop| Arc::clone(&admission).run(stop));
     let pushes = Arc::clone(&agent.pushes);
     tasks.spawn("pushes", move |stop| Arc::clone(&pushes).run_expiry(stop));
     let (status_monitor, status_store) = (Arc::clone(monitor), Arc::clone(store));

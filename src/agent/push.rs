@@ -9,6 +9,7 @@
 //! objects and do not count towards the session limit. They are limited in age and number; the
 //! oldest are evicted first.
 
+mod record;
 mod sessions;
 
 use std::collections::VecDeque;
@@ -21,6 +22,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 use trued_model::id::RepositoryId;
+use trued_model::traffic::OperationOutcome;
 use trued_model::wire::push::{FinishRequest, FinishResponse, PrepareRequest, Vote};
 use trued_model::wire::{RpcError, RpcErrorCode};
 
@@ -29,6 +31,7 @@ use super::server::AgentState;
 use super::storage::{self, PreparedPush};
 use sessions::PreparingPush;
 
+pub(super) use record::PushRecord;
 pub(super) use sessions::{FinishTarget, PushDecision, PushSessions};
 
 /// How long to wait for a previous agent's git process before leaving the repository to push
@@ -91,8 +94,10 @@ pub(super) async fn prepare(
     let cancel = agent.tasks.token().child_token();
     let (vote_sender, vote_receiver) = oneshot::channel();
     let cancel_on_drop = cancel.clone().drop_guard();
+    let meter = Arc::clone(&preparing.record.meter);
     agent.tasks.spawn_once(
-        run_push(Arc::clone(agent), preparing, epoch, request, cancel, vote_sender)
+        meter
+            .scope(run_push(Arc::clone(agent), preparing, epoch, request, cancel, vote_sender))
             .in_current_span(),
     );
     let vote = vote_receiver.await.unwrap_or_else(|_| Err(no_result_error()));
@@ -133,7 +138,9 @@ async fn run_push(
     vote_sender: oneshot::Sender<Result<Vote, RpcError>>,
 ) {
     let (store, id) = (Arc::clone(&agent.store), preparing.id());
-    let writer = match agent.epochs.push(id, epoch, PushPurpose::Prepare, &cancel).await {
+    let record = Arc::clone(&preparing.record);
+    let writer = agent.epochs.push(id, epoch, PushPurpose::Prepare, &cancel).await;
+    let writer = match writer.inspect_err(|error| record.set_error(error)) {
         Ok(writer) => writer,
         Err(error) => return drop(vote_sender.send(Err(error))),
     };
@@ -141,7 +148,7 @@ async fn run_push(
     let prepared = async {
         storage::prepare(&store, id, preparing.ingested()?, epoch, &request, &writer.cancel).await
     };
-    let (prepared, vote) = match prepared.await {
+    let (prepared, vote) = match prepared.await.inspect_err(|error| record.set_error(error)) {
         Ok((Some(prepared), vote)) => (prepared, vote),
         Ok((None, vote)) => return drop(vote_sender.send(Ok(vote))),
         Err(error) => return drop(vote_sender.send(Err(error))),
@@ -158,6 +165,11 @@ async fn run_push(
         decision.map_or((false, None), |decision| (decision.commit, Some(decision.reply)));
     let result = if commit { prepared.commit(&store).await } else { prepared.abort(&store).await };
     let committed = matches!(&result, Ok(response) if response.committed);
+    record.set_outcome(match &result {
+        Ok(_) if committed => OperationOutcome::Ok,
+        Ok(_) => OperationOutcome::Abandoned,
+        Err(_) => OperationOutcome::Failed,
+    });
     match &result {
         Ok(response) => session.complete(reply.is_some().then(|| response.clone())),
         Err(error) => {
@@ -167,7 +179,7 @@ async fn run_push(
     if let Some(reply) = reply {
         let _ = reply.send(result);
     }
-    drop((write_mark, writer));
+    drop((write_mark, writer, record));
     if committed {
         pack_refs_when_idle(&agent, id, epoch, &cancel).await;
     }

@@ -32,15 +32,17 @@ use trued_runtime::listener::{self, ListenerSettings, Transport};
 use trued_runtime::shutdown::Shutdown;
 use trued_runtime::telemetry::traces::{self, TraceParent};
 
+use super::admission::Admission;
 use super::auth::{Authorizer, VerifiedGrant};
 use super::fencing::EpochRegistry;
+use super::operation_log::OperationLog;
 use super::push::PushSessions;
 use super::status::StatusMonitor;
 use super::store::ReplicaStore;
-use super::upload_pack::ActiveReads;
+use super::upload_pack::{ROUTER_SEND_TIMEOUT, ReadServer};
 
 /// Maximum concurrent connections.
-const MAX_CONNECTIONS: usize = 2_048;
+const MAX_CONNECTIONS: usize = 4_096;
 /// Timeout for calls that are neither long operations nor streams.
 const CALL_TIMEOUT: Duration = Duration::from_mins(1);
 /// Maximum body size of an ordinary call.
@@ -59,14 +61,18 @@ pub(super) struct AgentState {
     pub(super) authorizer: Authorizer,
     pub(super) epochs: Arc<EpochRegistry>,
     pub(super) monitor: Arc<StatusMonitor>,
-    pub(super) reads: Arc<ActiveReads>,
+    pub(super) reads: Arc<ReadServer>,
+    pub(super) admission: Arc<Admission>,
+    pub(super) operation_log: Arc<OperationLog>,
     /// Tracks tasks that outlive their request.
     pub(super) tasks: Shutdown,
     /// Limits concurrent transfers, imports and verifications.
     pub(super) transfer_permits: Arc<Semaphore>,
     /// Limits concurrent checksum and ref listing requests for repairs.
     pub(super) check_permits: Arc<Semaphore>,
-    /// Limits concurrent Git reads by clients.
+    /// Limits responses to clients, including those that are queued or served from the cache.
+    pub(super) response_permits: FairSemaphore,
+    /// Limits the git processes that serve clients.
     pub(super) read_permits: FairSemaphore,
     /// Limits concurrent ref listings for pushes.
     pub(super) ref_list_permits: FairSemaphore,
@@ -162,10 +168,10 @@ pub(super) async fn serve(
     stop: CancellationToken,
 ) {
     // The handlers time out stalled streams. A minimum rate would fail an import that pauses for
-    // its slowest agent, and a send timeout would fail a read whose client pauses.
+    // its slowest agent, and a short send timeout would fail a read whose client pauses.
     let settings = ListenerSettings {
         connections: MAX_CONNECTIONS,
-        send_timeout: None,
+        send_timeout: Some(ROUTER_SEND_TIMEOUT),
         upload: None,
         ..ListenerSettings::default()
     };
@@ -179,11 +185,13 @@ fn routes(agent: &Arc<AgentState>) -> Router {
     let calls = Router::new()
         .route("/v1/status", get(metadata::status))
         .route("/v1/trusted-keys", put(metadata::set_trusted_keys).get(metadata::trusted_keys))
+        .route("/v1/quota-overrides", put(metadata::set_quota_overrides))
         .route("/v1/contents", get(metadata::contents))
         .route("/v1/repositories/{id}/epochs", get(metadata::epochs))
         .route("/v1/repositories/{id}/identity", put(metadata::put_identity))
         .route("/v1/repositories/{id}/removal", put(metadata::put_removal_marker))
         .route("/v1/inventory", get(metadata::inventory))
+        .route("/v1/traffic", get(metadata::traffic))
         .route("/v1/quarantine", get(repairs::list_quarantine))
         .route("/v1/repositories/{id}/refs", get(objects::list_refs))
         .route("/v1/repositories/{id}/pins", post(objects::pin))

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use trued_git::load_average;
+use trued_model::traffic::TrafficStatus;
 use trued_model::wire::AgentStatus;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
@@ -56,6 +57,7 @@ impl StatusMonitor {
         long_reads: i64,
         highest: RecordedEpochs,
         saturation: Option<String>,
+        (traffic, quotas_digest): (TrafficStatus, String),
     ) -> AgentStatus {
         let latest = self.latest.lock().clone();
         let totals = latest.totals.unwrap_or(SpaceTotals {
@@ -86,11 +88,13 @@ impl StatusMonitor {
             inventory_complete,
             components_digest,
             components_version,
+            quotas_digest,
             public_key: store.peers.identity().public_key(),
             locks_removed: store.inventory.locks_removed(),
             highest_repair_epoch: highest.repair,
             highest_push_epoch: highest.push,
             saturation,
+            traffic,
             self_test_error: latest
                 .root_error
                 .or(latest.self_test_error)

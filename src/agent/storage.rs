@@ -63,6 +63,8 @@ pub async fn checksum(
         Ok((RefSnapshot::read(&replica.path, replica.format)?, version))
     })
     .await?;
+    // The caller may declare these refs authoritative, even if this agent did not write them.
+    store.cache.invalidate(id, crate::fetch_cache::Scope::Tags);
     let checksum = refs.checksum(&store.key, format);
     Ok(ChecksumResponse { checksum, refs: refs.count(), journal_version })
 }

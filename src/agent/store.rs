@@ -4,6 +4,7 @@ pub use super::bandwidth::BandwidthLimiter;
 use super::inventory::Fingerprint;
 pub use super::space::Reservation;
 
+use super::fetch_cache::{FetchCache, Scope};
 use super::inventory::Inventory;
 use super::layout::RootLayout;
 use super::peer_connector::PeerConnector;
@@ -38,6 +39,8 @@ pub struct ReplicaStore {
     /// The agent's TLS identity, and its clients for reading from other agents.
     pub(super) peers: PeerConnector,
     pub(super) inventory: Arc<Inventory>,
+    /// Cached responses. Every write to a replica must invalidate them.
+    pub(super) cache: Arc<FetchCache>,
     pub(super) space: Arc<SpaceTracker>,
     /// Pack pins of current readers.
     pub(super) pins: Arc<PackPins>,
@@ -67,6 +70,8 @@ impl ReplicaStore {
         let peers = PeerConnector::new(credentials)
             .map_err(|error| format!("cannot initialize TLS: {error:#}"))?;
         let inventory = Inventory::new(layout.clone());
+        let cache = FetchCache::new(layout.root().to_owned());
+        inventory.invalidate_on_change(Arc::clone(&cache));
         let space =
             Arc::new(SpaceTracker::new(layout.root().to_owned(), capacity, Arc::clone(&inventory)));
         let (fleet, fileserver) = (credentials.fleet.clone(), credentials.component.name.clone());
@@ -79,6 +84,7 @@ impl ReplicaStore {
             signer,
             peers,
             inventory,
+            cache,
             space,
             pins: Arc::default(),
             pack_checks: CheckQueue::default(),
@@ -136,13 +142,14 @@ impl ReplicaStore {
         self.update_inventory(id, move || inventory.accept(id, fingerprint)).await
     }
 
-    /// Runs an inventory update and only logs a failure, because the scan will detect the change
-    /// and trigger a verification.
+    /// Invalidates the cache and runs an inventory update. A failure is only logged, because the
+    /// scan will detect the change and trigger a verification.
     async fn update_inventory(
         &self,
         id: RepositoryId,
         update: impl FnOnce() -> io::Result<i64> + Send + 'static,
     ) -> i64 {
+        self.cache.invalidate(id, Scope::Objects);
         match tokio::task::spawn_blocking(update).await.map_err(io::Error::other).flatten() {
             Ok(generation) => generation,
             Err(error) => {

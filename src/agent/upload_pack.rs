@@ -1,98 +1,88 @@
 //! Serves reads: connects `git upload-pack` or `git upload-archive` to an HTTP request and its
 //! response.
 //!
+//! A request first tries the fetch cache. Otherwise a [`producer`] runs git, under admission
+//! control. Either way, the [`response`] is read from a spool.
+//!
 //! Git exits with the same status for a bad request and for a corrupt replica. The agent therefore
 //! reports the exit to the router, which compares replicas. The agent flags a replica itself only
 //! if no client chose git's input.
 
+mod body;
+mod command;
+mod gate;
 mod output;
+mod producer;
 mod read_test;
+mod request;
+mod response;
 
-use std::ffi::OsString;
-use std::io::{self, Write as _};
-use std::path::{Path, PathBuf};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
-use flate2::write::GzDecoder;
-use futures::future::{Either, FusedFuture as _};
-use futures::{FutureExt as _, Stream, StreamExt as _, stream};
+use futures::future::Either;
+use futures::{StreamExt as _, stream};
 use parking_lot::Mutex;
-use tokio::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
-use trued_git::{Git, GitCommand, GitOutput, RunningGit};
+use trued_model::client::Client;
 use trued_model::hidden_refs::HiddenRefs;
 use trued_model::id::RepositoryId;
-use trued_model::wire::read::{
-    CloneFilter, FailureKind, Frame, GitFailure, ROUTER_CLOSES_AFTER, ReadService,
-};
+use trued_model::traffic::{AdmissionMode, CacheResult, Operation, OperationOutcome};
+use trued_model::wire::read::{CloneFilter, FailureKind, Frame, GitFailure, ReadService};
 use trued_model::wire::{RpcError, RpcErrorCode};
-use trued_runtime::body::{ByteStream, drain, with_idle_timeout};
 use trued_runtime::fair_share::FairPermit;
 use trued_runtime::shutdown::Shutdown;
 
-use super::pins::PackPin;
-use super::store::ReplicaStore;
-use output::OutputScanner;
+use crate::admission::{Admission, Ticket};
+use crate::fetch_cache::{CacheKey, CacheLookup, CachedResponse, SpoolReader, SpoolWriter};
+use crate::operation_log::{OperationLog, PendingOperation};
+use crate::store::ReplicaStore;
+use body::RequestBody;
+use gate::Gate;
+use producer::{Producer, Progress};
+use read_test::ReadTests;
+use request::RequestSummary;
+use response::ReadResponse;
 
-pub(super) use read_test::ReadTests;
-
-/// How long a peer or a hook may accept no data.
-const DIRECT_SEND_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long a router may accept no data. Only the router can detect a stalled client: socket
 /// buffers hide a slow client's progress from the agent for minutes. This limit covers a hung
 /// router.
-const ROUTER_SEND_TIMEOUT: Duration = Duration::from_hours(1);
+pub(super) const ROUTER_SEND_TIMEOUT: Duration = Duration::from_hours(1);
 /// How long git may take to exit after closing its output.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(8);
-/// How long git may produce no output. Counting the objects of a large repository can be silent.
-const OUTPUT_TIMEOUT: Duration = Duration::from_mins(10);
-const BLOCK_SIZE: usize = 64 * 1024;
-/// Bytes of output buffered while the request is still arriving: about 18,000 acknowledgements.
-const MAX_EARLY_OUTPUT: usize = 1024 * 1024;
 /// Duration after which a read is reported as long-running.
 const LONG_READ_THRESHOLD: Duration = Duration::from_mins(1);
 
-/// Tracks running reads.
-#[derive(Debug, Default)]
-pub(super) struct ActiveReads {
-    started: Mutex<Vec<(u64, Instant)>>,
-    pub(super) tests: Arc<ReadTests>,
+/// Serves the reads of one agent.
+#[derive(Debug)]
+pub(super) struct ReadServer {
+    store: Arc<ReplicaStore>,
+    tasks: Shutdown,
+    admission: Arc<Admission>,
+    log: Arc<OperationLog>,
+    tests: Arc<ReadTests>,
+    /// Start times of the responses in progress, by an increasing ID.
+    started: Mutex<BTreeMap<u64, Instant>>,
 }
 
-/// A permit for a peer's read or a client's read.
-type ReadPermit = Either<OwnedSemaphorePermit, FairPermit>;
+/// A permit to run git for a peer or for a client.
+pub(super) type ReadPermit = Either<OwnedSemaphorePermit, FairPermit>;
 
-/// Registers a running read until dropped.
+/// Registers a response until dropped.
 #[derive(Debug)]
 pub(super) struct ReadGuard {
-    reads: Arc<ActiveReads>,
+    server: Arc<ReadServer>,
     read_id: u64,
-    _permit: ReadPermit,
-}
-
-impl ActiveReads {
-    pub(super) fn begin(self: &Arc<Self>, permit: ReadPermit) -> ReadGuard {
-        let mut started = self.started.lock();
-        let read_id = started.last().map_or(0, |(read_id, _)| read_id + 1);
-        started.push((read_id, Instant::now()));
-        ReadGuard { reads: Arc::clone(self), read_id, _permit: permit }
-    }
-
-    /// Returns the number of reads that have run for over a minute.
-    pub(super) fn long_running_count(&self) -> i64 {
-        let started = self.started.lock();
-        i64::try_from(started.iter().filter(|(_, at)| at.elapsed() > LONG_READ_THRESHOLD).count())
-            .unwrap_or(i64::MAX)
-    }
+    _permit: Option<FairPermit>,
 }
 
 impl Drop for ReadGuard {
     fn drop(&mut self) {
-        self.reads.started.lock().retain(|(read_id, _)| *read_id != self.read_id);
+        self.server.started.lock().remove(&self.read_id);
     }
 }
 
@@ -120,6 +110,7 @@ pub(super) enum ReadCaller {
 #[derive(Debug)]
 pub(super) struct ReadOptions {
     pub(super) caller: ReadCaller,
+    pub(super) client: Client,
     pub(super) service: ReadService,
     pub(super) protocol: Option<&'static str>,
     pub(super) filters: Vec<CloneFilter>,
@@ -133,95 +124,252 @@ pub(super) fn protocol(header: Option<&str>) -> Option<&'static str> {
     ["version=0", "version=1", "version=2"].into_iter().find(|known| header == Some(known))
 }
 
-/// Starts git and returns its output as a response body. Dropping the body stops git.
-///
-/// # Errors
-/// `NotFound` or `Corrupt` if the replica cannot be opened, `Failed` if git cannot start. If git
-/// fails before any output: `BadRequest`, `Corrupt` or `Failed`, except for a routed client
-/// request, which gets a [`Frame::Exit`].
-pub(super) async fn serve(
-    store: &Arc<ReplicaStore>,
-    tasks: &Shutdown,
+impl ReadOptions {
+    /// Returns whether the read is a client's. Repairs and pre-receive hooks are not cached, queued
+    /// or logged.
+    fn is_client_traffic(&self) -> bool {
+        self.caller != ReadCaller::Peer && self.staged_objects.is_none()
+    }
+
+    fn is_version_2(&self) -> bool {
+        self.protocol == Some("version=2")
+    }
+}
+
+/// A request that has been parsed.
+struct ParsedRead {
     id: RepositoryId,
+    path: PathBuf,
     options: ReadOptions,
-    read_request: GitReadRequest,
-    guard: ReadGuard,
-) -> Result<Body, RpcError> {
-    // This also sanitizes the replica's configuration before git reads it.
-    let path = super::storage::directory(store, id).await?;
-    let (advertisement, for_router) = (
-        matches!(read_request, GitReadRequest::Advertisement),
-        options.caller == ReadCaller::Router,
-    );
-    let pin = store.pins.read(id).await;
-    let git = build_command(store, &path, &options, advertisement)
-        .spawn()
-        .map_err(|error| RpcError::new(RpcErrorCode::Failed, error.to_string()))?;
-    let mut head = Vec::new();
-    if advertisement && options.protocol != Some("version=2") {
-        head.push(Frame::Data(Bytes::from_static(b"001e# service=git-upload-pack\n0000")));
-    }
-    let (sender, mut receiver) = mpsc::channel(4);
-    let session = ReadSession {
-        store: Arc::clone(store),
-        tasks: tasks.clone(),
-        read_tests: Arc::clone(&guard.reads.tests),
-        id,
-        path,
-        options,
-        advertisement,
-        output: OutputScanner::default(),
-        sender: sender.clone(),
-        withheld: Vec::new(),
-        bytes_sent: 0,
-    };
-    let shutdown = tasks.token();
-    // A separate task keeps the timeouts running while the body is not polled.
-    tasks.spawn_once(async move {
-        tokio::select! {
-            _ = session.run(git, read_request, (guard, pin)) => {}
-            () = sender.closed() => {}
-            () = shutdown.cancelled() => {}
-        }
-    });
-    // A routed request gets its headers at once, so that an expensive request does not look like a
-    // hung fileserver.
-    if advertisement || !for_router {
-        match receiver.recv().await {
-            Some(Frame::Exit(Err(failure))) => return Err(to_rpc_error(failure)),
-            Some(Frame::Exit(Ok(()))) if advertisement => {
-                return Err(RpcError::new(
-                    RpcErrorCode::Failed,
-                    "git exited without an advertisement",
-                ));
-            }
-            Some(frame) => head.push(frame),
-            None => {
-                return Err(RpcError::new(RpcErrorCode::Cancelled, "the agent is shutting down"));
-            }
-        }
-    }
-    let frames =
-        stream::iter(head).chain(stream::poll_fn(move |context| receiver.poll_recv(context)));
-    Ok(if for_router { framed_body(frames) } else { plain_body(frames) })
+    advertisement: bool,
+    body: RequestBody,
+    summary: RequestSummary,
+    log: Option<Arc<PendingOperation>>,
 }
 
-fn framed_body(frames: impl Stream<Item = Frame> + Send + 'static) -> Body {
-    Body::from_stream(frames.flat_map(|frame| stream::iter(frame.encode().map(Ok::<_, io::Error>))))
+impl ReadServer {
+    pub(super) fn new(
+        store: Arc<ReplicaStore>,
+        tasks: Shutdown,
+        admission: Arc<Admission>,
+        log: Arc<OperationLog>,
+    ) -> Arc<Self> {
+        let (tests, started) = (Arc::default(), Mutex::default());
+        Arc::new(Self { store, tasks, admission, log, tests, started })
+    }
+
+    /// Registers a response. A client's response also holds a permit.
+    pub(super) fn begin(self: &Arc<Self>, permit: Option<FairPermit>) -> ReadGuard {
+        let mut started = self.started.lock();
+        let read_id = started.last_key_value().map_or(0, |(read_id, _)| read_id + 1);
+        started.insert(read_id, Instant::now());
+        ReadGuard { server: Arc::clone(self), read_id, _permit: permit }
+    }
+
+    /// Returns the number of reads that have run for over a minute.
+    pub(super) fn long_running_count(&self) -> i64 {
+        let started = self.started.lock();
+        let long = started.values().take_while(|at| at.elapsed() > LONG_READ_THRESHOLD);
+        i64::try_from(long.count()).unwrap_or(i64::MAX)
+    }
+
+    /// Queues a background test of whether git can read the replica.
+    pub(super) fn schedule_read_test(&self, id: RepositoryId) {
+        self.tests.schedule(&self.store, &self.tasks, id);
+    }
+
+    /// Returns the response body for a read. `permit` is awaited only if git must run. Git stops
+    /// when the last body that needs its output is dropped.
+    ///
+    /// # Errors
+    /// `NotFound` or `Corrupt` if the replica cannot be opened, the error of `permit`, or `Failed`
+    /// if git cannot start. If git fails before any output: `BadRequest`, `Corrupt` or `Failed`,
+    /// except for a routed client request, which gets a [`Frame::Exit`].
+    pub(super) async fn serve(
+        self: &Arc<Self>,
+        id: RepositoryId,
+        options: ReadOptions,
+        request: GitReadRequest,
+        guard: ReadGuard,
+        permit: impl Future<Output = Result<ReadPermit, RpcError>>,
+    ) -> Result<Body, RpcError> {
+        let read = self.parse(id, options, request).await?;
+        let (advertisement, log) = (read.advertisement, read.log.clone());
+        let for_router = read.options.caller == ReadCaller::Router;
+        let mut head = Vec::new();
+        if advertisement && !read.options.is_version_2() {
+            head.push(Frame::Data(Bytes::from_static(b"001e# service=git-upload-pack\n0000")));
+        }
+        let pacer = read
+            .options
+            .is_client_traffic()
+            .then(|| Box::new(self.admission.pacer(&read.options.client, id)) as Box<_>);
+        let reader = self.open(read, permit).await.inspect_err(|error| {
+            let is_limit = matches!(error.code, RpcErrorCode::Busy | RpcErrorCode::OverShare);
+            let outcome = if is_limit { OperationOutcome::Shed } else { OperationOutcome::Failed };
+            if let Some(log) = &log {
+                log.update(|record| record.outcome = outcome);
+            }
+        })?;
+        let response = ReadResponse { reader, pacer, log, bytes_sent: 0, _guard: guard };
+        let mut frames = response.into_frames().fuse().boxed();
+        // A routed request gets its headers at once, so that an expensive request does not look
+        // like a hung fileserver.
+        if advertisement || !for_router {
+            match frames.next().await {
+                _ if self.tasks.token().is_cancelled() => {
+                    let reason = "the agent is shutting down";
+                    return Err(RpcError::new(RpcErrorCode::Cancelled, reason));
+                }
+                Some(Frame::Exit(Err(failure))) => return Err(to_rpc_error(failure)),
+                Some(Frame::Exit(Ok(()))) if advertisement => {
+                    let reason = "git exited without an advertisement";
+                    return Err(RpcError::new(RpcErrorCode::Failed, reason));
+                }
+                frame => head.extend(frame),
+            }
+        }
+        // At shutdown the response ends without an exit, which the caller treats as a lost
+        // connection.
+        let (frames, shutdown) = (stream::iter(head).chain(frames), self.tasks.token());
+        Ok(if for_router {
+            Body::from_stream(response::framed_body(frames).take_until(shutdown.cancelled_owned()))
+        } else {
+            response::plain_body(frames.take_until(shutdown.cancelled_owned()))
+        })
+    }
+
+    async fn parse(
+        &self,
+        id: RepositoryId,
+        options: ReadOptions,
+        request: GitReadRequest,
+    ) -> Result<ParsedRead, RpcError> {
+        // This also sanitizes the replica's configuration before git reads it.
+        let path = crate::storage::directory(&self.store, id).await?;
+        let (advertisement, body) = match request {
+            GitReadRequest::Advertisement => (true, RequestBody::buffer(Body::empty(), false)),
+            GitReadRequest::Service { request, gzip } => {
+                (false, RequestBody::buffer(request, gzip))
+            }
+        };
+        let body = body.await;
+        let summary = if advertisement {
+            RequestSummary::advertisement(options.is_version_2())
+        } else if options.service == ReadService::UploadArchive {
+            RequestSummary::ARCHIVE
+        } else {
+            RequestSummary::parse(&body.head, body.is_complete(), options.is_version_2())
+        };
+        let log = options
+            .is_client_traffic()
+            .then(|| self.log.begin(id, &options.client, summary.operation));
+        Ok(ParsedRead { id, path, options, advertisement, body, summary, log })
+    }
+
+    /// Returns a reader of the response, from the cache or from a new git process.
+    async fn open(
+        self: &Arc<Self>,
+        read: ParsedRead,
+        permit: impl Future<Output = Result<ReadPermit, RpcError>>,
+    ) -> Result<SpoolReader, RpcError> {
+        let (cache, size) = (&self.store.cache, self.store.inventory.bytes(read.id));
+        // Such a clone would evict every other entry and still not fit.
+        let too_large = read.summary.operation == Operation::Clone
+            && u64::try_from(size).is_ok_and(|size| size > cache.limit());
+        let key = read.cache_key().filter(|_| !too_large);
+        if let Some(found) = key.and_then(|key| cache.get(&key)) {
+            return Ok(self.follow(&read, found));
+        }
+        let permit = permit.await?;
+        // No await may separate the new entry from its producer: cancelling this request would fail
+        // the requests that have joined it.
+        let pin = self.store.pins.read(read.id).await;
+        let ticket = read.options.is_client_traffic().then(|| {
+            self.admission.ticket(&read.options.client, read.id, read.summary.operation, size)
+        });
+        let job = ticket.as_ref().map(Ticket::id);
+        let (spool, reader) = match key.map_or(CacheLookup::Bypass, |key| cache.start(key, job)) {
+            CacheLookup::Found(found) => return Ok(self.follow(&read, found)),
+            CacheLookup::Miss(spool, reader) => {
+                read.log_cache(CacheResult::Miss);
+                (spool, reader)
+            }
+            CacheLookup::Bypass => SpoolWriter::new(None),
+        };
+        let ParsedRead { id, path, options, advertisement, body, summary, log } = read;
+        let cannot_start =
+            |error: &dyn std::error::Error| RpcError::new(RpcErrorCode::Failed, error.to_string());
+        let command = command::build_command(&self.store, &path, &options, advertisement);
+        let is_gated = ticket.is_some()
+            && self.admission.mode() != AdmissionMode::Off
+            && !matches!(summary.operation, Operation::List | Operation::Archive);
+        let (command, gate) = if is_gated {
+            let (command, gate) = Gate::install(command).map_err(|error| cannot_start(&error))?;
+            (command, Some(gate))
+        } else {
+            (command, None)
+        };
+        let git = command.spawn().map_err(|error| cannot_start(&error))?;
+        let producer = Producer {
+            server: Arc::clone(self),
+            id,
+            path,
+            options,
+            summary,
+            advertisement,
+            spool,
+            ticket,
+            log,
+            permit: Some(permit),
+            progress: Progress::default(),
+        };
+        self.tasks.spawn_once(Box::pin(producer.run(git, gate, body, pin)));
+        Ok(reader)
+    }
+
+    fn follow(&self, read: &ParsedRead, found: CachedResponse) -> SpoolReader {
+        match found {
+            CachedResponse::Complete(reader) => {
+                read.log_cache(CacheResult::Hit);
+                reader
+            }
+            CachedResponse::Filling(reader, job) => {
+                read.log_cache(CacheResult::Shared);
+                if let Some(job) = job {
+                    self.admission.share(job, &read.options.client, read.id);
+                }
+                reader
+            }
+        }
+    }
 }
 
-/// Builds a body that ends cleanly only if git succeeded or sent its own rejection.
-fn plain_body(frames: impl Stream<Item = Frame> + Send + 'static) -> Body {
-    Body::from_stream(stream::try_unfold(frames.boxed(), |mut frames| async move {
-        match frames.next().await {
-            Some(Frame::Data(data)) => Ok(Some((data, frames))),
-            Some(Frame::Exit(Ok(()) | Err(GitFailure { kind: FailureKind::Rejected, .. }))) => {
-                Ok(None)
-            }
-            Some(Frame::Exit(Err(failure))) => Err(io::Error::other(failure.reason)),
-            None => Err(io::Error::other("the read was aborted")),
+impl ParsedRead {
+    /// Returns `None` if the response must not be cached.
+    fn cache_key(&self) -> Option<CacheKey> {
+        let (scope, request) = self.summary.canonical?;
+        // Destructured, so that a new option cannot be left out of the key by accident.
+        let ReadOptions {
+            caller,
+            client: _,
+            service,
+            protocol,
+            filters,
+            hidden_refs,
+            staged_objects: _,
+        } = &self.options;
+        let options = format!("{:?}", (caller, service, protocol, filters, hidden_refs.patterns()));
+        let digest = blake3::Hasher::new().update(&request).update(options.as_bytes()).finalize();
+        let key = CacheKey { repository: self.id, scope, digest: digest.into() };
+        self.options.is_client_traffic().then_some(key)
+    }
+
+    fn log_cache(&self, result: CacheResult) {
+        if let Some(log) = &self.log {
+            log.update(|record| record.cache = result);
         }
-    }))
+    }
 }
 
 fn to_rpc_error(failure: GitFailure) -> RpcError {
@@ -229,352 +377,16 @@ fn to_rpc_error(failure: GitFailure) -> RpcError {
         FailureKind::BadBody | FailureKind::InvalidRequest | FailureKind::Rejected => {
             RpcErrorCode::BadRequest
         }
+        FailureKind::Overloaded => RpcErrorCode::OverShare,
         FailureKind::Interrupted => RpcErrorCode::Failed,
         FailureKind::Transfer | FailureKind::Other => RpcErrorCode::Corrupt,
     };
     RpcError::new(code, failure.reason)
 }
 
-fn build_command(
-    store: &ReplicaStore,
-    path: &Path,
-    options: &ReadOptions,
-    advertisement: bool,
-) -> GitCommand {
-    let arguments = match options.service {
-        ReadService::UploadPack => upload_pack_arguments(advertisement, &options.filters),
-        ReadService::UploadArchive => vec!["upload-archive".into(), ".".into()],
-    };
-    let mut command = store.git.command(Some(path), arguments);
-    for pattern in options.hidden_refs.patterns() {
-        command = command.setting("transfer.hideRefs", pattern);
-    }
-    if let Some(protocol) = options.protocol {
-        command = command.env("GIT_PROTOCOL", protocol.into());
-    }
-    if let Some(objects) = &options.staged_objects {
-        command = command
-            .env("GIT_OBJECT_DIRECTORY", objects.into())
-            .env("GIT_ALTERNATE_OBJECT_DIRECTORIES", path.join("objects").into());
-    }
-    command
-}
-
-/// Builds the `upload-pack` arguments, overriding every setting that the repository's configuration
-/// could change.
-fn upload_pack_arguments(advertisement: bool, filters: &[CloneFilter]) -> Vec<OsString> {
-    let config_args = |setting: String| ["-c".into(), setting.into()];
-    let mut arguments: Vec<OsString> = Vec::new();
-    arguments.extend(config_args("uploadpack.allowAnySHA1InWant=true".to_owned()));
-    arguments.extend(config_args(format!("uploadpack.allowFilter={}", !filters.is_empty())));
-    arguments.extend(config_args("uploadpackfilter.allow=false".to_owned()));
-    for filter in filters {
-        arguments.extend(config_args(format!("uploadpackfilter.{filter}.allow=true")));
-    }
-    arguments.extend(["upload-pack".into(), "--strict".into(), "--stateless-rpc".into()]);
-    if advertisement {
-        arguments.push("--http-backend-info-refs".into());
-    }
-    arguments.push(".".into());
-    arguments
-}
-
-/// The state of one running read.
-struct ReadSession {
-    store: Arc<ReplicaStore>,
-    tasks: Shutdown,
-    read_tests: Arc<ReadTests>,
-    id: RepositoryId,
-    path: PathBuf,
-    options: ReadOptions,
-    advertisement: bool,
-    output: OutputScanner,
-    /// Output that contains git's error, sent together with the exit. Clients disconnect as soon as
-    /// they receive the error, which would cancel the read before its failure is diagnosed.
-    withheld: Vec<u8>,
-    sender: mpsc::Sender<Frame>,
-    bytes_sent: usize,
-}
-
-impl ReadSession {
-    /// Sends git's output and then its exit. Fails if the caller stops accepting frames.
-    async fn run(
-        mut self,
-        git: RunningGit,
-        read_request: GitReadRequest,
-        guards: (ReadGuard, PackPin),
-    ) -> Result<(), GitFailure> {
-        let result = self.execute(git, read_request).await;
-        drop(guards);
-        let routed = self.options.caller == ReadCaller::Router;
-        if let Err(failure) = &result {
-            self.investigate(failure);
-            if routed
-                && !self.advertisement
-                && let Some(packet) = self.output.error_packet(&failure.reason)
-            {
-                self.send(Frame::Data(packet)).await?;
-            }
-        }
-        self.send_withheld().await?;
-        self.send(Frame::Exit(result)).await?;
-        if routed && self.bytes_sent > ROUTER_CLOSES_AFTER {
-            let _ = tokio::time::timeout(ROUTER_SEND_TIMEOUT, self.sender.closed()).await;
-        }
-        Ok(())
-    }
-
-    /// Feeds the request to git and forwards its output until git exits.
-    async fn execute(
-        &mut self,
-        mut git: RunningGit,
-        read_request: GitReadRequest,
-    ) -> Result<(), GitFailure> {
-        let (Some(stdin), Some(mut stdout)) = (git.stdin.take(), git.stdout.take()) else {
-            return Err(interrupted_failure("git has no pipes"));
-        };
-        let (body, gzip) = match read_request {
-            GitReadRequest::Service { request, gzip } => (request, gzip),
-            GitReadRequest::Advertisement => (Body::empty(), false),
-        };
-        let mut feeding = feed(body, gzip, stdin).boxed().fuse();
-        let (mut recorded, mut block, mut open) = (None, Vec::new(), true);
-        while open || !feeding.is_terminated() {
-            block.reserve(BLOCK_SIZE);
-            tokio::select! {
-                feed_result = &mut feeding => {
-                    recorded = feed_result.map_err(|error| GitFailure { kind: FailureKind::BadBody, reason: error.to_string() })?;
-                }
-                read = tokio::time::timeout(OUTPUT_TIMEOUT, stdout.read_buf(&mut block)), if open => {
-                    let read = read.map_err(|_| interrupted_failure("timed out waiting for output from git"))?;
-                    open = read.map_err(|error| interrupted_failure(error.to_string()))? > 0;
-                }
-            }
-            // Clients send the whole request before reading, but protocols 0 and 1 acknowledge each
-            // `have` at once.
-            if block.len() >= MAX_EARLY_OUTPUT || (feeding.is_terminated() && !block.is_empty()) {
-                self.output.scan(&block);
-                if self.output.contains_error() && self.withheld.len() < BLOCK_SIZE {
-                    self.withheld.append(&mut block);
-                } else {
-                    self.send_withheld().await?;
-                    self.send(Frame::Data(std::mem::take(&mut block).into())).await?;
-                }
-            }
-        }
-        let exit = git.finish(EXIT_TIMEOUT, &self.tasks.token()).await;
-        let exit = exit.map_err(|error| interrupted_failure(error.to_string()))?;
-        if exit.ok() {
-            return Ok(());
-        }
-        Err(GitFailure {
-            kind: self.classify(&exit, recorded.as_deref()).await,
-            reason: exit.error_message(),
-        })
-    }
-
-    async fn send_withheld(&mut self) -> Result<(), GitFailure> {
-        let withheld = std::mem::take(&mut self.withheld);
-        if withheld.is_empty() { Ok(()) } else { self.send(Frame::Data(withheld.into())).await }
-    }
-
-    async fn send(&mut self, frame: Frame) -> Result<(), GitFailure> {
-        if let Frame::Data(data) = &frame {
-            self.bytes_sent = self.bytes_sent.saturating_add(data.len());
-        }
-        let timeout = match self.options.caller {
-            ReadCaller::Router => ROUTER_SEND_TIMEOUT,
-            ReadCaller::Peer | ReadCaller::Direct => DIRECT_SEND_TIMEOUT,
-        };
-        self.sender
-            .send_timeout(frame, timeout)
-            .await
-            .map_err(|_| interrupted_failure("the caller stopped reading"))
-    }
-
-    /// Determines the kind of a non-zero exit. `request` is the request body, if it was recorded.
-    async fn classify(&self, exit: &GitOutput, request: Option<&[u8]>) -> FailureKind {
-        if exit.ran_out_of_resources() {
-            return FailureKind::Interrupted;
-        }
-        if self.advertisement {
-            return FailureKind::Other;
-        }
-        if let Some(request) = request
-            && is_invalid(&self.store.git, &self.path, request, &self.tasks.token()).await
-        {
-            return FailureKind::InvalidRequest;
-        }
-        self.output.failure_kind(self.options.service)
-    }
-
-    /// Flags or tests the replica if the failure is evidence against it without a comparison to
-    /// other replicas.
-    fn investigate(&self, failure: &GitFailure) {
-        // Staged objects can be deleted at any time, so a failure to read them says nothing about
-        // the replica.
-        if self.options.staged_objects.is_some() {
-            return;
-        }
-        let trusted_input = self.advertisement || self.options.caller == ReadCaller::Peer;
-        match failure.kind {
-            FailureKind::Transfer | FailureKind::Other if trusted_input => {
-                tracing::warn!(
-                    repository.id = self.id.0,
-                    reason = failure.reason,
-                    "read failed; replica flagged"
-                );
-                self.store.inventory.flag(self.id);
-            }
-            FailureKind::Transfer => self.read_tests.schedule(&self.store, &self.tasks, self.id),
-            _ => tracing::debug!(repository.id = self.id.0, reason = failure.reason, "read failed"),
-        }
-    }
-}
-
-fn interrupted_failure(reason: impl Into<String>) -> GitFailure {
-    GitFailure { kind: FailureKind::Interrupted, reason: reason.into() }
-}
-
-/// Parses the four hexadecimal digits that start a pkt-line into its total length, header included.
-fn packet_length(header: &[u8]) -> Option<usize> {
-    let digit = |sum: usize, digit: &u8| Some(sum * 16 + char::from(*digit).to_digit(16)? as usize);
-    match header.get(..4)?.iter().try_fold(0, digit)? {
-        // Flush, delimiter and response-end packets.
-        0..=2 => Some(4),
-        3 => None,
-        length => Some(length),
-    }
-}
-
-/// Maximum request size in bytes, before and after decompression: over a million wants and haves.
-const MAX_REQUEST: usize = 128 << 20;
-/// Maximum size in bytes of a request that is recorded for validation.
-const MAX_RECORDED: usize = 1 << 20;
-/// Bytes decompressed at a time. They expand by a factor of about 1,000 at most.
-const CHUNK_SIZE: usize = 4 * 1024;
-/// Maximum pause in a request body. Longer than the router's limit for its client.
-const RECEIVE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time allowed for git to check whether a failed request was invalid.
-const VALIDATION_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Why a request body could not be decoded.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-enum BodyError {
-    #[error("the request body is incomplete")]
-    Incomplete,
-    #[error("the request body is too large")]
-    TooLarge,
-    #[error("the request body is not valid gzip")]
-    Gzip,
-}
-
-/// Writes the decoded request to git and closes git's input. Returns the request unless it exceeds
-/// [`MAX_RECORDED`].
-async fn feed(
-    body: Body,
-    gzip: bool,
-    stdin: impl AsyncWrite + Unpin,
-) -> Result<Option<Vec<u8>>, BodyError> {
-    let mut blocks = with_idle_timeout(body.into_data_stream(), RECEIVE_TIMEOUT);
-    let result = copy(&mut blocks, gzip, stdin, MAX_REQUEST).await;
-    // Closing a connection with unread input resets it, and the caller would lose the response.
-    drain(blocks).await;
-    result
-}
-
-/// Decodes the body into git's stdin, failing above `limit` bytes. Returns the same as [`feed`].
-async fn copy(
-    blocks: &mut ByteStream,
-    gzip: bool,
-    mut stdin: impl AsyncWrite + Unpin,
-    limit: usize,
-) -> Result<Option<Vec<u8>>, BodyError> {
-    let mut decoder = gzip.then(|| GzDecoder::new(Vec::new()));
-    let (mut recorded, mut size) = (Vec::new(), 0);
-    while let Some(block) = blocks.next().await {
-        for chunk in block.map_err(|_| BodyError::Incomplete)?.chunks(CHUNK_SIZE) {
-            let plain = match &mut decoder {
-                None => chunk.to_vec(),
-                Some(decoder) => {
-                    decoder.write_all(chunk).map_err(|_| BodyError::Gzip)?;
-                    std::mem::take(decoder.get_mut())
-                }
-            };
-            size += plain.len().max(chunk.len());
-            if size > limit {
-                return Err(BodyError::TooLarge);
-            }
-            // A write fails when git has exited. Its exit status carries the reason.
-            let written = stdin.write_all(&plain).await;
-            if size <= MAX_RECORDED {
-                recorded.extend(plain);
-            } else if written.is_err() {
-                return Ok(None);
-            }
-        }
-    }
-    let tail = decoder.map_or(Ok(Vec::new()), GzDecoder::finish).map_err(|_| BodyError::Gzip)?;
-    let _ = stdin.write_all(&tail).await;
-    recorded.extend(tail);
-    Ok((size <= MAX_RECORDED).then_some(recorded))
-}
-
-/// Returns `true` if the request provably fails on every replica: it is not a sequence of
-/// pkt-lines, or its `deepen-since` excludes every wanted commit. `false` means unknown.
-///
-/// This only avoids retries on other replicas. It runs after git has failed, so it cannot reject a
-/// request that git accepts.
-async fn is_invalid(git: &Git, replica: &Path, request: &[u8], cancel: &CancellationToken) -> bool {
-    let Some(lines) = text_lines(request) else { return true };
-    let since =
-        lines.iter().rev().find_map(|line| line.strip_prefix("deepen-since ")?.parse::<u64>().ok());
-    let Some(since) = since else { return false };
-    let wants: String = lines
-        .iter()
-        .filter_map(|line| line.strip_prefix("want ")?.split(' ').next())
-        .filter(|id| id.bytes().all(|digit| digit.is_ascii_hexdigit()))
-        .flat_map(|id| [id, "\n"])
-        .collect();
-    let max_age = format!("--max-age={since}");
-    // A corrupt commit-graph could supply wrong dates.
-    let arguments =
-        ["-c", "core.commitGraph=false", "rev-list", "--max-count=1", &max_age, "--stdin"];
-    let command = git.command(Some(replica), arguments.map(OsString::from).to_vec());
-    let selected = command.run(wants.as_bytes(), 1024, VALIDATION_TIMEOUT, cancel).await;
-    selected.is_ok_and(|output| output.ok() && output.stdout.is_empty())
-}
-
-/// Returns the payloads that are valid UTF-8, or `None` if the pkt-line framing is invalid.
-fn text_lines(mut request: &[u8]) -> Option<Vec<&str>> {
-    let mut lines = Vec::new();
-    while !request.is_empty() {
-        let (packet, rest) = request.split_at_checked(packet_length(request)?)?;
-        lines.extend(std::str::from_utf8(&packet[4..]).map(str::trim_end));
-        request = rest;
-    }
-    Some(lines)
-}
-
 #[cfg(test)]
 mod tests {
-    use flate2::Compression;
-    use flate2::write::GzEncoder;
-
     use super::*;
-
-    #[tokio::test]
-    async fn plain_response_ends_cleanly_only_after_git_exits() {
-        for (exit, clean) in
-            [(Some(Ok(())), true), (Some(Err(interrupted_failure("killed"))), false), (None, false)]
-        {
-            let frames = std::iter::once(Frame::Data("PACK".into())).chain(exit.map(Frame::Exit));
-            assert_eq!(
-                axum::body::to_bytes(plain_body(stream::iter(frames)), 100).await.is_ok(),
-                clean
-            );
-        }
-    }
 
     #[test]
     fn only_known_protocols_reach_git() {
@@ -583,36 +395,5 @@ mod tests {
             assert_eq!(protocol(Some(other)), None, "{other}");
         }
         assert_eq!(protocol(None), None);
-    }
-
-    fn compress(bytes: &[u8]) -> Vec<u8> {
-        let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
-        encoder.write_all(bytes).unwrap();
-        encoder.finish().unwrap()
-    }
-
-    async fn inflate(body: &[u8]) -> Result<Vec<u8>, BodyError> {
-        let mut blocks: ByteStream = futures::stream::iter([Ok(body.to_vec().into())]).boxed();
-        let mut written = Vec::new();
-        let recorded = copy(&mut blocks, true, &mut written, 1 << 20).await?;
-        assert_eq!(recorded.as_ref(), Some(&written));
-        Ok(written)
-    }
-
-    #[tokio::test]
-    async fn gzip_requests_are_decompressed_up_to_the_size_limit() {
-        let request = b"0032want 0123456789012345678901234567890123456789\n".repeat(1_000);
-        assert_eq!(inflate(&compress(&request)).await.unwrap(), request);
-        assert_eq!(inflate(&compress(&vec![0; 16 << 20])).await, Err(BodyError::TooLarge));
-        assert_eq!(inflate(b"this is plain text, not gzip").await, Err(BodyError::Gzip));
-        assert_eq!(inflate(&compress(&request)[..40]).await, Err(BodyError::Gzip));
-    }
-
-    #[test]
-    fn invalid_framing_is_detected() {
-        assert_eq!(text_lines(b"00010009done\n0000").unwrap(), ["", "done", ""]);
-        for request in ["00", "0003", "zzzz", "0009do", "0000x"] {
-            assert_eq!(text_lines(request.as_bytes()), None, "{request}");
-        }
     }
 }

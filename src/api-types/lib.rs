@@ -13,10 +13,12 @@ mod goals;
 mod health;
 mod history;
 pub mod mutes;
+mod quotas;
 mod refs;
 mod removals;
 mod rows;
 mod tokens;
+mod traffic;
 mod work;
 
 pub use changes::{
@@ -46,6 +48,7 @@ pub use goals::{GoalDetails, GoalList, RunningVersion};
 pub use goals::{GoalDiffRow, LintWarning, QueryPlan, SuppressedWarning, TableScan};
 pub use health::{HealthCode, HealthReport, MuteRequest, MutedCode};
 pub use history::{AuditList, AuditLogEntry, FinishedAttemptList, PushDetails, PushList};
+pub use quotas::{QuotaList, QuotaOverrideDetails, SetQuotaRequest, UnsetQuotaRequest};
 pub use refs::{RefChange, RefChangeResult, SetHeadRequest, UpdateRefsRequest, UpdateRefsResponse};
 pub use rows::{
     AttemptRow, BacklogRow, ClosedFindingRow, EvaluationRow, InventoryDriftRow, LiveAttemptRow,
@@ -53,6 +56,7 @@ pub use rows::{
 pub use tokens::{
     CreateTokenRequest, CreateTokenResponse, RevokeTokenRequest, TokenDetails, TokenList,
 };
+pub use traffic::{TrafficEntry, TrafficGroup, TrafficReport, TrafficSort};
 
 pub use removals::{
     AdoptReplicaRequest, QuarantinedReplicaDetails, RemoveRepositoryRequest,

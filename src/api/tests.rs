@@ -30,8 +30,10 @@ mod imports;
 mod mutes;
 mod overrides;
 mod policy;
+mod quotas;
 mod replicas;
 mod reporting;
+mod top;
 mod work;
 
 const FLEET: &str = "fleet";
@@ -248,11 +250,13 @@ fn status(name: &str, number: u8) -> AgentStatus {
         inventory_complete: true,
         components_digest: String::new(),
         components_version: 0,
+        quotas_digest: String::new(),
         public_key: public_key(number),
         locks_removed: 0,
         highest_repair_epoch: 0,
         highest_push_epoch: 0,
         saturation: None,
+        traffic: trued_model::traffic::TrafficStatus::default(),
         self_test_error: None,
     }
 }

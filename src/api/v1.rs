@@ -3,7 +3,7 @@
 use super::handlers::{
     adopt, backlog, circuit_breakers, compare, components, drains, dry_run, fileservers,
     git_tokens, goals, history, imports, labels, limits, maintenance_leases, mutes, overrides,
-    populate, refs, removals, repositories, status, tokens, why, work,
+    populate, quotas, refs, removals, repositories, status, tokens, top, why, work,
 };
 use super::routes::RouteTable;
 use trued_model::operator::OperatorRole::{Admin, Operator, Viewer};
@@ -31,6 +31,7 @@ fn add_work_routes(routes: RouteTable) -> RouteTable {
             mutes::unmute,
         )
         .get("/why", Viewer, "Explain the state of a repository, replica or fileserver", why::show)
+        .get("/top", Viewer, "List the heaviest repositories, users and addresses", top::show)
         .get("/backlog", Viewer, "List open findings that need a repair", backlog::list)
         .get("/backlog/ids", Viewer, "List the IDs of findings that match a filter", work::ids)
         .post(
@@ -216,6 +217,9 @@ fn add_repository_routes(routes: RouteTable) -> RouteTable {
 
 fn add_policy_routes(routes: RouteTable) -> RouteTable {
     routes
+        .get("/quotas", Viewer, "List the default quotas and their overrides", quotas::list)
+        .post("/quotas/set", Operator, "Override a quota temporarily", quotas::set)
+        .post("/quotas/unset", Operator, "Remove a quota override", quotas::unset)
         .post(
             "/labels/fileservers",
             Operator,

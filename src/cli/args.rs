@@ -3,7 +3,9 @@
 mod blank;
 pub mod examples;
 mod goal;
+mod quota;
 mod resources;
+mod top;
 mod work;
 
 use std::ffi::OsString;
@@ -18,11 +20,13 @@ use trued_runtime::telemetry::LogFormat;
 use goal::validate_timestamp;
 
 pub use goal::{GoalCommand, GoalOverrideArgs, GoalSubcommand, NewGoalArgs};
+pub use quota::{AccountArgs, QuotaCommand, QuotaSubcommand};
 pub use resources::{
     AcceptEmptyArgs, ChangeArgs, ComponentCommand, ComponentRoleArg, ComponentSubcommand,
     EvacuateArgs, FileserverCommand, FileserverSubcommand, ImportArgs, LabelArgs, LostArgs,
     OkToStopArgs, QuiesceArgs, RepoCommand, RepoSubcommand,
 };
+pub use top::TopArgs;
 pub use work::{
     AttemptSubcommand, AttemptsArgs, BacklogArgs, BacklogSubcommand, FindingFilterArgs,
     FindingSelectionArgs, LimitSubcommand, LimitsCommand, RepairCommand, RepairSubcommand,
@@ -139,10 +143,18 @@ pub enum Command {
     Attempts(AttemptsArgs),
     /// Show limits and their sources, or override them at run time.
     Limits(LimitsCommand),
+    /// Show the quotas of repositories, users and addresses, or override them temporarily.
+    Quota(QuotaCommand),
     /// Explain the state of a repository, replica or fileserver: goals, repairs and history.
     Why(WhyArgs),
     /// Show a summary of the fleet. Exit code 3: findings are open; 7: a goal is unknown.
     Status(StatusArgs),
+    /// Show the repositories, users and addresses with the most Git traffic.
+    ///
+    /// SHARE is the row's part of the total, by the sort key. CPU is the CPU time of git, CACHED
+    /// the requests that the fetch cache served, and WAIT the total time in the admission queue.
+    /// A request counts when it ends, and a push counts once per replica.
+    Top(TopArgs),
     /// Mute or unmute health codes. `trued status` shows the active codes.
     Health(HealthCommand),
     /// Check or show the configuration.

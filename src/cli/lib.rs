@@ -40,6 +40,7 @@ pub mod limits;
 pub mod manual;
 pub mod migrate;
 pub mod output;
+pub mod quota;
 pub mod remedy;
 pub mod repair;
 pub mod repo;
@@ -47,6 +48,7 @@ pub mod settings;
 pub mod status;
 pub mod timeline;
 pub mod token;
+pub mod top;
 pub mod up;
 pub mod watch;
 pub mod why;
@@ -143,8 +145,10 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<Exit> {
         Command::Backlog(options) => backlog::run(&global, options).await,
         Command::Attempts(options) => attempts::run(&global, options).await,
         Command::Limits(options) => limits::run(&global, options).await,
+        Command::Quota(options) => quota::run(&global, options).await,
         Command::Why(options) => why::run(&global, &options).await,
         Command::Status(options) => status::run(&global, &options).await,
+        Command::Top(options) => top::run(&global, &options).await,
         Command::Health(options) => health::run(&global, options).await,
         Command::Config(options) => settings::run(&global, &options).await,
         Command::Completions { shell } => Ok(manual::completions(shell)),

@@ -8,6 +8,7 @@ use std::time::Duration;
 use serde::de::{Deserialize as _, Deserializer, Error as _};
 use trued_model::DurationMs;
 use trued_model::hidden_refs::HiddenRefs;
+use trued_model::traffic::AdmissionMode;
 use trued_model::wire::read::CloneFilter;
 use trued_runtime::listener::TrustedProxies;
 
@@ -106,6 +107,12 @@ pub fn is_admin<'de, D: Deserializer<'de>>(input: D) -> Result<bool, D::Error> {
     parse(input, "admin or token", |text| match text {
         "admin" | "token" => Ok(text == "admin"),
         _ => Err(format!("{text:?} is neither admin nor token")),
+    })
+}
+
+pub fn admission_mode<'de, D: Deserializer<'de>>(input: D) -> Result<AdmissionMode, D::Error> {
+    parse(input, "enforce, observe or off", |text| {
+        text.parse::<AdmissionMode>().map_err(|error| error.to_string())
     })
 }
 

@@ -13,6 +13,7 @@ use serde::Deserialize;
 use toml::{Table, Value};
 use trued_model::DurationMs;
 use trued_model::hidden_refs::HiddenRefs;
+use trued_model::traffic::AdmissionMode;
 use trued_model::wire::read::CloneFilter;
 use trued_runtime::http::TrustedRoots;
 use trued_runtime::listener::TrustedProxies;
@@ -55,6 +56,9 @@ pub struct Config {
     pub push: PushConfig,
     pub router: RouterConfig,
     pub agent: AgentConfig,
+    pub fetch_cache: FetchCacheConfig,
+    pub admission: AdmissionConfig,
+    pub operation_log: OperationLogConfig,
     /// The `[webhooks.NAME]` sections.
     #[serde(skip)]
     pub webhooks: Vec<WebhookConfig>,
@@ -260,6 +264,8 @@ pub struct RetentionConfig {
     pub pushes: Duration,
     #[serde(deserialize_with = "de::duration")]
     pub audit: Duration,
+    #[serde(deserialize_with = "de::duration")]
+    pub traffic: Duration,
 }
 
 /// The `push.*` keys.
@@ -381,6 +387,38 @@ pub struct AgentConfig {
     pub fsck: String,
     #[serde(deserialize_with = "de::duration")]
     pub scan_interval: Duration,
+}
+
+/// The `fetch_cache.*` keys.
+#[derive(Debug, Clone, Copy, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct FetchCacheConfig {
+    #[serde(deserialize_with = "de::size")]
+    pub max_size: i64,
+}
+
+/// The `admission.*` keys.
+#[derive(Debug, Clone, Copy, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AdmissionConfig {
+    #[serde(deserialize_with = "de::admission_mode")]
+    pub mode: AdmissionMode,
+    #[serde(deserialize_with = "de::count::<_, _, 0, 4_096>")]
+    pub cpus: usize,
+    #[serde(deserialize_with = "de::size")]
+    pub bandwidth: i64,
+    #[serde(deserialize_with = "de::count::<_, _, 1, 10_000>")]
+    pub max_queued: usize,
+    #[serde(deserialize_with = "de::duration")]
+    pub max_wait: Duration,
+}
+
+/// The `operation_log.*` keys.
+#[derive(Debug, Clone, Copy, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct OperationLogConfig {
+    #[serde(deserialize_with = "de::size")]
+    pub max_size: i64,
 }
 
 #[cfg(test)]

@@ -3,7 +3,8 @@
 //! Every controller polls, so that its circuit breakers use its own observations. Only the lease
 //! holder writes. Each fileserver is polled independently, so a slow one does not delay the others.
 //!
-//! The lease holder also starts inventory comparisons. Every controller distributes trusted keys.
+//! The lease holder also starts inventory comparisons and collects traffic totals. Every controller
+//! distributes trusted keys and quota overrides.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -29,6 +30,8 @@ use super::inventory::{self, InventorySummary};
 use super::key_distribution::{ExpectedKeys, KeyDistributor};
 use super::lease::LeaderLease;
 use super::metrics::add;
+use super::quota_distribution::ExpectedQuotas;
+use super::traffic::{TrafficCollector, TrafficCursor};
 use super::{ControllerContext, millis};
 
 /// Time after which another controller takes over writing from a dead one.
@@ -57,6 +60,7 @@ struct MonitoredFileserver {
     quarantine_listed_at: Option<Instant>,
     /// The self-test or authentication error that was logged last.
     problem: Option<String>,
+    traffic: TrafficCursor,
 }
 
 /// State of the heartbeat loop: the monitored fileservers and the RPCs in flight.
@@ -67,16 +71,19 @@ struct HeartbeatMonitor {
     is_leader: bool,
     monitored: BTreeMap<FileserverId, MonitoredFileserver>,
     expected_keys: ExpectedKeys,
+    /// `None` if the last refresh failed.
+    expected_quotas: Option<ExpectedQuotas>,
     distributor: KeyDistributor,
     /// Recent observations by other components.
     peer_reports: Vec<PeerReport>,
     heartbeats: JoinSet<(FileserverId, Result<AgentStatus, CallError>)>,
-    /// Trusted key updates being sent to agents.
-    key_updates: JoinSet<()>,
+    /// Trusted keys and quota overrides being sent to agents.
+    agent_updates: JoinSet<()>,
     comparisons: JoinSet<(FileserverId, Result<InventorySummary, inventory::CompareError>)>,
     /// Fileservers waiting for a comparison slot. They are queued because their next heartbeat may
     /// be ten seconds away.
     waiting: VecDeque<FileserverId>,
+    traffic: TrafficCollector,
 }
 
 /// Polls agents until stopped.
@@ -88,13 +95,15 @@ pub(super) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken)
             agents: shared.agents.clone(),
             previous_agents: shared.previous_agents.clone(),
         },
+        traffic: TrafficCollector::new(Arc::clone(&shared)),
         shared,
         is_leader: false,
         monitored: BTreeMap::new(),
         expected_keys: ExpectedKeys::default(),
+        expected_quotas: None,
         peer_reports: Vec::new(),
         heartbeats: JoinSet::new(),
-        key_updates: JoinSet::new(),
+        agent_updates: JoinSet::new(),
         comparisons: JoinSet::new(),
         waiting: VecDeque::new(),
     };
@@ -117,7 +126,7 @@ impl HeartbeatMonitor {
             let next = self.next_poll_at().map_or(refresh_at, |at| at.min(refresh_at));
             tokio::select! {
                 Some(Ok((id, response))) = self.heartbeats.join_next() => self.handle_heartbeat(id, response).await,
-                Some(_) = self.key_updates.join_next() => {}
+                Some(_) = self.agent_updates.join_next() => {}
                 Some(Ok((id, result))) = self.comparisons.join_next() => {
                     self.handle_comparison(id, result).await;
                     self.start_queued_comparisons();
@@ -127,7 +136,7 @@ impl HeartbeatMonitor {
         }
     }
 
-    /// Renews the lease and reloads fileservers, components and peer reports.
+    /// Renews the lease and reloads fileservers, components, quota overrides and peer reports.
     async fn refresh(&mut self) {
         self.is_leader = self.lease.ensure_held().await;
         let read = async {
@@ -142,10 +151,12 @@ impl HeartbeatMonitor {
                 self.peer_reports = peer_reports;
                 self.shared.set_clock(now);
                 self.sync_fileservers(rows);
-                self.set_expected_keys(ExpectedKeys::new(components));
+                let quotas = ExpectedQuotas::read(&self.shared.database).await;
+                self.set_expected(ExpectedKeys::new(components), quotas);
             }
             Err(error) => {
-                // The peer reports are now stale.
+                // The peer reports and quota overrides are now stale.
+                self.expected_quotas = None;
                 self.peer_reports.clear();
                 let error = &error as &dyn std::error::Error;
                 tracing::warn!(error, "failed to read fileservers; polling the known ones");
@@ -153,13 +164,13 @@ impl HeartbeatMonitor {
         }
     }
 
-    /// Polls online agents early when the keys change, so that a revocation does not wait for the
-    /// heartbeat interval. The other agents are polled more often anyway.
-    fn set_expected_keys(&mut self, expected: ExpectedKeys) {
-        if self.expected_keys == expected {
+    /// Polls online agents early when the keys or quotas change, so that the change does not wait
+    /// for the heartbeat interval. The other agents are polled more often anyway.
+    fn set_expected(&mut self, keys: ExpectedKeys, quotas: Option<ExpectedQuotas>) {
+        if self.expected_keys == keys && self.expected_quotas == quotas {
             return;
         }
-        self.expected_keys = expected;
+        (self.expected_keys, self.expected_quotas) = (keys, quotas);
         let now = Instant::now();
         for monitored in self.monitored.values_mut() {
             if monitored.detector.health == Health::Online {
@@ -184,6 +195,9 @@ impl HeartbeatMonitor {
             reachability.unreachable.retain(|id, _| ids.contains(id));
             reachability.healthy.retain(|id, _| ids.contains(id));
         });
+        for removed in self.monitored.values().filter(|entry| !ids.contains(&entry.row.id)) {
+            self.shared.metrics.traffic.remove(&removed.row.name);
+        }
         self.monitored.retain(|id, _| ids.contains(id));
         for row in rows {
             let monitored = self.monitored.entry(row.id).or_insert_with(|| MonitoredFileserver {
@@ -195,6 +209,7 @@ impl HeartbeatMonitor {
                 comparing: None,
                 quarantine_listed_at: None,
                 problem: None,
+                traffic: TrafficCursor::default(),
             });
             if !is_leader {
                 // The lease holder accounts for offline time.
@@ -257,6 +272,11 @@ impl HeartbeatMonitor {
         );
         record_reachability(&self.shared, id, outcome, self.shared.to_local_time(now));
         log_agent_problem(monitored, &response);
+        let traffic = &self.shared.metrics.traffic;
+        match &response {
+            Ok(status) => traffic.set(&monitored.row.name, status.traffic.clone()),
+            Err(_) => traffic.remove(&monitored.row.name),
+        }
         if changed {
             log_health_change(monitored, previous, &response, self.is_leader);
         }
@@ -266,7 +286,18 @@ impl HeartbeatMonitor {
             let (distributor, target, status) =
                 (self.distributor.clone(), monitored.row.endpoint(), status.clone());
             // Spawned so that a slow agent does not delay the others.
-            self.key_updates.spawn(async move { distributor.update(&target, &status).await });
+            self.agent_updates.spawn(async move { distributor.update(&target, &status).await });
+        }
+        if let Ok(status) = &response
+            && self.is_leader
+        {
+            self.traffic.collect(&monitored.row, &monitored.traffic, status);
+        }
+        if let (Ok(status), Some(quotas)) = (&response, &self.expected_quotas)
+            && quotas.needs_update(status)
+        {
+            let (agents, target) = (self.shared.agents.clone(), monitored.row.endpoint());
+            self.agent_updates.spawn(quotas.clone().send(agents, target));
         }
         let written = match response {
             Ok(status) if self.is_leader => self.write_status(id, status, now).await,

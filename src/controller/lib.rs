@@ -51,7 +51,9 @@ mod oscillation;
 mod paused;
 mod placement_rules;
 mod prune;
+mod quota_distribution;
 pub mod removal_markers;
+mod traffic;
 mod triggers;
 pub mod webhook;
 
@@ -116,6 +118,8 @@ pub struct Retention {
     pub pushes: Duration,
     /// Audit log entries. Default 400 days.
     pub audit_log: Duration,
+    /// Per-minute traffic totals. Default 1 day.
+    pub traffic: Duration,
     /// Interval between pruning rounds. Default 5 min.
     pub prune_interval: Duration,
 }
@@ -132,6 +136,7 @@ impl Default for Retention {
             evaluations,
             pushes,
             audit_log,
+            traffic: DAY,
             prune_interval: Duration::from_mins(5),
         }
     }

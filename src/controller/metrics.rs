@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use trued_runtime::telemetry::metrics::loops::LoopMetrics;
+use trued_runtime::telemetry::metrics::traffic::TrafficMetrics;
 
 /// Counters and gauges of this process's controller.
 #[derive(Debug, Default)]
@@ -40,6 +41,8 @@ pub struct ControllerMetrics {
     pub comparisons: AtomicU64,
     /// Durations of evaluations and dispatch rounds.
     pub loops: LoopMetrics,
+    /// The agents' traffic according to their latest heartbeat responses.
+    pub traffic: TrafficMetrics,
 }
 
 /// Adds to a counter.

@@ -117,6 +117,7 @@ fn retention_for(retention: &Retention, history: HistoryTable) -> Duration {
         HistoryTable::Pushes => retention.pushes,
         HistoryTable::Audit => retention.audit_log,
         HistoryTable::Observations => OBSERVATION_RETENTION,
+        HistoryTable::Traffic => retention.traffic,
     }
 }
 

@@ -22,6 +22,7 @@ use trued_model::grant::Role;
 use trued_model::id::{FileserverId, RackId, RepositoryId};
 use trued_model::key::PublicKey;
 use trued_model::rng::Rng;
+use trued_model::traffic::{Operation, TrafficMinute, TrafficTotals};
 use trued_model::wire::{
     AgentStatus, InventoryEntry, InventoryPage, SignedKeyList, TrustedComponents,
 };
@@ -75,6 +76,11 @@ struct FakeAgent {
     start: String,
     root: String,
     generation: i64,
+    /// Number of clones served, all in one minute.
+    clones: i64,
+    /// Whether requests for traffic totals fail.
+    traffic_fails: bool,
+    traffic_requests: usize,
     entries: BTreeMap<RepositoryId, InventoryEntry>,
     /// The key that the agent reports.
     public_key: PublicKey,
@@ -131,6 +137,9 @@ pub(super) async fn setup(scratch: ScratchDatabase, count: u8) -> ControllerFixt
             start,
             root,
             generation: 1,
+            clones: 0,
+            traffic_fails: false,
+            traffic_requests: 0,
             entries: BTreeMap::new(),
             public_key: identity(number).public_key(),
             trusted: TrustedComponents { components: Vec::new() },
@@ -140,6 +149,7 @@ pub(super) async fn setup(scratch: ScratchDatabase, count: u8) -> ControllerFixt
         let router = Router::new()
             .route("/v1/status", get(status))
             .route("/v1/inventory", get(inventory))
+            .route("/v1/traffic", get(traffic))
             .route("/v1/trusted-keys", put(replace_keys))
             .with_state((name.clone(), Arc::clone(&agents)));
         let (url, server) = stub_agent(number, router).await;
@@ -312,6 +322,17 @@ impl ControllerFixture {
         stop
     }
 
+    /// Sets an agent's start ID, its clone count, and whether requests for its traffic fail.
+    pub(super) fn set_traffic(&self, name: &str, start: &str, clones: i64, fails: bool) {
+        let mut agents = self.agents.lock().unwrap();
+        let agent = agents.get_mut(name).unwrap();
+        (agent.start, agent.clones, agent.traffic_fails) = (start.to_owned(), clones, fails);
+    }
+
+    pub(super) fn traffic_requests(&self, name: &str) -> usize {
+        self.agents.lock().unwrap()[name].traffic_requests
+    }
+
     pub(super) fn rounds(&self) -> u64 {
         self.metrics.rounds.load(Ordering::Relaxed)
     }
@@ -401,11 +422,13 @@ pub(crate) fn idle_status(public_key: trued_model::key::PublicKey) -> AgentStatu
         inventory_complete: false,
         components_digest: String::new(),
         components_version: 0,
+        quotas_digest: String::new(),
         public_key,
         locks_removed: 0,
         highest_repair_epoch: 0,
         highest_push_epoch: 0,
         saturation: None,
+        traffic: trued_model::traffic::TrafficStatus::default(),
         self_test_error: None,
     }
 }
@@ -415,7 +438,7 @@ async fn status(State((name, agents)): State<(String, FakeAgents)>) -> Response 
     if agent.dead {
         return StatusCode::BAD_GATEWAY.into_response();
     }
-    let status = AgentStatus {
+    let mut status = AgentStatus {
         fileserver: name,
         start_id: agent.start,
         root: format!("/{}", agent.root),
@@ -427,7 +450,25 @@ async fn status(State((name, agents)): State<(String, FakeAgents)>) -> Response 
         self_test_error: agent.problem,
         ..idle_status(agent.public_key)
     };
+    status.traffic.totals.requests = agent.clones;
     axum::Json(status).into_response()
+}
+
+async fn traffic(State((name, agents)): State<(String, FakeAgents)>) -> Response {
+    let mut agents = agents.lock().unwrap();
+    let agent = agents.get_mut(&name).unwrap();
+    agent.traffic_requests += 1;
+    if agent.traffic_fails {
+        return StatusCode::INTERNAL_SERVER_ERROR.into_response();
+    }
+    let totals = TrafficTotals { requests: agent.clones, ..TrafficTotals::default() };
+    let minute = TrafficMinute {
+        minute: 60_000,
+        bucket: i64::from(agent.start != "start-1"),
+        accounts: Vec::new(),
+        operations: vec![(Operation::Clone, totals)],
+    };
+    axum::Json([minute]).into_response()
 }
 
 #[derive(serde::Deserialize)]

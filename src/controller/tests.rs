@@ -60,6 +60,7 @@ mod escalation;
 mod floods;
 mod placement_rules;
 mod replication_factor;
+mod traffic;
 
 const MISSING_REPLICAS_GOAL: &str = "\
 -- goal: copies-suffice
@@ -305,6 +306,18 @@ on_each_engine! {
         fixture
             .wait_until("evaluated again", async |fixture| fixture.query_i64(evaluations).await > 1)
             .await;
+        stop.cancel();
+    }
+
+    async fn traffic_metrics_cover_the_fileservers_that_respond(scratch) {
+        let mut fixture = setup(scratch, 2).await;
+        let metrics = trued_runtime::telemetry::metrics::Metrics::default()
+            .with_traffic(&fixture.metrics.traffic);
+        let exported = || ["fs-1", "fs-2"].map(|name| metrics.text().unwrap().contains(name));
+        let stop = fixture.run(fast_settings()).await;
+        fixture.wait_until("both are exported", async |_| exported() == [true, true]).await;
+        fixture.kill("fs-2");
+        fixture.wait_until("fs-2 is removed", async |_| exported() == [true, false]).await;
         stop.cancel();
     }
 

@@ -17,17 +17,20 @@ pub enum HistoryTable {
     Audit,
     /// Reports from observers that have stopped reporting.
     Observations,
+    /// Per-minute traffic totals.
+    Traffic,
 }
 
 impl HistoryTable {
     /// All variants.
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 7] = [
         Self::Findings,
         Self::Attempts,
         Self::Evaluations,
         Self::Pushes,
         Self::Audit,
         Self::Observations,
+        Self::Traffic,
     ];
 
     /// Returns a human-readable name.
@@ -40,6 +43,7 @@ impl HistoryTable {
             Self::Pushes => "closed pushes",
             Self::Audit => "audit log entries",
             Self::Observations => "observations",
+            Self::Traffic => "traffic totals",
         }
     }
 }
@@ -88,6 +92,12 @@ pub async fn prune(
             "/* history::observations */ DELETE FROM observations \
              WHERE (observer, fileserver_id) IN (SELECT observer, fileserver_id FROM observations \
              WHERE at < $1 LIMIT $2)"
+        }
+        HistoryTable::Traffic => {
+            "/* history::traffic */ DELETE FROM traffic_minutes WHERE minute < $1 \
+             AND (minute, fileserver_id, dimension, name, bucket) IN (SELECT minute, \
+             fileserver_id, dimension, name, bucket FROM traffic_minutes WHERE minute < $1 \
+             ORDER BY minute LIMIT $2)"
         }
     };
     on_writer!(db, p => sqlx::query(sql).bind(before).bind(limit)

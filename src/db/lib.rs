@@ -59,6 +59,7 @@ pub(crate) mod postgres;
 pub mod purges;
 pub mod pushes;
 pub mod quarantine;
+pub mod quota_overrides;
 pub mod rebuild;
 pub mod removal_markers;
 pub mod removals;
@@ -75,6 +76,7 @@ mod sqlite;
 pub mod synthetic_fleet;
 mod timeouts;
 pub mod tokens;
+pub mod traffic_minutes;
 pub(crate) mod transaction;
 pub(crate) mod values;
 

@@ -1,5 +1,5 @@
-//! Queries behind the `status`, `backlog` and `why` reports. Each is bounded and reads an index or
-//! a table that is small in a healthy fleet. None scans the replicas.
+//! Queries behind the `status`, `backlog`, `why` and `top` reports. Each is bounded and reads an
+//! index or a table that is small in a healthy fleet. None scans the replicas.
 
 pub mod activity;
 pub mod backlog;
@@ -7,6 +7,7 @@ pub mod keyed;
 pub(super) mod selective;
 pub mod tally;
 pub mod timeline;
+pub mod traffic;
 pub mod trend;
 
 pub use activity::LiveAttemptRow;

@@ -28,6 +28,7 @@ mod operator_actions;
 mod overrides;
 mod policy;
 mod pushes;
+mod quota_overrides;
 mod rebuild;
 mod removals;
 mod replicas;
@@ -35,6 +36,7 @@ mod routing;
 mod row_limit;
 mod statements;
 mod synthetic_fleet;
+mod traffic_minutes;
 
 /// Runs a test body on each available engine.
 macro_rules! on_each_engine {

@@ -11,10 +11,12 @@ pub mod io_error;
 pub mod refs;
 mod running;
 mod throttle;
+mod usage;
 
 pub use running::{GitOutput, RunningGit};
 pub use throttle::GitThrottle;
 pub use throttle::load_average;
+pub use usage::{ResourceUsage, UsageMeter};
 
 use anyhow::Context as _;
 use std::ffi::OsString;
@@ -83,6 +85,7 @@ pub struct GitCommand {
     variables: Vec<(OsString, OsString)>,
     settings: Vec<(String, String)>,
     lock: Option<PathBuf>,
+    descriptors: Vec<command_fds::FdMapping>,
     memory_limit: Option<u64>,
     is_noise: fn(&str) -> bool,
     env_error: Option<std::io::Error>,
@@ -160,6 +163,7 @@ impl Git {
             variables: Vec::new(),
             settings: Vec::new(),
             lock: None,
+            descriptors: Vec::new(),
             memory_limit: None,
             is_noise: |_| false,
             env_error: None,
@@ -233,6 +237,14 @@ impl GitCommand {
         self
     }
 
+    /// Passes `fd` to the process and its children as descriptor `number`. Cannot be combined with
+    /// [`Self::inherit_lock`], whose descriptor may have the same number.
+    #[must_use]
+    pub fn pass_fd(mut self, number: i32, fd: std::os::fd::OwnedFd) -> Self {
+        self.descriptors.push(command_fds::FdMapping { parent_fd: fd, child_fd: number });
+        self
+    }
+
     /// Limits the process's heap and thread stacks to `bytes`. Mapped packs do not count. The limit
     /// is in force before git receives any input. See [`GitOutput::failed_to_allocate`].
     #[must_use]
@@ -286,6 +298,10 @@ impl GitCommand {
         if let Some(lock) = &self.lock {
             let lock_fd = running::open_shared(lock).map_err(GitError::Start)?;
             command_fds::CommandFdExt::preserved_fds(&mut process, vec![lock_fd]);
+        }
+        if !self.descriptors.is_empty() {
+            command_fds::CommandFdExt::fd_mappings(&mut process, self.descriptors)
+                .map_err(|error| GitError::Start(std::io::Error::other(error)))?;
         }
         // Do not start a new trace for background work that has no parent span.
         let span = if tracing::Span::current().is_none() {

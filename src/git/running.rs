@@ -21,10 +21,15 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::usage::{self, MeteredProcess, ResourceUsage};
 use super::{GitError, GitState, GitThrottle};
 
 /// Time between SIGTERM and SIGKILL.
 const TERM_GRACE_PERIOD: Duration = Duration::from_secs(2);
+/// Niceness of deprioritized work. It gets a third of the CPU time of other processes.
+const LOW_PRIORITY: i32 = 5;
+/// Time between samples of a metered process.
+const METER_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum bytes of stderr to keep.
 const MAX_STDERR: usize = 16 * 1024;
 /// Portion of the stderr buffer that unimportant lines may fill.
@@ -139,6 +144,7 @@ struct GitProcess {
     group: Option<Pid>,
     stderr: oneshot::Receiver<Vec<u8>>,
     shared: Arc<GitState>,
+    metered: Option<MeteredProcess>,
     /// Stays open for the lifetime of the process.
     span: tracing::Span,
 }
@@ -161,6 +167,23 @@ impl RunningGit {
         Ok(())
     }
 
+    /// Returns the usage of the process and its descendants. After git has closed its output, this
+    /// includes all of its CPU time.
+    #[must_use]
+    pub fn usage(&self) -> ResourceUsage {
+        let pid = self.git_process.as_ref().and_then(|process| process.group);
+        pid.map(usage::measure).unwrap_or_default()
+    }
+
+    /// Lowers the CPU priority of the process and its descendants below that of this process.
+    pub fn lower_priority(&self) {
+        if let Some(group) = self.git_process.as_ref().and_then(|process| process.group) {
+            let own = rustix::process::getpriority_process(None).unwrap_or(0);
+            // This fails only if the process group is already empty.
+            let _ = rustix::process::setpriority_pgrp(Some(group), own + LOW_PRIORITY);
+        }
+    }
+
     pub(super) fn start(
         mut process: Command,
         shared: &Arc<GitState>,
@@ -176,8 +199,9 @@ impl RunningGit {
         shared.reaper.spawn(async move {
             let _ = sender.send(capture_stderr(stderr, is_noise).await);
         });
+        let (shared, metered) = (Arc::clone(shared), group.and_then(MeteredProcess::new));
         let git_process =
-            GitProcess { child, group, stderr: stderr_receiver, shared: Arc::clone(shared), span };
+            GitProcess { child, group, stderr: stderr_receiver, shared, metered, span };
         Ok(Self { stdin, stdout, git_process: Some(git_process) })
     }
 
@@ -215,7 +239,12 @@ impl RunningGit {
             };
             tokio::try_join!(feed, read_stdout(stdout, max_output)).map(|((), output)| output)
         };
-        let output = match with_deadline(deadline, cancel, exchange).await {
+        let exchanged = tokio::select! {
+            biased;
+            () = self.sample_periodically() => Err(GitError::Cancelled),
+            exchanged = with_deadline(deadline, cancel, exchange) => exchanged,
+        };
+        let output = match exchanged {
             Ok(output) => output,
             Err(error) => return Err(self.abort(error).await),
         };
@@ -223,6 +252,7 @@ impl RunningGit {
         let Some(git_process) = &mut self.git_process else {
             return Err(GitError::Io(std::io::Error::other("the process was already awaited")));
         };
+        git_process.sample();
         let waited = with_deadline(deadline, cancel, async {
             git_process.child.wait().await.map_err(GitError::Io)
         })
@@ -303,6 +333,18 @@ impl RunningGit {
         }
     }
 
+    /// Samples a metered process until dropped. Never returns.
+    async fn sample_periodically(&mut self) {
+        let Some(metered) = self.git_process.as_mut().and_then(|process| process.metered.as_mut())
+        else {
+            return std::future::pending().await;
+        };
+        loop {
+            metered.sample();
+            tokio::time::sleep(METER_INTERVAL).await;
+        }
+    }
+
     async fn abort(self, error: GitError) -> GitError {
         self.terminate().await;
         error
@@ -329,7 +371,14 @@ impl GitProcess {
         }
     }
 
+    fn sample(&mut self) {
+        if let Some(metered) = &mut self.metered {
+            metered.sample();
+        }
+    }
+
     async fn terminate(mut self) {
+        self.sample();
         self.signal(Signal::TERM);
         // A stopped process does not handle SIGTERM until it is resumed.
         self.signal(Signal::CONT);
@@ -417,47 +466,13 @@ async fn capture_stderr(
 
 /// Time between samples of CPU time.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of processes to sample. Git starts only a few children.
-const MAX_PROCESSES: usize = 64;
 
 /// Periodically reports the CPU time of a process and its descendants, until dropped.
 pub(super) async fn report_cpu_time(process: Pid, on_progress: &(dyn Fn(Duration) + Send + Sync)) {
     loop {
         tokio::time::sleep(SAMPLE_INTERVAL).await;
-        on_progress(tree_cpu_time(process));
+        on_progress(usage::measure(process).cpu);
     }
-}
-
-fn tree_cpu_time(process: Pid) -> Duration {
-    let (mut ticks, mut pending) = (0, vec![process.as_raw_nonzero().get()]);
-    for _ in 0..MAX_PROCESSES {
-        let Some(pid) = pending.pop() else { break };
-        let proc_dir = Path::new("/proc").join(pid.to_string());
-        ticks += std::fs::read_to_string(proc_dir.join("stat"))
-            .ok()
-            .and_then(|text| parse_ticks(&text))
-            .unwrap_or(0);
-        let children =
-            std::fs::read_to_string(proc_dir.join("task").join(pid.to_string()).join("children"));
-        pending.extend(
-            children
-                .unwrap_or_default()
-                .split_whitespace()
-                .filter_map(|child| child.parse::<i32>().ok()),
-        );
-    }
-    Duration::from_millis(
-        ticks.saturating_mul(1_000) / rustix::param::clock_ticks_per_second().max(1),
-    )
-}
-
-/// Sums the user and system ticks of a process and its exited children. These fields follow the
-/// command name; see `proc(5)`.
-fn parse_ticks(stat: &str) -> Option<u64> {
-    let (_, fields) = stat.rsplit_once(')')?;
-    let ticks =
-        fields.split_whitespace().skip(11).take(4).map(|number| number.parse::<u64>().unwrap_or(0));
-    Some(ticks.sum())
 }
 
 /// Returns a descriptor with a shared lock on the file, for git to inherit. Fails if the file is
@@ -473,40 +488,4 @@ pub(super) fn open_shared(path: &Path) -> std::io::Result<OwnedFd> {
     let file = File::options().read(true).write(true).create(true).truncate(false).open(path)?;
     rustix::fs::flock(&file, FlockOperation::NonBlockingLockShared)?;
     Ok(file.into())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use rustix::process::{Signal, kill_process_group};
-    use std::os::unix::process::CommandExt as _;
-    use std::process::Child;
-
-    #[test]
-    fn parses_ticks_after_arbitrary_command_name() {
-        let stat = "17785 (a) b) S 17784 17785 17785 0 -1 4194560 16563 656574 1 87 7 18 1182 666 20 0 1 \
-             0 60447";
-        assert_eq!(parse_ticks(stat), Some(7 + 18 + 1182 + 666));
-        assert_eq!(parse_ticks("nothing"), None);
-    }
-
-    #[test]
-    fn counts_child_cpu_time_but_not_sleep() {
-        // Both scripts eventually exit on their own.
-        let spawn = |script: &str| {
-            let mut shell = std::process::Command::new("sh");
-            shell.args(["-c", script]).process_group(0).spawn().unwrap()
-        };
-        let busy = spawn("(i=0; while [ $i -lt 5000000 ]; do i=$((i+1)); done) & wait");
-        let idle = spawn("sleep 20 & wait");
-        let pid = |child: &Child| Pid::from_raw(i32::try_from(child.id()).unwrap()).unwrap();
-        while tree_cpu_time(pid(&busy)) < Duration::from_millis(300) {
-            std::thread::yield_now();
-        }
-        assert!(tree_cpu_time(pid(&idle)) < Duration::from_millis(200));
-        for mut child in [busy, idle] {
-            let _ = kill_process_group(pid(&child), Signal::KILL);
-            child.wait().unwrap();
-        }
-    }
 }

@@ -227,3 +227,32 @@ async fn inherited_lock_blocks_exclusive_lock() {
     assert!(running.finish(MINUTE, &CancellationToken::new()).await.unwrap().ok());
     assert!(eventually(async || can_lock_exclusively()).await);
 }
+
+#[tokio::test]
+async fn meter_adds_up_only_the_processes_in_its_scope() {
+    let (_root, git) = git();
+    // Spins until the shell has used five clock ticks.
+    let spin = "alias.spin=!while read -r s </proc/$$/stat; set -- $s; \
+                [ $((${14} + ${15})) -lt 5 ]; do true; done";
+    let arguments = ["-c", spin, "spin"];
+    let meter = Arc::new(UsageMeter::default());
+    for count in 1..=2 {
+        assert!(meter.scope(run(&git, None, &arguments)).await.ok());
+        let cpu = meter.total().cpu;
+        assert!(cpu >= Duration::from_millis(40) * count, "{cpu:?}");
+    }
+    let total = meter.total();
+    run(&git, None, &arguments).await;
+    assert_eq!(meter.total(), total);
+}
+
+#[tokio::test]
+async fn meter_samples_a_process_before_terminating_it() {
+    let (_root, git) = git();
+    let meter = Arc::new(UsageMeter::default());
+    let command = git.command(None, args(&["hash-object", "--stdin"]));
+    let running = meter.scope(async { command.spawn() }).await.unwrap();
+    assert!(eventually(async || running.usage().memory > 64 * 1024).await);
+    running.terminate().await;
+    assert!(meter.total().memory > 0);
+}

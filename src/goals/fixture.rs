@@ -88,6 +88,9 @@ pub struct FixtureCase {
     /// Replicas that are ahead of the database.
     #[serde(default)]
     pub replicas_ahead: Vec<ReplicaAheadRow>,
+    /// Rows of the `traffic` view.
+    #[serde(default)]
+    pub traffic: Vec<TrafficRow>,
     /// The exact set of subjects that the goal must return.
     pub expect: Vec<Expected>,
 }
@@ -481,6 +484,38 @@ pub struct ReplicaAheadRow {
     pub version: i64,
     /// Time since this was detected. Default zero.
     pub since: Option<String>,
+}
+
+/// One minute of traffic on a fileserver. It names one repository, user, address or operation.
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct TrafficRow {
+    /// Fileserver name. Defaults to the first fileserver.
+    pub fileserver: Option<String>,
+    /// Repository name.
+    pub repository: Option<String>,
+    /// User name.
+    pub user: Option<String>,
+    /// Client address.
+    pub address: Option<String>,
+    /// Kind of request.
+    pub operation: Option<trued_model::traffic::Operation>,
+    /// Time since the minute started. Default one minute.
+    pub age: Option<String>,
+    /// Number of requests.
+    pub requests: i64,
+    /// CPU time of git in milliseconds.
+    pub cpu_ms: i64,
+    /// Bytes sent and received.
+    pub bytes: i64,
+    /// Time in the admission queue in milliseconds.
+    pub wait_ms: i64,
+    /// Requests served from the fetch cache.
+    pub cache_hits: i64,
+    /// Requests that were queued.
+    pub queued: i64,
+    /// Requests that were shed.
+    pub shed: i64,
 }
 
 /// The path and text of a fixture file, used to build errors.

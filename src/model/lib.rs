@@ -31,6 +31,7 @@ pub mod published;
 pub mod push;
 pub mod refname;
 pub mod rng;
+pub mod traffic;
 pub mod units;
 pub mod wire;
 

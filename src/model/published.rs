@@ -4,7 +4,7 @@
 //! if a table is in none of them.
 
 /// Tables and views that goals may read.
-pub const PUBLISHED: [&str; 43] = [
+pub const PUBLISHED: [&str; 45] = [
     "adoptions",
     "attempt_history",
     "attempts",
@@ -48,16 +48,19 @@ pub const PUBLISHED: [&str; 43] = [
     "repository_redundancy",
     "surplus_replicas",
     "tombstones",
+    "traffic",
+    "traffic_minutes",
 ];
 
 /// Tables that goals may not read, such as keys, passwords and migration metadata.
-pub const PRIVATE: [&str; 10] = [
+pub const PRIVATE: [&str; 11] = [
     "_sqlx_migrations",
     "components",
     "fleet",
     "former_names",
     "git_tokens",
     "goals_role",
+    "quota_overrides",
     "removal_markers",
     "repair_definitions",
     "sessions",
@@ -66,11 +69,12 @@ pub const PRIVATE: [&str; 10] = [
 
 /// Dashboard views, whose stable columns are documented in `docs/reference/views.md`. The dashboard
 /// role can read only these.
-pub const DASHBOARDS: [&str; 6] = [
+pub const DASHBOARDS: [&str; 7] = [
     "dashboard_views",
     "fileserver_status",
     "goal_status",
     "repair_backlog",
     "repair_history",
     "repository_health",
+    "traffic",
 ];

@@ -6,7 +6,9 @@
 //! | `GET /v1/status` | observe | [`AgentStatus`] |
 //! | `GET /v1/trusted-keys` | observe | [`TrustedComponents`] |
 //! | `PUT /v1/trusted-keys` (body [`SignedKeyList`]) | configure | 204 |
+//! | `PUT /v1/quota-overrides` (body: list of [`QuotaOverride`](crate::traffic::QuotaOverride)) | configure | 204 |
 //! | `GET /v1/inventory?since=G&after=ID&limit=N` | observe | [`InventoryPage`] |
+//! | `GET /v1/traffic?since=REQUESTS&now=TIME` | observe | list of [`TrafficMinute`](super::traffic::TrafficMinute) |
 //! | `POST /v1/repositories/{id}/checksum` (body [`ChecksumRequest`]) | verify | [`ChecksumResponse`] |
 //! | `POST /v1/repositories/{id}/verify` (body [`ChecksumRequest`]) | verify | stream of [`StreamMessage`]`<`[`VerifyResponse`]`>` |
 //! | `POST /v1/repositories/{id}/scrub` (body [`ChecksumRequest`]) | verify | stream of [`StreamMessage`]`<`[`VerifyResponse`]`>` |
@@ -180,6 +182,9 @@ pub struct AgentStatus {
     pub components_digest: String,
     /// Version of that list. See [`KeyList::version`].
     pub components_version: u64,
+    /// Digest of the quota overrides. See [`overrides_digest`](crate::traffic::overrides_digest).
+    #[serde(default)]
+    pub quotas_digest: String,
     /// The key that the agent uses.
     pub public_key: PublicKey,
     /// Stale git lock files removed since startup.
@@ -195,6 +200,9 @@ pub struct AgentStatus {
     pub self_test_error: Option<String>,
     /// The limit that last caused the rejection of a client's request, if within the last minute.
     pub saturation: Option<String>,
+    /// Metrics of Git traffic, the fetch cache and admission control.
+    #[serde(default)]
+    pub traffic: crate::traffic::TrafficStatus,
 }
 
 /// The components that agents trust.

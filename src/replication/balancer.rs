@@ -1,10 +1,16 @@
-//! Orders replicas for a read. No I/O, and the random number generator is an argument.
+//! Orders replicas for a read. No I/O and no randomness: routers with the same view agree, so
+//! the reads of a repository share one agent's fetch cache.
 
 use crate::health_tracker::LocalHealth;
+use std::cmp::Reverse;
 use trued_db::routing::ReadReplica;
 use trued_model::fleet::{Health, Intent};
-use trued_model::id::FileserverId;
-use trued_model::rng::Rng;
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::rng::stable_hash;
+
+/// A replica loses its place when it has this many more requests than the least loaded replica of
+/// its class.
+const SPILL_THRESHOLD: i64 = 8;
 
 /// This router's current view of a fileserver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,43 +46,68 @@ pub struct ReplicaOrder {
     pub last_resort: Vec<usize>,
 }
 
-/// Orders replicas: serving and not overloaded first, then by same rack, then by load, then
-/// randomly.
+/// Orders replicas: serving and not overloaded first, then by same rack, then by [`affinity`].
+/// Replicas with much more load than others of equal health and rack preference follow those.
 pub fn order(
+    repository: RepositoryId,
     replicas: &[ReadReplica],
     snapshot: impl Fn(FileserverId) -> FileserverSnapshot,
     preference: ReadPreference<'_>,
-    rng: &Rng,
 ) -> ReplicaOrder {
     let readable = replicas.iter().enumerate().filter(|(_, replica)| !replica.root_replaced);
-    let mut ranked: Vec<_> = readable
+    let mut candidates: Vec<_> = readable
         .map(|(index, replica)| {
-            let snapshot = snapshot(replica.fileserver);
-            (rank(replica, &snapshot, preference), rng.next(), index, snapshot.may_try)
+            let (class, load) = classify(replica, &snapshot(replica.fileserver), preference);
+            (class, load, Reverse(affinity(repository, replica.fileserver)), index)
         })
         .collect();
-    ranked.sort_unstable();
+    candidates.sort_unstable();
     let mut order = ReplicaOrder::default();
-    for (.., index, may_try) in ranked {
-        if may_try { order.preferred.push(index) } else { order.last_resort.push(index) }
+    for members in candidates.chunk_by_mut(|left, right| left.0 == right.0) {
+        let least = members.first().map_or(0, |&(_, load, ..)| load);
+        members.sort_unstable_by_key(|&(_, load, affinity, index)| {
+            let spills = load.saturating_sub(least) >= SPILL_THRESHOLD;
+            (spills.then_some(load), affinity, index)
+        });
+        for &(class, .., index) in &*members {
+            if class.offline { order.last_resort.push(index) } else { order.preferred.push(index) }
+        }
     }
     order
 }
 
-/// Returns a sort key. Lower is better.
-fn rank(
+/// Returns the rendezvous hash of a replica. The highest is preferred. All routers and versions
+/// must agree on it, or they fill several caches with the same responses.
+#[must_use]
+pub fn affinity(repository: RepositoryId, fileserver: FileserverId) -> u64 {
+    stable_hash(&format!("{}/{}", repository.0, fileserver.0))
+}
+
+/// The properties that outrank affinity, most important first. Lower is better.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct ReplicaClass {
+    offline: bool,
+    deprioritized: bool,
+    remote_rack: bool,
+}
+
+/// Returns a replica's class and its load in requests.
+fn classify(
     replica: &ReadReplica,
     snapshot: &FileserverSnapshot,
     preference: ReadPreference<'_>,
-) -> (bool, bool, i64) {
+) -> (ReplicaClass, i64) {
     let load = snapshot.load.unwrap_or(replica.load);
-    let deprioritized = snapshot.busy
-        || load >= preference.max_load_average
-        || replica.intent != Intent::Serve
-        || replica.health == Health::Offline;
-    let remote_rack = preference.rack.is_empty() || replica.rack != preference.rack;
+    let class = ReplicaClass {
+        offline: !snapshot.may_try,
+        deprioritized: snapshot.busy
+            || load >= preference.max_load_average
+            || replica.intent != Intent::Serve
+            || replica.health == Health::Offline,
+        remote_rack: preference.rack.is_empty() || replica.rack != preference.rack,
+    };
     // One point of load average weighs as much as one of this router's requests.
-    (deprioritized, remote_rack, snapshot.running.saturating_add(load / 1_000))
+    (class, snapshot.running.saturating_add(load / 1_000))
 }
 
 #[cfg(test)]
@@ -86,8 +117,8 @@ pub(crate) mod tests {
     use std::collections::BTreeSet;
     use trued_model::fleet::ReplicaState;
     use trued_model::grant::Endpoint;
-    use trued_model::rng::Rng;
 
+    const REPOSITORY: RepositoryId = RepositoryId(1);
     const IDLE: FileserverSnapshot = FileserverSnapshot {
         health: LocalHealth::Online,
         may_try: true,
@@ -114,18 +145,18 @@ pub(crate) mod tests {
         replicas: &[ReadReplica],
         snapshot: impl Fn(FileserverId) -> FileserverSnapshot,
     ) -> Vec<i64> {
-        let order = order(replicas, snapshot, PREFERENCE, &Rng::new(1));
+        let order = order(REPOSITORY, replicas, snapshot, PREFERENCE);
         order.preferred.into_iter().map(|index| replicas[index].fileserver.0).collect()
     }
 
     #[test]
-    fn prefers_local_rack_then_lowest_load() {
+    fn prefers_local_rack_then_much_lower_load() {
         let mut replicas = [test_replica(1, "r2"), test_replica(2, "r3"), test_replica(3, "r1")];
-        replicas[0].load = 5_000;
+        replicas[0].load = 8_000;
         replicas[2].load = 30_000;
         assert_eq!(preferred_ids(&replicas, |_| IDLE), [3, 2, 1]);
         let running = |id: FileserverId| FileserverSnapshot {
-            running: if id.0 == 2 { 9 } else { 0 },
+            running: if id.0 == 2 { 16 } else { 0 },
             ..IDLE
         };
         assert_eq!(preferred_ids(&replicas, running), [3, 1, 2]);
@@ -156,24 +187,56 @@ pub(crate) mod tests {
             1 => FileserverSnapshot { health: LocalHealth::Offline, may_try: false, ..IDLE },
             _ => IDLE,
         };
-        let order = order(&replicas, snapshot, PREFERENCE, &Rng::new(1));
+        let order = order(REPOSITORY, &replicas, snapshot, PREFERENCE);
         assert_eq!(order, ReplicaOrder { preferred: vec![1], last_resort: vec![0] });
     }
 
     #[test]
-    fn breaks_ties_randomly() {
+    fn affinity_is_stable_and_spreads_repositories() {
+        assert_eq!(affinity(REPOSITORY, FileserverId(1)), 0x13c_982d_7b75_7ad8);
         let replicas: Vec<_> = (1..=3).map(|id| test_replica(id, "r9")).collect();
-        let rng = Rng::new(7);
-        let first: BTreeSet<_> =
-            (0..60).map(|_| order(&replicas, |_| IDLE, PREFERENCE, &rng).preferred[0]).collect();
-        assert_eq!(first.len(), 3, "every replica must be first at least once");
+        let mut counts = [0; 3];
+        for id in 1..=3_000 {
+            counts[order(RepositoryId(id), &replicas, |_| IDLE, PREFERENCE).preferred[0]] += 1;
+        }
+        assert!(counts.iter().all(|count| (900..1_100).contains(count)), "{counts:?}");
+    }
+
+    #[test]
+    fn spills_in_affinity_order_at_eight_more_requests() {
+        let mut replicas = [1, 2, 3].map(|id| test_replica(id, "r9"));
+        let [first, second, third] = [3, 2, 1];
+        for (loads, expected) in [
+            ([0, 0, 0], [first, second, third]),
+            ([9, 2, 2], [first, second, third]),
+            ([8, 7, 0], [second, third, first]),
+            ([9, 8, 0], [third, second, first]),
+        ] {
+            let running = |id: FileserverId| {
+                let position = [first, second, third].iter().position(|other| *other == id.0);
+                FileserverSnapshot { running: loads[position.unwrap()], ..IDLE }
+            };
+            assert_eq!(preferred_ids(&replicas, running), expected, "{loads:?}");
+            replicas.rotate_left(1);
+        }
+    }
+
+    #[test]
+    fn an_idle_replica_of_another_class_causes_no_spill() {
+        let replicas = [1, 2, 3].map(|id| test_replica(id, "r9"));
+        let snapshot = |id: FileserverId| match id.0 {
+            3 => FileserverSnapshot { running: 21, ..IDLE },
+            2 => FileserverSnapshot { running: 20, ..IDLE },
+            _ => FileserverSnapshot { may_try: false, ..IDLE },
+        };
+        assert_eq!(preferred_ids(&replicas, snapshot), [3, 2]);
     }
 
     proptest! {
         #[test]
         fn orders_each_readable_replica_once(
             states in prop::collection::vec((any::<bool>(), any::<bool>(), any::<bool>(), 0..64_000_i64), 0..8),
-            seed in any::<u64>(),
+            id in any::<i64>(),
         ) {
             let replicas: Vec<_> = states.iter().zip(1..).map(|((empty, quiesced, ..), id)| {
                 let intent = if *quiesced { Intent::Quiesce } else { Intent::Serve };
@@ -183,7 +246,7 @@ pub(crate) mod tests {
                 let (.., may_try, load) = states[usize::try_from(id.0 - 1).unwrap()];
                 FileserverSnapshot { may_try, load: Some(load), ..IDLE }
             };
-            let order = order(&replicas, snapshot, PREFERENCE, &Rng::new(seed));
+            let order = order(RepositoryId(id), &replicas, snapshot, PREFERENCE);
             let all: BTreeSet<_> = order.preferred.iter().chain(&order.last_resort).copied().collect();
             prop_assert_eq!(all.len(), order.preferred.len() + order.last_resort.len());
             prop_assert_eq!(all, (0..replicas.len()).filter(|at| !replicas[*at].root_replaced).collect());

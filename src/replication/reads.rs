@@ -4,10 +4,13 @@
 //! budget. A git failure does neither, because the request may have caused it; see
 //! [`super::diagnosis`]. No retry follows the first byte sent to the client.
 //!
+//! A read that an agent sheds is not a failure of either kind: the next replica is tried, and
+//! nothing is recorded against the first.
+//!
 //! The start of each response is buffered, so that a read can still fail over to another replica.
 //!
 //! A short response is buffered completely, which hides a fileserver failure from the client. A
-//! long one starts streaming after 128 KiB or one second. This adds a little latency to the first
+//! long one starts streaming after 64 KiB or one second. This adds a little latency to the first
 //! byte in exchange for fewer client-visible errors.
 
 use std::io;
@@ -40,7 +43,7 @@ pub const MAX_TRIES: u32 = 16;
 /// fileserver.
 const SMALL_REQUEST_BYTES: usize = 64 * 1024;
 /// Maximum pause in an agent's response. Git sends a keepalive every five seconds while it prepares
-/// a pack.
+/// a pack, and an agent sends one more often while a read is queued.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Read configuration.
@@ -69,7 +72,7 @@ pub struct ReadRouter {
     pub suspects: Arc<SuspectReplicas>,
     /// Router metrics.
     pub metrics: Arc<RouterMetrics>,
-    /// Source of jitter and tie-breaking.
+    /// Source of jitter.
     pub rng: Arc<Rng>,
 }
 
@@ -109,7 +112,7 @@ pub struct StartedRead {
 pub enum Remainder {
     /// Git succeeded, and all its output is buffered.
     Complete,
-    /// Git failed on every replica tried. The buffered output contains git's reason.
+    /// Every replica tried failed or shed the read. The buffered output contains the reason.
     Failed(FailureKind),
     /// Git is still running.
     Streaming(Box<ResponseStream>),
@@ -136,13 +139,19 @@ impl std::fmt::Debug for ResponseStream {
 }
 
 impl ResponseStream {
-    /// Returns the next block, or `None` when git has exited successfully.
+    /// Returns the next block, or `None` when git has exited successfully. An empty block is a
+    /// keepalive, not the end.
     ///
     /// # Errors
     /// Fails if git fails, the connection to the agent breaks, or no data arrives for 90 seconds.
+    /// The kind is [`io::ErrorKind::ResourceBusy`] if the agent shed the read.
     pub async fn next_block(&mut self) -> io::Result<Option<Bytes>> {
         match tokio::time::timeout(IDLE_TIMEOUT, self.frames.next()).await {
             Ok(Some(Ok(Frame::Data(block)))) => Ok(Some(block)),
+            Ok(Some(Ok(Frame::Exit(Err(failure))))) if failure.kind == FailureKind::Overloaded => {
+                self.suspects.diagnose(self.id, &self.failures, false);
+                Err(io::Error::new(io::ErrorKind::ResourceBusy, failure.reason))
+            }
             Ok(Some(Ok(Frame::Exit(result)))) => {
                 if let Err(failure) = &result {
                     self.failures.push(&self.replica, failure.clone());
@@ -248,7 +257,7 @@ impl ReadRouter {
         read: &mut PendingRead<'_>,
     ) -> Result<Option<(Vec<Bytes>, Remainder)>, ReadError> {
         let replicas = self.order(route);
-        let (mut failures, mut rejection) = (Failures::default(), None);
+        let (mut failures, mut rejection, mut shed) = (Failures::default(), None, None);
         let (mut retryable, mut is_retry) = (replicas.is_empty(), read.tries > 0);
         for (index, replica) in replicas.iter().enumerate() {
             let now = Instant::now();
@@ -290,6 +299,13 @@ impl ReadRouter {
                     FailureKind::InvalidRequest => {
                         return Ok(Some((head, Remainder::Failed(failure.kind))));
                     }
+                    FailureKind::Overloaded if read.replay.is_some() => {
+                        shed = Some((head, Remainder::Failed(failure.kind)));
+                    }
+                    // An advertisement cannot carry a message.
+                    FailureKind::Overloaded => {
+                        read.limit_error = Some(ReadError::OverShare(failure.reason));
+                    }
                     kind => {
                         // An advertisement has no client input to reject.
                         rejection =
@@ -313,7 +329,9 @@ impl ReadRouter {
             }
         }
         self.suspects.diagnose(route.id, &failures, false);
-        if rejection.is_some() || retryable { Ok(rejection) } else { Err(read.give_up(route.id)) }
+        // Another round would add load to the replicas that shed the read.
+        let response = shed.or(rejection);
+        if response.is_some() || retryable { Ok(response) } else { Err(read.give_up(route.id)) }
     }
 
     /// Returns the replicas in the order to try them.
@@ -324,10 +342,10 @@ impl ReadRouter {
             max_load_average: self.settings.max_load_average,
         };
         let mut order = balancer::order(
+            route.id,
             &route.replicas,
             |id| self.health_tracker.snapshot(id, now),
             preference,
-            &self.rng,
         );
         order.preferred.sort_by_cached_key(|index| {
             route
@@ -392,7 +410,8 @@ impl ReadRouter {
                 TryOutcome::Streaming(head, Box::new(stream))
             }
             Ok(Buffered::Exited(head, Err(failure))) => {
-                self.metrics.count_read_attempt("git-failed");
+                let is_shed = failure.kind == FailureKind::Overloaded;
+                self.metrics.count_read_attempt(if is_shed { "overloaded" } else { "git-failed" });
                 TryOutcome::GitFailed(head, failure)
             }
             Ok(Buffered::NoOutput) => {
@@ -436,8 +455,8 @@ fn fatal_read_error(error: CallError) -> ReadError {
     }
 }
 
-/// Maximum number of bytes to buffer.
-pub(crate) const MAX_BUFFERED_BYTES: usize = 128 << 10;
+/// Maximum number of bytes to buffer. The clients of a shared fetch all buffer at the same time.
+pub(crate) const MAX_BUFFERED_BYTES: usize = 64 << 10;
 /// Maximum buffering time after the first data arrives.
 pub(crate) const MAX_BUFFER_TIME: Duration = Duration::from_secs(1);
 
@@ -451,7 +470,8 @@ pub(crate) enum Buffered {
     NoOutput,
 }
 
-/// Buffers the start of a response. The first frame must arrive before `until`.
+/// Buffers the start of a response. The first frame must arrive before `until`. An empty frame
+/// counts, so a queued read keeps its place in the agent's queue.
 ///
 /// # Errors
 /// Fails if the connection to the agent breaks while buffering.
@@ -520,5 +540,15 @@ mod tests {
     async fn a_slow_response_streams_and_a_silent_one_times_out() {
         assert!(matches!(buffer(&[1], None).await, Ok(Buffered::Streaming(..))));
         assert!(matches!(buffer(&[], None).await, Ok(Buffered::NoOutput)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn keepalives_start_a_response_and_do_not_prolong_buffering() {
+        let keepalives = stream::repeat(()).then(|()| async {
+            tokio::time::sleep(MAX_BUFFER_TIME * 3 / 4).await;
+            Ok(Frame::Data(Bytes::new()))
+        });
+        let buffered = buffer_response(keepalives.boxed(), Instant::now() + MAX_BUFFER_TIME).await;
+        assert!(matches!(buffered, Ok(Buffered::Streaming(head, _)) if head.len() == 2));
     }
 }

@@ -600,6 +600,7 @@ pub fn response_body(started: StartedRead, mut guard: ReadGuard) -> Body {
     let outcome = match rest {
         Remainder::Complete => "served",
         Remainder::Failed(FailureKind::Transfer | FailureKind::Interrupted) => "broken",
+        Remainder::Failed(FailureKind::Overloaded) => "overloaded",
         Remainder::Failed(_) => "refused",
         Remainder::Streaming(rest) => {
             let streaming = StreamingBody { head: head.into_iter(), rest: Some(rest), guard };
@@ -634,6 +635,11 @@ impl StreamingBody {
             }
             Ok(None) => {
                 self.guard.record("served");
+                None
+            }
+            // The response ends with the reason. Aborting would add a misleading network error.
+            Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
+                self.guard.record("overloaded");
                 None
             }
             Err(error) => {

@@ -34,6 +34,7 @@ mod failures;
 mod first_push;
 mod git_client;
 mod local_only;
+mod overload;
 mod push_metrics;
 
 /// How a fake agent handles a read.
@@ -53,6 +54,8 @@ enum AgentBehaviour {
     GitHangs,
     /// A long response ends cleanly without an exit frame.
     OmitExit,
+    /// Keepalives for longer than the router buffers, then a message and this result.
+    Queue(Result<(), FailureKind>),
 }
 
 /// A fake agent: its behaviour and the requests it has received.
@@ -103,6 +106,14 @@ async fn handle_request(State(agent): State<FakeAgent>, request: Request) -> Res
     match behaviour {
         AgentBehaviour::Serve => git_response(format!("served by {}", agent.name), Ok(())),
         AgentBehaviour::GitFails(kind, size) => git_response(vec![7; size], Err(kind)),
+        AgentBehaviour::Queue(result) => {
+            let keepalives = futures::stream::iter(0..30).then(|_| async {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+                Ok::<_, axum::Error>(data_frame(""))
+            });
+            let rest = git_response("dequeued", result).into_body().into_data_stream();
+            Body::from_stream(keepalives.chain(rest)).into_response()
+        }
         AgentBehaviour::GitHangs => {
             Body::from_stream(futures::stream::pending::<std::io::Result<Bytes>>()).into_response()
         }

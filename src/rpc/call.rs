@@ -1,5 +1,6 @@
 //! A single HTTP call to an agent, with time and size limits and error decoding.
 
+use super::read_pool::ReadPool;
 use super::{CallControl, CallError, operation};
 use futures::StreamExt as _;
 use reqwest::{Method, RequestBuilder, Response};
@@ -21,9 +22,13 @@ const MAX_REF_LIST_BYTES: usize = 1024 * 1024 * 1024;
 const START_TIMEOUT: Duration = Duration::from_mins(1);
 /// Idle timeout of pooled connections. It is below the agent's, so that no call races with the
 /// agent closing the connection, and above the heartbeat interval, which avoids handshakes.
-const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for the TCP and TLS handshakes together.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of idle connections to one agent in a pool.
+pub(super) const MAX_IDLE_CONNECTIONS: usize = 32;
+/// Idle time before the first TCP keepalive probe.
+pub(super) const TCP_KEEPALIVE: Duration = Duration::from_secs(15);
 
 /// Returns the HTTP clients that present `identity` to agents.
 pub(super) fn clients(identity: Identity) -> Arc<PinnedClients> {
@@ -31,8 +36,8 @@ pub(super) fn clients(identity: Identity) -> Arc<PinnedClients> {
         builder
             .connect_timeout(CONNECT_TIMEOUT)
             .pool_idle_timeout(POOL_IDLE_TIMEOUT)
-            .pool_max_idle_per_host(32)
-            .tcp_keepalive(Duration::from_secs(15))
+            .pool_max_idle_per_host(MAX_IDLE_CONNECTIONS)
+            .tcp_keepalive(TCP_KEEPALIVE)
             .tcp_nodelay(true)
     }))
 }
@@ -85,6 +90,22 @@ impl<'a> AgentCall<'a> {
     pub(super) async fn send_streaming(self, timeout: Duration) -> Result<Response, CallError> {
         let agent = self.agent;
         with_timeout(agent, timeout, self.with_deadline(timeout).send()).await
+    }
+
+    /// Like [`Self::send_streaming`], on a connection from `pool`.
+    pub(super) async fn send_read(
+        self,
+        pool: &ReadPool,
+        identity: &Identity,
+        timeout: Duration,
+    ) -> Result<Response, CallError> {
+        let Self { agent, request } = self.with_deadline(timeout);
+        let send = async move { pool.send(identity, &agent.keys, request?.build()?).await };
+        with_timeout(agent, timeout, async move {
+            let response = send.await.map_err(|error| unreachable_error(agent, error.as_ref()))?;
+            check_status(agent, response).await
+        })
+        .await
     }
 
     /// Sends the request and parses the JSON response within `timeout`.
@@ -143,11 +164,15 @@ impl<'a> AgentCall<'a> {
         let agent = self.agent;
         let request = self.request.map_err(|error| unreachable_error(agent, error.as_ref()))?;
         let response = request.send().await.map_err(|error| unreachable_error(agent, &error))?;
-        if response.status().is_success() {
-            Ok(response)
-        } else {
-            Err(decode_error(agent, response).await)
-        }
+        check_status(agent, response).await
+    }
+}
+
+async fn check_status(agent: &Endpoint, response: Response) -> Result<Response, CallError> {
+    if response.status().is_success() {
+        Ok(response)
+    } else {
+        Err(decode_error(agent, response).await)
     }
 }
 

@@ -13,6 +13,7 @@ mod import;
 mod operation;
 mod push;
 mod read;
+mod read_pool;
 mod removal;
 mod retry;
 
@@ -33,6 +34,7 @@ use trued_model::contents::{ContentsPage, EpochsResponse, RemovalMarker};
 use trued_model::grant::{Action, Credentials, Endpoint, Grant};
 use trued_model::id::RepositoryId;
 use trued_model::key::PublicKey;
+use trued_model::traffic::QuotaOverride;
 use trued_model::wire::{
     AgentStatus, ChecksumRequest, ChecksumResponse, CopyResponse, InventoryPage, KeyList,
     OperationProgress, RepackResponse, ReplicaIdentity, ReplicateRequest, ResyncRequest, RpcError,
@@ -92,6 +94,7 @@ const CHECKSUM_TIMEOUT: Duration = Duration::from_mins(10);
 #[derive(Clone)]
 pub struct AgentClient {
     clients: Arc<PinnedClients>,
+    read_pool: Arc<read_pool::ReadPool>,
     fleet: Arc<str>,
     component: Arc<str>,
     key: Arc<ed25519_dalek::SigningKey>,
@@ -143,6 +146,7 @@ impl AgentClient {
             credentials.signing_key().context("invalid secret key in the credentials file")?;
         Ok(Self {
             clients: call::clients(Identity::from_seed(&key.to_bytes())?),
+            read_pool: Arc::default(),
             fleet: credentials.fleet.as_str().into(),
             component: credentials.component.id.as_str().into(),
             key: Arc::new(key),
@@ -196,6 +200,22 @@ impl AgentClient {
             .await
     }
 
+    /// Replaces all of the agent's quota overrides.
+    ///
+    /// # Errors
+    /// See [`CallError`].
+    pub async fn put_quota_overrides(
+        &self,
+        agent: &Endpoint,
+        overrides: &[QuotaOverride],
+    ) -> Result<(), CallError> {
+        let grant = self.sign(agent, &GrantSpec::new(Action::Configure, None));
+        self.call(agent, &grant, Method::PUT, "/v1/quota-overrides")
+            .json(&overrides)
+            .send_discarding(SHORT_TIMEOUT)
+            .await
+    }
+
     /// Fetches one page of the agent's in-memory inventory: the entries that changed after
     /// generation `since`, with IDs above `after`. Unlike [`Self::contents`], this reads nothing
     /// from disk.
@@ -211,6 +231,22 @@ impl AgentClient {
     ) -> Result<InventoryPage, CallError> {
         let grant = self.sign(agent, &GrantSpec::new(Action::Observe, None));
         let path = format!("/v1/inventory?since={since}&after={after}&limit={limit}");
+        self.call(agent, &grant, Method::GET, &path).send_json(SHORT_TIMEOUT).await
+    }
+
+    /// Fetches the recent minutes of traffic that changed after the agent's first `since` requests.
+    /// `now` is the database's time, which the agent uses to correct its own.
+    ///
+    /// # Errors
+    /// See [`CallError`].
+    pub async fn traffic(
+        &self,
+        agent: &Endpoint,
+        since: i64,
+        now: trued_model::Timestamp,
+    ) -> Result<Vec<trued_model::traffic::TrafficMinute>, CallError> {
+        let grant = self.sign(agent, &GrantSpec::new(Action::Observe, None));
+        let path = format!("/v1/traffic?since={since}&now={now}");
         self.call(agent, &grant, Method::GET, &path).send_json(SHORT_TIMEOUT).await
     }
 

@@ -81,7 +81,7 @@ impl AgentClient {
             call = if options.gzip { call.header("content-encoding", "gzip") } else { call };
             call = call.body(body);
         }
-        let response = call.send_streaming(timeout).await?;
+        let response = call.send_read(&self.read_pool, self.clients.identity(), timeout).await?;
         Ok(decode_frames(
             agent.clone(),
             StreamReader::new(response.bytes_stream().map_err(std::io::Error::other).boxed()),

@@ -18,7 +18,9 @@ use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
-use trued_agent::{AgentError, AgentOptions, InventoryScanSettings, Listen, PushSettings};
+use trued_agent::{
+    AdmissionSettings, AgentError, AgentOptions, InventoryScanSettings, Listen, PushSettings,
+};
 use trued_api::listen;
 use trued_config::{Config, ConfigLayers};
 use trued_model::grant::Role;
@@ -288,12 +290,22 @@ fn agent_options(config: &Config, options: AgentOptions) -> AgentOptions {
         ready_timeout: agent.push_idle_timeout,
         ..PushSettings::default()
     };
+    let admission = AdmissionSettings {
+        mode: config.admission.mode,
+        cpus: config.admission.cpus,
+        bandwidth: config.admission.bandwidth,
+        max_queued: config.admission.max_queued,
+        max_wait: config.admission.max_wait,
+    };
     AgentOptions {
         capacity: agent.capacity,
         bytes_per_second: agent.bytes_per_second,
         pack_verify_rate: agent.pack_verify_rate,
         inventory_scan,
         max_reads: agent.max_concurrent_reads,
+        fetch_cache_size: config.fetch_cache.max_size,
+        admission,
+        operation_log_size: config.operation_log.max_size,
         pushes,
         fsck: agent.fsck.clone(),
         ..options

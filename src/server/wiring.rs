@@ -183,7 +183,9 @@ impl ProcessContext {
             rate: Arc::clone(&self.rate),
             rng: Arc::clone(&self.rng),
         };
-        let api = self.api(shutdown, inputs.credentials, inputs.metrics.with_loops(&self.loops))?;
+        let metrics =
+            inputs.metrics.with_loops(&self.loops).with_traffic(&controller.metrics.traffic);
+        let api = self.api(shutdown, inputs.credentials, metrics)?;
         let admin = api.admin.clone();
         shutdown.spawn("metrics", move |_| {
             let admin = admin.clone();
@@ -351,6 +353,7 @@ impl ProcessContext {
                 evaluations: config.retention.evaluations,
                 pushes: config.retention.pushes,
                 audit_log: config.retention.audit,
+                traffic: config.retention.traffic,
                 ..trued_controller::Retention::default()
             },
             backpressure: trued_controller::backpressure::BackpressureThresholds {

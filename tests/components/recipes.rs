@@ -1,9 +1,11 @@
 //! Tests the examples in `docs/how-to/write-a-goal.md` on both engines. The first goal must pass
-//! its fixture, and each recipe must load, run and return the documented subjects.
+//! its fixture, and each recipe must load, run and return the documented subjects. Also tests
+//! the goal in `docs/how-to/handle-a-hot-repository.md`.
 
 use crate::goal_support::{GoalTestDatabase, engines};
+use std::ops::Range;
 use std::path::Path;
-use trued_goals::fixture::{self, Expected, Fixture, FixtureCase, FixtureDatabase};
+use trued_goals::fixture::{self, Expected, Fixture, FixtureCase, FixtureDatabase, TrafficRow};
 use trued_goals::{Goal, SqlEngine, library};
 use trued_model::goal::SubjectKind;
 
@@ -111,4 +113,84 @@ fn recipes_cover_every_subject_kind() {
         goals.iter().any(|goal| goal.batch.is_some())
             && goals.iter().any(|goal| goal.candidates_only)
     );
+}
+
+/// Builds a case with `fileservers` fileservers and one labelled repository. An entry of `load` is
+/// a range of minutes before now, and the cores used on each of two fileservers.
+fn load_case(
+    fileservers: usize,
+    factor: i64,
+    load: &[(Range<i64>, i64)],
+    desired: Option<i64>,
+) -> FixtureCase {
+    let names: Vec<_> = (0..fileservers).map(|n| format!("{{ name = 'fs{n}' }}")).collect();
+    let expect = desired.map_or_else(String::new, |desired| {
+        let reason = format!("replication factor {factor}, but the load calls for {desired}");
+        format!("{{ subject = 'hot', reason = '{reason}' }}")
+    });
+    let text = format!(
+        "[[case]]
+         name = 'factor {factor} on {fileservers} fileservers under {load:?}'
+         fileservers = [{}, {{ name = 'down', health = 'offline' }}]
+         repositories = [
+           {{ name = 'hot', replication_factor = {factor}, labels = {{ replicas = 'auto' }} }},
+           {{ name = 'manual', replication_factor = 5 }},
+         ]
+         expect = [{expect}]",
+        names.join(", ")
+    );
+    let mut case = cases(&text).remove(0);
+    for (minutes, cores) in load {
+        for minute in minutes.clone() {
+            case.traffic.extend(["fs0", "fs1"].map(|fileserver| TrafficRow {
+                fileserver: Some(fileserver.to_owned()),
+                repository: Some("hot".to_owned()),
+                age: Some(format!("{minute}m")),
+                cpu_ms: cores * 60_000,
+                ..TrafficRow::default()
+            }));
+        }
+    }
+    case
+}
+
+#[tokio::test]
+async fn replication_factor_follows_load_and_converges() {
+    let page = include_str!("../../docs/how-to/handle-a-hot-repository.md");
+    let text = page.split_once("```sql\n").unwrap().1.split_once("```").unwrap().0;
+    let scenarios = [
+        // Sustained load raises the factor, but a spike does not.
+        (10, 3, vec![(0..15, 4)], Some(5)),
+        (10, 3, vec![(1..2, 20)], None),
+        // The limits are the parameter and the online fileservers, less one.
+        (10, 3, vec![(0..15, 50)], Some(8)),
+        (6, 3, vec![(0..15, 50)], Some(5)),
+        (4, 3, vec![(0..15, 50)], None),
+        // Losing fileservers lowers nothing.
+        (3, 8, vec![(0..15, 50)], None),
+        // The last day's peak holds the factor, which then falls as far as the default.
+        (10, 5, vec![(1_400..1_401, 4)], None),
+        (10, 8, vec![(1_441..1_442, 50), (600..601, 3)], Some(4)),
+        (10, 8, vec![(1_441..1_442, 50)], Some(3)),
+    ];
+    let known = trued_planner::library::shipped().unwrap();
+    let known = known.subjects();
+    for server in engines() {
+        let tables = GoalTestDatabase::new(server.as_deref()).await;
+        let source = tables.source();
+        let mut scratch = FixtureDatabase::connect(&tables.url).await.unwrap();
+        let goal = goal(text, source.engine());
+        library::check(&goal.path, text, &source, &known).await.unwrap();
+        for (fileservers, factor, load, desired) in &scenarios {
+            let before = load_case(*fileservers, *factor, load, *desired);
+            // One repair must meet the goal.
+            let after = desired.map(|desired| load_case(*fileservers, desired, load, None));
+            for case in std::iter::once(before).chain(after) {
+                let diff = fixture::run(&mut scratch, &source, &goal, &case).await.unwrap();
+                assert_eq!(diff, None, "{} on {:?}", case.name, source.engine());
+            }
+        }
+        drop(scratch);
+        tables.drop().await;
+    }
 }

@@ -7,7 +7,7 @@ use crate::router::{
 use crate::support::engine::TestDatabase;
 use crate::support::fleet::TestFleet;
 use crate::support::source::{git, many_references, references, small};
-use crate::support::up::LocalFleet;
+use crate::support::up::{LocalFleet, read_order};
 use crate::support::{secs, wait_until};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -145,8 +145,12 @@ fn reads_and_pushes_survive_rack_outage() {
     let (router, _) = fleet.add_router("rt-1", &[]);
     let dir = directory.path().join("clients");
     std::fs::create_dir(&dir).expect("create directory");
-    fleet.agents[0].kill();
-    fleet.agents[3].kill();
+    // The rack that fails must be one that serves reads.
+    let preferred = read_order(&fleet.json(&["repo", "show", "r0"]))[0].fileserver_number();
+    let rack: Vec<_> = (1..=6).filter(|n| n % 3 == preferred % 3).collect();
+    for n in &rack {
+        fleet.agents[n - 1].kill();
+    }
     let mut tips = Vec::new();
     for n in 0..6 {
         let url = format!("http://{router}/r{n}.git");
@@ -158,8 +162,9 @@ fn reads_and_pushes_survive_rack_outage() {
         assert!(listed.starts_with(&tip), "r{n}: {listed}");
         tips.push(tip);
     }
-    fleet.restart_agent(1);
-    fleet.restart_agent(4);
+    for n in rack {
+        fleet.restart_agent(n);
+    }
     // Goals ignore offline fileservers, so wait for them to be online first.
     fleet.wait_until_countable();
     fleet.wait_until_goals_met(120);

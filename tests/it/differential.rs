@@ -4,6 +4,9 @@
 //! The table is `differential/operations.txt`. Set `TRUED_TEST_OPERATION` to run only rows that
 //! contain some text. Operations receive nothing but a URL, so another transport needs only another
 //! [`Transport`] value. `conformance` covers requests that git's own client cannot send.
+//!
+//! A row that does not push runs twice against the router, so every request is compared with a cold
+//! and with a warm fetch cache.
 
 mod http_backend;
 
@@ -11,9 +14,11 @@ use crate::push::wait_for_identical_refs;
 use crate::router::clone_url;
 use crate::support::source::references;
 use crate::support::up::LocalFleet;
+use crate::traffic::operation_log;
 use http_backend::HttpBackend;
 use std::path::Path;
 use std::process::{Command, Stdio};
+use trued_model::traffic::{self, CacheResult};
 
 const FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/differential");
 
@@ -104,6 +109,12 @@ fn compare_all(up: &LocalFleet, transport: &Transport<'_>) {
         operations.len(),
         failures.join("\n\n")
     );
+    if filter.is_empty() {
+        let mut log = operation_log(&up.data().join("fileservers"));
+        log.retain(|record| record.operation != traffic::Operation::List);
+        let hits = log.iter().filter(|record| record.cache == CacheResult::Hit).count();
+        assert!(hits >= 20, "only {hits} packs came from the cache");
+    }
 }
 
 fn compare(
@@ -126,25 +137,28 @@ fn compare(
         up.run_ok(&["repo", "import", repository.to_str().unwrap()]);
     }
     let initial_refs = references(&repository);
-    let [stock, router] = [transport.stock, transport.router]
-        .map(|base| run(operation.script, fixtures, &format!("{base}/{name}.git")));
-    let same = stock.code == router.code && stock.stdout == router.stdout;
+    let run_at = |base: &str| run(operation.script, fixtures, &format!("{base}/{name}.git"));
+    let stock = run_at(transport.stock);
     let fails_with = |outcome: &Outcome, message: &str| {
         outcome.code != Some(0) && outcome.stderr.contains(message)
     };
-    let as_expected = match operation.expected {
-        Expected::Success => same && stock.code == Some(0),
-        Expected::Failure(message) => {
-            same && fails_with(&stock, message) && fails_with(&router, message)
+    for cache in ["cold", "warm"].into_iter().take(if writes { 1 } else { 2 }) {
+        let router = run_at(transport.router);
+        let same = stock.code == router.code && stock.stdout == router.stdout;
+        let as_expected = match operation.expected {
+            Expected::Success => same && stock.code == Some(0),
+            Expected::Failure(message) => {
+                same && fails_with(&stock, message) && fails_with(&router, message)
+            }
+            Expected::Same => same,
+            Expected::Limit(message) => stock.code == Some(0) && fails_with(&router, message),
+        };
+        if !as_expected {
+            return Err(format!(
+                "expected {:?}\nstock: {stock:?}\nrouter ({cache} cache): {router:?}",
+                operation.expected
+            ));
         }
-        Expected::Same => same,
-        Expected::Limit(message) => stock.code == Some(0) && fails_with(&router, message),
-    };
-    if !as_expected {
-        return Err(format!(
-            "expected {:?}\nstock: {stock:?}\nrouter: {router:?}",
-            operation.expected
-        ));
     }
     if writes {
         let is_limit = matches!(operation.expected, Expected::Limit(_));

@@ -11,12 +11,12 @@ use crate::support::{secs, wait_until};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-/// Reads every file under a directory, except the agent's self-test files.
+/// Reads every file under a directory, except the agent's self-test files and operation log.
 fn read_tree(directory: &Path, into: &mut BTreeMap<PathBuf, Vec<u8>>) {
     for entry in std::fs::read_dir(directory).expect("read directory").flatten() {
         let path = entry.path();
         if path.is_dir() {
-            if !path.ends_with("self-test") {
+            if !path.ends_with("self-test") && !path.ends_with("log") {
                 read_tree(&path, into);
             }
         } else {

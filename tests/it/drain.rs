@@ -431,7 +431,7 @@ fn wait_until_reads_need_no_failover(up: &LocalFleet) {
 fn empty_disk_is_rebuilt_only_after_confirmation() {
     let mut up = LocalFleet::start(&["--fileservers", "4"]);
     import_repositories(&up);
-    let victim = up.replicas("r0")[0].fileserver.clone();
+    let victim = up.read_order("r0").remove(0).fileserver;
     let before = replica_count(&up, &victim);
     let others = (1..=4).map(|n| format!("fs-{n}")).filter(|name| *name != victim);
     let elsewhere: Vec<PathBuf> = others.flat_map(|name| replicas_on_disk(&up, &name)).collect();

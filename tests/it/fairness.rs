@@ -17,7 +17,7 @@ const SETTINGS: &str = "[router]\nanonymous_reads = true\nanonymous_writes = tru
 /// More connections than the router accepts with these settings.
 const ROUTER_FLOOD: usize = 600;
 /// More connections than an agent accepts.
-const AGENT_FLOOD: usize = 2_060;
+const AGENT_FLOOD: usize = 4_110;
 
 /// Connects from 127.0.0.2 and sends `data`. The server may close the connection at any time.
 fn attack(to: &str, data: &str) -> TcpStream {
@@ -67,7 +67,7 @@ fn health(fleet: &TestFleet) -> Vec<(String, i64)> {
 #[test]
 fn greedy_client_does_not_stop_others_at_any_stage() {
     let maximum = getrlimit(Resource::Nofile).maximum;
-    assert!(maximum.is_none_or(|files| files >= 10_000), "this test needs `ulimit -Hn 10000`");
+    assert!(maximum.is_none_or(|files| files >= 16_000), "this test needs `ulimit -Hn 16000`");
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).expect("raise file limit");
     let directory = tempfile::tempdir().expect("create directory");
     let engine = TestDatabase::sqlite(directory.path());

@@ -60,6 +60,7 @@ mod takeover;
 mod tls;
 #[cfg(feature = "otlp")]
 mod traces;
+mod traffic;
 mod under_load;
 mod usage_errors;
 mod web_ui;

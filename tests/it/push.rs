@@ -180,7 +180,9 @@ fn push_needs_quorum_and_lagging_replica_catches_up() {
     let work_dir = clone_with_commit(&dir, &url, "one");
     let pid = up.process().pid();
 
-    let (first, second) = (agent(pid, "fs-1"), agent(pid, "fs-2"));
+    // Reads prefer the replica that will miss the push.
+    let replicas = up.read_order("thing");
+    let [first, second] = [0, 1].map(|index| agent(pid, &replicas[index].fileserver));
     signal(first, "STOP");
     let tip = {
         git_client_ok(&work_dir, &["push", "-q", "origin", "one"]);

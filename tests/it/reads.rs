@@ -115,7 +115,7 @@ fn a_replica_that_fails_mid_stream_is_avoided_and_repaired() {
     git(&source, &["commit", "-q", "--amend", "-m", "two files"]);
     let url = import(&up, &source);
     up.wait_until_goals_met(60);
-    let replica = up.replicas("thing").remove(0).path;
+    let replica = up.read_order("thing").remove(0).path;
     let mut files =
         std::fs::read_dir(replica.join("objects/pack")).unwrap().map(|entry| entry.unwrap().path());
     let pack =

@@ -6,7 +6,7 @@ use crate::support::fleet::TestFleet;
 use crate::support::postgres::PostgresServer;
 use crate::support::process::signal;
 use crate::support::source::{git, git_succeeds, many_references, references, small};
-use crate::support::up::LocalFleet;
+use crate::support::up::{LocalFleet, read_order};
 use crate::support::{is_long, secs, wait_until};
 use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
@@ -61,7 +61,7 @@ pub fn git_client_ok(directory: &Path, arguments: &[&str]) -> String {
 }
 
 /// Sends a GET request and returns the raw response.
-fn http_get(listen: &str, path: &str) -> String {
+pub fn http_get(listen: &str, path: &str) -> String {
     let Ok(mut stream) = std::net::TcpStream::connect(listen) else { return String::new() };
     let _ = write!(stream, "GET {path} HTTP/1.1\r\nHost: {listen}\r\nConnection: close\r\n\r\n");
     let mut response = String::new();
@@ -256,8 +256,10 @@ fn reads_survive_rolling_fileserver_failures() {
     let dir = directory.path().join("clones");
     std::fs::create_dir(&dir).expect("create directory");
     let (mut killed, mut stopped) = (0, 0);
+    // Start with a fileserver that serves reads. A short run may not reach the others.
+    let first = read_order(&fleet.json(&["repo", "show", "r1"]))[0].fileserver_number();
     let failed = run_reads(&dir, &router, read_count(), |finished| {
-        for n in (0..3).cycle() {
+        for n in (0..3).cycle().skip(first - 1) {
             if finished.load(Ordering::Relaxed) {
                 break;
             }

@@ -47,7 +47,7 @@ fn a_corrupt_replica_that_serves_clones_heals_without_a_scrub_request() {
     let (up, _) = fleet_with_repository(&[]);
     up.wait_until_goals_met(60);
     let url = up.json(&["repo", "show", "data"])["clone_url"].as_str().unwrap().to_owned();
-    let replica = up.replicas("data").remove(0);
+    let replica = up.read_order("data").remove(0);
     corrupt_pack(&replica.path);
     wait_until("the replica is rebuilt", secs(120), || {
         git_client(tempfile::tempdir().unwrap().path(), &["clone", "--bare", &url]);

@@ -215,6 +215,13 @@ impl TestFleet {
         );
     }
 
+    /// Adds fileserver `fs-N` in its own rack. Unlike other agents, it reads the fleet's settings.
+    pub fn add_configured_agent(&mut self, n: usize) {
+        let address = format!("127.0.0.1:{}", free_port());
+        let flags = ["--capacity", "100GiB", "--config", self.settings.to_str().expect("text")];
+        self.add(n, &format!("rack-{n}"), &flags.map(str::to_owned), &address, &address);
+    }
+
     /// Adds fileserver `fs-N` in its own rack, reachable only through a fault proxy.
     pub fn add_agent_behind_proxy(&mut self, n: usize) -> FaultProxy {
         let address = format!("127.0.0.1:{}", free_port());

@@ -5,6 +5,7 @@ use super::{secs, wait_until_with_diagnostics};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::Output;
+use trued_model::id::{FileserverId, RepositoryId};
 
 /// A local fleet run by `trued up`.
 pub struct LocalFleet {
@@ -132,6 +133,11 @@ impl LocalFleet {
         replicas(&self.json(&["repo", "show", name]))
     }
 
+    /// Returns a repository's replicas, starting with the one that serves its reads.
+    pub fn read_order(&self, name: &str) -> Vec<ReplicaInfo> {
+        read_order(&self.json(&["repo", "show", name]))
+    }
+
     /// Waits until every goal is met by an evaluation that started after this call. Returns the
     /// elapsed time.
     pub fn wait_until_goals_met(&self, timeout_secs: u64) -> std::time::Duration {
@@ -165,6 +171,13 @@ pub struct ReplicaInfo {
     pub in_sync: bool,
 }
 
+impl ReplicaInfo {
+    /// Returns N for a replica on `fs-N`.
+    pub fn fileserver_number(&self) -> usize {
+        self.fileserver.trim_start_matches("fs-").parse().expect("unexpected fileserver name")
+    }
+}
+
 /// Parses the replicas from the JSON output of `repo show`.
 pub fn replicas(shown: &Value) -> Vec<ReplicaInfo> {
     let text = |value: &Value| value.as_str().map(ToOwned::to_owned);
@@ -176,6 +189,18 @@ pub fn replicas(shown: &Value) -> Vec<ReplicaInfo> {
         in_sync: item["in_sync"].as_bool().expect("in_sync"),
     };
     shown["replicas"].as_array().expect("replicas").iter().map(replica).collect()
+}
+
+/// Returns the replicas from the JSON output of `repo show` in the order in which an idle router
+/// tries them. Fileserver `fs-N` must have ID N.
+pub fn read_order(shown: &Value) -> Vec<ReplicaInfo> {
+    let repository = RepositoryId(shown["id"].as_i64().expect("missing id"));
+    let mut replicas = replicas(shown);
+    replicas.sort_by_key(|replica| {
+        let id = FileserverId(i64::try_from(replica.fileserver_number()).expect("small number"));
+        std::cmp::Reverse(trued_replication::balancer::affinity(repository, id))
+    });
+    replicas
 }
 
 /// Checks that all replicas are live, in sync and readable, and have the source's refs.

@@ -152,6 +152,23 @@ pub enum Benchmark {
     /// Simulate fileserver loss and recovery with a real controller and worker and in-memory
     /// agents.
     Agents(LossBenchArgs),
+    /// Measure fetches with and without the fetch cache and admission control, on real processes.
+    Herd {
+        /// Git repository to serve. It is copied and not modified.
+        #[arg(default_value = ".", value_name = "REPOSITORY")]
+        repository: PathBuf,
+        /// Scenarios to run.
+        #[arg(
+            long,
+            value_delimiter = ',',
+            default_value = "herd,miss,isolation,memory",
+            value_name = "NAME,…"
+        )]
+        scenarios: Vec<crate::herd::Scenario>,
+        /// The `trued` binary to measure. Default: the one next to `trued-bench`.
+        #[arg(long, value_name = "FILE")]
+        trued: Option<PathBuf>,
+    },
 }
 
 /// Arguments of `trued-bench agents`.

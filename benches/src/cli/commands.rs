@@ -3,7 +3,7 @@
 use super::args::{BenchDatabaseArgs, Benchmark, LossBenchArgs, SyntheticFleetArgs};
 use crate::agents::AgentBehaviour;
 use crate::meter::ratio;
-use crate::{attempts, claims, dispatch, goals, growth, loss, merge, push_cost, responses};
+use crate::{attempts, claims, dispatch, goals, growth, herd, loss, merge, push_cost, responses};
 use anyhow::Context as _;
 use serde_json::json;
 use std::path::PathBuf;
@@ -99,6 +99,16 @@ pub async fn run(global: &GlobalArgs, benchmark: Benchmark) -> anyhow::Result<Ex
             let db = open(global, &args.database).await?;
             let report = loss::run(&db, &loss_scenario(&args)?, |line| eprintln!("{line}")).await?;
             output::print_value(global.output, &report, || loss_table(&report))?;
+        }
+        Benchmark::Herd { repository, scenarios, trued } => {
+            let (program, mut results) = (trued_binary(trued)?, Vec::new());
+            for scenario in scenarios {
+                eprintln!("running scenario {scenario:?}");
+                results.extend(Box::pin(herd::measure(scenario, &program, &repository)).await?);
+            }
+            output::print_value(global.output, &json!({ "measurements": results }), || {
+                herd_table(&results)
+            })?;
         }
     }
     Ok(Exit::Done)
@@ -408,6 +418,19 @@ fn pushes_table(costs: &[push_cost::PushCost]) -> String {
         vec![cost.name.to_owned(), format!("{:.2}", cost.push_ms), ratio, format_number(cost.bytes)]
     });
     table(&["PUSHES", "MS/PUSH", "RATIO", "LOG BYTES/PUSH"], rows)
+}
+
+fn herd_table(results: &[herd::Measurement]) -> String {
+    let rows = results.iter().map(|result| {
+        vec![
+            result.name.clone(),
+            format!("{:.1}", result.on),
+            result.off.map(|off| format!("{off:.1}")).unwrap_or_default(),
+            result.off.map(|off| format!("{:.3}", result.on / off)).unwrap_or_default(),
+            result.target.to_owned(),
+        ]
+    });
+    table(&["MEASUREMENT", "ON", "OFF", "ON/OFF", "TARGET"], rows)
 }
 
 fn loss_table(report: &loss::LossReport) -> String {

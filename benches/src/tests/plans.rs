@@ -18,13 +18,14 @@ use trued_goals::builtin;
 use trued_goals::session::GoalEvaluator;
 
 /// Tables that grow with the fleet or over time.
-const LARGE_TABLES: [&str; 6] = [
+const LARGE_TABLES: [&str; 7] = [
     "repositories",
     "repository_labels",
     "replicas",
     "findings",
     "attempt_history",
     "finding_history",
+    "traffic_minutes",
 ];
 
 /// Label prefixes of statements that may do a full scan, with the reason.

@@ -1,7 +1,7 @@
 //! The table of open push sessions, with their state transitions and expiry.
 
 use super::PushSettings;
-use super::{FinishedPush, FinishedPushes};
+use super::{FinishedPush, FinishedPushes, PushRecord};
 use crate::server::limit_error;
 use crate::storage::StagedObjects;
 use parking_lot::Mutex;
@@ -14,6 +14,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use trued_model::id::RepositoryId;
+use trued_model::traffic::OperationOutcome;
 use trued_model::wire::push::{FinishResponse, IngestRequest, IngestResponse};
 use trued_model::wire::{RpcError, RpcErrorCode};
 use trued_runtime::fair_share::{FairPermit, FairSemaphore};
@@ -41,6 +42,7 @@ struct PushSession {
     id: RepositoryId,
     since: Instant,
     state: SessionState,
+    record: Arc<PushRecord>,
     _permit: FairPermit,
 }
 
@@ -129,6 +131,7 @@ impl PushSessions {
         id: RepositoryId,
         request: IngestRequest,
         pushed: i64,
+        record: Arc<PushRecord>,
     ) -> Result<IngestResponse, RpcError> {
         drop(self.take_expired());
         // An upload that waited for its share would miss the push and leave this replica out of
@@ -137,11 +140,12 @@ impl PushSessions {
             .upload_permits
             .check_share(&request.client)
             .and_then(|()| self.session_permits.try_acquire(&request.client))
+            .inspect_err(|_| record.set_outcome(OperationOutcome::Shed))
             .map_err(|error| limit_error(&error))?;
         // IDs are unique across restarts, so a late caller cannot reach another push.
         let ingest = format!("{:x}-{:x}", self.start, self.next_id.fetch_add(1, Ordering::Relaxed));
         let state = SessionState::Announced(Arc::new(request));
-        let session = PushSession { id, since: Instant::now(), state, _permit: permit };
+        let session = PushSession { id, since: Instant::now(), state, record, _permit: permit };
         self.sessions.lock().insert(ingest.clone(), session);
         Ok(IngestResponse { ingest, pushed })
     }
@@ -171,6 +175,7 @@ impl PushSessions {
             pushes: Arc::clone(self),
             ingest: ingest.to_owned(),
             request,
+            record: Arc::clone(&session.record),
             done: false,
         })
     }
@@ -192,6 +197,7 @@ impl PushSessions {
                 id,
                 ingest: ingest.to_owned(),
                 ingested: Some(ingested),
+                record: Arc::clone(&session.record),
             }),
             other => {
                 session.state = other;
@@ -337,6 +343,7 @@ pub(crate) struct ReceivingPush {
     pub(crate) ingest: String,
     /// The request that announced the push.
     pub(crate) request: Arc<IngestRequest>,
+    pub(crate) record: Arc<PushRecord>,
     done: bool,
 }
 
@@ -347,7 +354,9 @@ impl ReceivingPush {
     /// Returns `Busy` or `OverShare` on timeout.
     pub(crate) async fn acquire_permit(&self) -> Result<FairPermit, RpcError> {
         let permit = self.pushes.upload_permits.acquire(&self.request.client, PERMIT_TIMEOUT).await;
-        permit.map_err(|error| limit_error(&error))
+        permit
+            .inspect_err(|_| self.record.set_outcome(OperationOutcome::Shed))
+            .map_err(|error| limit_error(&error))
     }
 
     /// Marks the upload as complete.
@@ -374,6 +383,7 @@ pub(super) struct PreparingPush {
     id: RepositoryId,
     ingest: String,
     ingested: Option<StagedObjects>,
+    pub(super) record: Arc<PushRecord>,
 }
 
 impl PreparingPush {
@@ -461,8 +471,8 @@ mod tests {
     const ID: RepositoryId = RepositoryId(7);
 
     fn begin(pushes: &PushSessions) -> Result<String, RpcErrorCode> {
-        let request = IngestRequest::default();
-        pushes.begin(ID, request, 0).map(|response| response.ingest).map_err(|error| error.code)
+        let opened = pushes.begin(ID, IngestRequest::default(), 0, Arc::default());
+        opened.map(|response| response.ingest).map_err(|error| error.code)
     }
 
     #[test]
@@ -492,8 +502,8 @@ mod tests {
         let pushes = PushSessions::new(PushSettings::default());
         let upload = async |user: &str| {
             let client = Client::new(user, [10, 0, 0, 1].into());
-            let opened =
-                pushes.begin(ID, IngestRequest { client, ..IngestRequest::default() }, 0)?;
+            let request = IngestRequest { client, ..IngestRequest::default() };
+            let opened = pushes.begin(ID, request, 0, Arc::default())?;
             let receiving = pushes.receive(ID, &opened.ingest, &CancellationToken::new())?;
             Ok::<_, RpcError>((receiving.acquire_permit().await?, receiving))
         };

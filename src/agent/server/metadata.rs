@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use trued_model::contents::{ContentsPage, EpochsResponse, RemovalMarker, StoredReplica};
 use trued_model::grant::Action;
 use trued_model::id::RepositoryId;
+use trued_model::traffic::{QuotaOverride, TrafficStatus};
 use trued_model::wire::{
     AgentStatus, ChecksumRequest, ChecksumResponse, InventoryPage, ReplicaIdentity, RpcError,
     RpcErrorCode, SignedKeyList, TrustedComponents,
@@ -33,13 +34,29 @@ pub(super) async fn status(
     agent.authorize(&headers, Action::Observe, None)?;
     let revision = agent.authorizer.trusted_keys().revision();
     let [sessions, uploads] = agent.pushes.limits();
-    Ok(Json(agent.monitor.status(
-        &agent.store,
-        revision,
-        agent.reads.long_running_count(),
-        agent.epochs.highest(),
-        fair_share::saturation(&[&agent.read_permits, &agent.ref_list_permits, sessions, uploads]),
-    )))
+    let traffic = TrafficStatus {
+        dropped_records: agent.operation_log.dropped(),
+        cache_bytes: i64::try_from(agent.store.cache.size()).unwrap_or(i64::MAX),
+        admission: agent.admission.status(),
+        ..agent.operation_log.counters.snapshot()
+    };
+    Ok(Json(
+        agent.monitor.status(
+            &agent.store,
+            revision,
+            agent.reads.long_running_count(),
+            agent.epochs.highest(),
+            fair_share::saturation(&[
+                &agent.response_permits,
+                &agent.read_permits,
+                &agent.ref_list_permits,
+                sessions,
+                uploads,
+            ])
+            .or_else(|| agent.admission.saturation()),
+            (traffic, agent.admission.quotas_digest()),
+        ),
+    ))
 }
 
 pub(super) async fn set_trusted_keys(
@@ -53,6 +70,18 @@ pub(super) async fn set_trusted_keys(
     agent.authorizer.trusted_keys().replace(&list)?;
     let (digest, version) = agent.authorizer.trusted_keys().revision();
     tracing::info!(digest, version, "trusted keys updated");
+    Ok(StatusCode::NO_CONTENT)
+}
+
+pub(super) async fn set_quota_overrides(
+    State(agent): State<Arc<AgentState>>,
+    headers: PeerHeaders,
+    bytes: Body,
+) -> Result<StatusCode, RpcErrorResponse> {
+    agent.authorize(&headers, Action::Configure, None)?;
+    let overrides: Vec<QuotaOverride> = body(bytes, MAX_BODY_SIZE).await?;
+    tracing::info!(count = overrides.len(), "quota overrides updated");
+    agent.admission.set_overrides(overrides);
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -84,6 +113,23 @@ pub(super) async fn inventory(
         params.after,
         params.limit,
     )))
+}
+
+/// Parameters for the traffic totals.
+#[derive(Debug, Deserialize)]
+struct TrafficQuery {
+    since: i64,
+    now: trued_model::Timestamp,
+}
+
+pub(super) async fn traffic(
+    State(agent): State<Arc<AgentState>>,
+    headers: PeerHeaders,
+    uri: Uri,
+) -> Result<Json<Vec<trued_model::traffic::TrafficMinute>>, RpcErrorResponse> {
+    agent.authorize(&headers, Action::Observe, None)?;
+    let params: TrafficQuery = query(&uri)?;
+    Ok(Json(agent.operation_log.minutes(params.since, params.now)))
 }
 
 pub(super) async fn checksum(

@@ -278,7 +278,7 @@ pub(super) async fn read_failure(
             );
             agent.store.inventory.flag(id);
         }
-        FailureReport::Inconclusive => agent.reads.tests.schedule(&agent.store, &agent.tasks, id),
+        FailureReport::Inconclusive => agent.reads.schedule_read_test(id),
     }
     Ok(StatusCode::NO_CONTENT)
 }
@@ -298,6 +298,7 @@ fn read_options(
     };
     ReadOptions {
         caller,
+        client: named_client(headers),
         service: ReadService::UploadPack,
         protocol: upload_pack::protocol(text("git-protocol")),
         filters: CloneFilter::split(text(FILTERS_HEADER).unwrap_or_default()),
@@ -363,24 +364,34 @@ async fn run_git(
     request: GitReadRequest,
     options: ReadOptions,
 ) -> Result<Body, RpcError> {
-    let permit = if options.caller == ReadCaller::Peer {
-        let timeout = permit_timeout(headers);
-        Either::Left(acquire_permit_within(&agent.peer_read_permits, "reads", timeout).await?)
-    } else {
-        Either::Right(acquire_for_client(&agent.read_permits, headers).await?)
+    let is_peer = options.caller == ReadCaller::Peer;
+    let response_permit = (!is_peer).then(|| agent.response_permits.try_acquire(&options.client));
+    let response_permit = response_permit.transpose().map_err(|error| limit_error(&error))?;
+    let process_permit = async {
+        Ok(if is_peer {
+            let timeout = permit_timeout(headers);
+            Either::Left(acquire_permit_within(&agent.peer_read_permits, "reads", timeout).await?)
+        } else {
+            Either::Right(acquire_for_client(&agent.read_permits, headers).await?)
+        })
     };
-    upload_pack::serve(&agent.store, &agent.tasks, id, options, request, agent.reads.begin(permit))
-        .await
+    let guard = agent.reads.begin(response_permit);
+    Box::pin(agent.reads.serve(id, options, request, guard, process_permit)).await
 }
 
-/// Waits for a permit within the share of the client that the request names. Requests that name
-/// none, such as those of hooks, share one identity.
+/// Returns the client that the request names. Requests that name none, such as those of hooks,
+/// share one identity.
+fn named_client(headers: &HeaderMap) -> Client {
+    let client = headers.get(CLIENT_HEADER).and_then(|value| Client::from_header(value.as_bytes()));
+    client.unwrap_or_default()
+}
+
+/// Waits for a permit within the share of the request's client.
 async fn acquire_for_client(
     permits: &FairSemaphore,
     headers: &HeaderMap,
 ) -> Result<FairPermit, RpcError> {
-    let client = headers.get(CLIENT_HEADER).and_then(|value| Client::from_header(value.as_bytes()));
-    let client = client.unwrap_or_default();
+    let client = named_client(headers);
     permits.acquire(&client, permit_timeout(headers)).await.map_err(|error| limit_error(&error))
 }
 

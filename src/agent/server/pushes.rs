@@ -8,6 +8,8 @@ use super::{
 };
 use crate::auth::VerifiedGrant;
 use crate::fencing::PushPurpose;
+use crate::fetch_cache::Scope;
+use crate::push::PushRecord;
 use crate::{operation, push, storage};
 use axum::Json;
 use axum::body::Body;
@@ -15,7 +17,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use std::sync::Arc;
-use tokio_util::io::{ReaderStream, StreamReader};
+use tokio_util::io::{InspectReader, ReaderStream, StreamReader};
 use trued_model::grant::Action;
 use trued_model::id::RepositoryId;
 use trued_model::wire::push::{
@@ -36,7 +38,8 @@ pub(super) async fn begin(
     let request: IngestRequest = body(bytes, MAX_PUSH_BODY_SIZE).await?;
     storage::directory(&agent.store, id).await?;
     let pushed = agent.epochs.recorded(id).await?.highest_push();
-    Ok(Json(agent.pushes.begin(id, request, pushed)?))
+    let record = PushRecord::begin(&agent.operation_log, &agent.admission, id, &request.client);
+    Ok(Json(agent.pushes.begin(id, request, pushed, record)?))
 }
 
 pub(super) async fn pack(
@@ -52,17 +55,21 @@ pub(super) async fn pack(
     let permit = receiving.acquire_permit().await?;
     let blocks = with_idle_timeout(pack.into_data_stream(), UPLOAD_IDLE_TIMEOUT);
     let store = Arc::clone(&agent.store);
+    let (record, counted) = (Arc::clone(&receiving.record), Arc::clone(&receiving.record));
+    let count = move |bytes: &[u8]| counted.add_bytes(bytes.len());
     Ok(operation::ndjson_stream(&agent.tasks, cancel, move |work| async move {
         let _permit = permit;
-        let mut pack = StreamReader::new(blocks);
-        match storage::ingest(&store, id, &receiving.ingest, &receiving.request, &mut pack, &work)
-            .await
-        {
+        let mut pack = InspectReader::new(StreamReader::new(blocks), count);
+        let (name, request) = (&receiving.ingest, &receiving.request);
+        let result =
+            record.meter.scope(storage::ingest(&store, id, name, request, &mut pack, &work)).await;
+        match result {
             Ok((ingested, ready)) => {
                 receiving.ready(ingested);
                 Ok(ready)
             }
             Err(error) => {
+                record.set_error(&error);
                 drop(receiving);
                 drain_body(&mut pack).await;
                 Err(error)
@@ -162,7 +169,8 @@ pub(super) async fn resync_for_recovery(
     let writer = agent.epochs.push(id, epoch, PushPurpose::Recover, &agent.tasks.token()).await?;
     let permit = acquire_permit(&agent.transfer_permits, "transfers").await?;
     let store = Arc::clone(&agent.store);
-    let guards = (store.inventory.mark_writing(id), writer, permit);
+    let uncached = store.cache.begin_write(id, Scope::Objects);
+    let guards = (store.inventory.mark_writing(id), writer, permit, uncached);
     Ok(operation::ndjson_stream(&agent.tasks, guards.1.cancel.clone(), move |work| async move {
         let _guards = guards;
         storage::resync(&store, id, &source, &request, &work).await

@@ -32,6 +32,7 @@ use super::{
 };
 use crate::auth::VerifiedGrant;
 use crate::fencing::WriteGuard;
+use crate::fetch_cache::{CacheWriteGuard, Scope};
 use crate::inventory::fingerprint::is_permanent;
 use crate::inventory::{ActivityGuard, Fingerprint};
 use crate::store::SourceReplica;
@@ -211,7 +212,8 @@ pub(super) async fn begin_verification(
 }
 
 /// The guards held by a writer, in drop order.
-pub(super) type WriterGuards = (ActivityGuard, WriteGuard, tokio::sync::OwnedSemaphorePermit);
+pub(super) type WriterGuards =
+    (ActivityGuard, WriteGuard, tokio::sync::OwnedSemaphorePermit, Option<CacheWriteGuard>);
 
 /// Acquires exclusive write access under the grant's epoch, then a transfer permit.
 pub(super) async fn lock_exclusive(
@@ -222,7 +224,8 @@ pub(super) async fn lock_exclusive(
     // Take the write lock first: a higher epoch cancels the work whose permit it may need.
     let writer = agent.epochs.write(id, grant.epoch, &agent.tasks.token()).await?;
     let permit = acquire_permit(&agent.transfer_permits, "transfers").await?;
-    Ok((agent.store.inventory.mark_writing(id), writer, permit))
+    let uncached = agent.store.cache.begin_write(id, Scope::Objects);
+    Ok((agent.store.inventory.mark_writing(id), writer, permit, Some(uncached)))
 }
 
 /// Like [`lock_exclusive`], but drains the body on rejection. A client with a large body would
@@ -253,7 +256,7 @@ pub(super) async fn drain_body(rest: &mut (impl AsyncRead + Unpin)) {
     let _ = tokio::time::timeout(DRAIN_TIMEOUT, read).await;
 }
 
-/// Like [`lock_exclusive`], for work that runs concurrently with pushes.
+/// Like [`lock_exclusive`], for work that runs concurrently with pushes and cached reads.
 pub(super) async fn lock_concurrent(
     agent: &AgentState,
     id: RepositoryId,
@@ -261,7 +264,7 @@ pub(super) async fn lock_concurrent(
 ) -> Result<WriterGuards, RpcError> {
     let writer = agent.epochs.write_concurrent(id, grant.epoch, &agent.tasks.token()).await?;
     let permit = acquire_permit(&agent.transfer_permits, "transfers").await?;
-    Ok((agent.store.inventory.mark_writing(id), writer, permit))
+    Ok((agent.store.inventory.mark_writing(id), writer, permit, None))
 }
 
 /// Fences pushes before work that records its result, so that a stale push cannot change the

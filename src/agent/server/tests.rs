@@ -6,6 +6,7 @@ mod peers;
 mod pushes;
 mod reads;
 mod roles;
+mod traffic;
 
 use super::super::testing::{
     component, create_repository, credentials, endpoint, grant, key, public_key, tls_identity,
@@ -190,6 +191,21 @@ async fn startup_errors_have_distinct_kinds() {
 }
 
 #[tokio::test]
+async fn status_reports_the_digest_of_the_received_quota_overrides() {
+    use trued_model::traffic::{Account, QuotaOverride, overrides_digest};
+    let root = tempfile::tempdir().unwrap();
+    let agent = start(options(root.path())).await;
+    assert_eq!(agent.status().await.quotas_digest, overrides_digest(&[]));
+    // An override that has expired by the agent's clock must not be sent at every heartbeat.
+    let overrides = [QuotaOverride { account: Account::Repository(ID), percent: 5, expires_at: 1 }];
+    let configure = grant(Role::Controller, Action::Configure, None, "alpha");
+    let request = agent.call(Method::PUT, "/v1/quota-overrides", &configure).json(&overrides);
+    assert_eq!(request.send().await.unwrap().status(), 204);
+    assert_eq!(agent.status().await.quotas_digest, overrides_digest(&overrides));
+    agent.stop().await;
+}
+
+#[tokio::test]
 async fn trusted_keys_update_takes_effect_immediately() {
     let root = tempfile::tempdir().unwrap();
     let agent = start(options(root.path())).await;
@@ -263,6 +279,18 @@ async fn git_as(
     arguments: &[&str],
     settings: &[&str],
 ) -> std::process::Output {
+    let (mut command, _pem) = git_command(peer, agent, grant, arguments, settings);
+    tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap()
+}
+
+/// Builds the command for [`git_as`]. The file must exist while the command runs.
+fn git_command(
+    peer: &str,
+    agent: &TestAgent,
+    grant: &Grant,
+    arguments: &[&str],
+    settings: &[&str],
+) -> (Command, tempfile::NamedTempFile) {
     let pem = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&pem, tls_identity(peer).pem()).unwrap();
     let mut command = Command::new("git");
@@ -278,7 +306,7 @@ async fn git_as(
     }
     let url = format!("{}/v1/repositories/{ID}/git", agent.url);
     command.args(arguments.iter().map(|argument| argument.replace("URL", &url)));
-    tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap()
+    (command, pem)
 }
 
 #[tokio::test]
@@ -511,7 +539,8 @@ async fn stalled_reader_terminates_git() {
         ])
         .status();
     assert!(packed.unwrap().success());
-    let agent = start(options(root.path())).await;
+    // With a cache, git would finish without waiting for the reader.
+    let agent = start(AgentOptions { fetch_cache_size: 0, ..options(root.path()) }).await;
     let read = grant(Role::Router, Action::Read, Some(ID), "alpha");
     let request = agent
         .call(Method::POST, &format!("/v1/repositories/{ID}/git/git-upload-pack"), &read)

@@ -1,6 +1,5 @@
 //! Tracks the pkt-line structure of git's output, to determine how far git got before it failed.
 
-use super::packet_length;
 use bytes::Bytes;
 use trued_model::wire::read::{FailureKind, ReadService};
 
@@ -8,6 +7,17 @@ use trued_model::wire::read::{FailureKind, ReadService};
 const PREFIX_LEN: usize = 8;
 /// Characters of git's reason that fit in the smallest side-band packet, 1,000 bytes.
 const MAX_REASON_CHARS: usize = 240;
+
+/// Parses the four hexadecimal digits that start a pkt-line into its total length, header included.
+pub(super) fn packet_length(header: &[u8]) -> Option<usize> {
+    let digit = |sum: usize, digit: &u8| Some(sum * 16 + char::from(*digit).to_digit(16)? as usize);
+    match header.get(..4)?.iter().try_fold(0, digit)? {
+        // Flush, delimiter and response-end packets.
+        0..=2 => Some(4),
+        3 => None,
+        length => Some(length),
+    }
+}
 
 /// The furthest stage that git's output has reached.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -64,6 +74,21 @@ impl OutputScanner {
         self.error_sent
     }
 
+    /// Returns whether the pack or archive has started.
+    pub(super) fn has_data(&self) -> bool {
+        self.phase >= Phase::Data
+    }
+
+    /// Returns whether a packet can be inserted after the scanned output.
+    pub(super) fn is_at_packet_boundary(&self) -> bool {
+        self.skip == 0 && self.prefix.is_empty()
+    }
+
+    /// Records that the client now expects side-band packets, although git has sent none.
+    pub(super) fn enter_side_band(&mut self) {
+        self.phase = self.phase.max(Phase::SideBand);
+    }
+
     /// Classifies a non-zero exit that followed the scanned output.
     pub(super) fn failure_kind(&self, service: ReadService) -> FailureKind {
         // upload-archive opens the side band before it parses the request; upload-pack opens it
@@ -82,7 +107,7 @@ impl OutputScanner {
     /// Builds a packet that makes the client print `reason` and fail. Returns `None` if git already
     /// sent an error or the output does not end at a packet boundary.
     pub(super) fn error_packet(&self, reason: &str) -> Option<Bytes> {
-        if self.error_sent || self.skip > 0 || !self.prefix.is_empty() {
+        if self.error_sent || !self.is_at_packet_boundary() {
             return None;
         }
         let marker = if self.phase == Phase::Negotiation { "ERR " } else { "\x03" };

@@ -84,7 +84,7 @@ fn unknown_key_error_has_location_and_valid_names() {
     let error = load_error("[fleet]\ngrace = \"20s\"\n\n[goals]\nschedul = \"x\"\n");
     insta::assert_snapshot!(error, @"trued.toml:5: unknown key goals.schedul; valid keys: goals.directory, goals.schedule, goals.poll_interval, goals.concurrency");
     let error = load_error("[nonsense]\nx = 1\n");
-    insta::assert_snapshot!(error, @"trued.toml:2: unknown key nonsense.x; valid sections: database, http, goals, repairs, fleet, heartbeat, dispatch, worker, queue, redis, backpressure, background_scan, retention, push, router, route_cache, agent, telemetry, outbound");
+    insta::assert_snapshot!(error, @"trued.toml:2: unknown key nonsense.x; valid sections: database, http, goals, repairs, fleet, heartbeat, dispatch, worker, queue, redis, backpressure, background_scan, retention, push, router, route_cache, agent, fetch_cache, admission, operation_log, telemetry, outbound");
 }
 
 #[test]
@@ -93,6 +93,8 @@ fn invalid_value_error_describes_expected_format() {
     insta::assert_snapshot!(error, @r#"trued.toml:2: fleet.grace: "20" is not a duration such as 500ms, 20s, 30m, 2h, 7d"#);
     let error = load_error("[worker]\nexec = 1.5\n");
     insta::assert_snapshot!(error, @"trued.toml:2: worker.exec: expected true or false");
+    let error = load_error("[admission]\nmode = \"on\"\n");
+    insta::assert_snapshot!(error, @r#"trued.toml:2: admission.mode: mode "on" is not one of: enforce, observe, off"#);
     let error = load_error("[fleet\n");
     assert!(error.starts_with("trued.toml:1: "), "{error}");
 }

@@ -159,7 +159,8 @@ async fn dashboard_role_reads_only_views() {
     for sql in queries() {
         run_query(&mut session, sql.clone()).await.expect(&sql);
     }
-    for table in trued_model::published::PUBLISHED.iter().chain(&trued_model::published::PRIVATE) {
+    let tables = trued_model::published::PUBLISHED.iter().chain(&trued_model::published::PRIVATE);
+    for table in tables.filter(|table| !DASHBOARDS.contains(table)) {
         assert!(
             run_query(&mut session, format!("SELECT 1 FROM {table}")).await.is_err(),
             "the role can read {table}"

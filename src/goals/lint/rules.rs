@@ -336,11 +336,12 @@ const ENUM_COLUMNS: [(&str, &str, &[&str]); 12] = [
 ];
 
 /// Enumerated columns of the views for goals. A view may filter out some of its table's values.
-const VIEW_ENUM_COLUMNS: [(&str, &str, &[&str]); 4] = [
+const VIEW_ENUM_COLUMNS: [(&str, &str, &[&str]); 5] = [
     ("replica_details", "drift", &["missing", "changed"]),
     ("replica_details", "state", &["creating", "live", "leaving", "removing"]),
     ("surplus_replicas", "intent", &["serve", "quiesce", "evacuate", "retire"]),
     ("surplus_replicas", "state", &["live", "leaving", "removing"]),
+    ("traffic", "dimension", &["repository", "user", "address", "operation"]),
 ];
 
 impl QueryTokens<'_> {

@@ -124,6 +124,8 @@ pub enum FailureKind {
     Rejected,
     /// Git was killed, timed out or ran out of resources.
     Interrupted,
+    /// Admission control shed the request. Another replica may have capacity.
+    Overloaded,
     /// Git accepted the request and failed while producing the pack or archive.
     Transfer,
     /// Any other non-zero exit.

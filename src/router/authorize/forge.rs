@@ -122,7 +122,8 @@ fn decision_for_status(
         StatusCode::UNAUTHORIZED => AuthDecision::Unauthenticated,
         StatusCode::FORBIDDEN | StatusCode::NOT_FOUND => AuthDecision::Hidden,
         status if status.is_success() => {
-            let user = user.and_then(|value| value.to_str().ok()).unwrap_or("forge user");
+            let user =
+                user.map_or("forge user".into(), |name| String::from_utf8_lossy(name.as_bytes()));
             AuthDecision::Allowed(user.chars().take(128).collect())
         }
         status => {
@@ -189,6 +190,13 @@ mod tests {
 
     fn target(name: &str) -> AuthTarget<'_> {
         AuthTarget { name, id: Some(1) }
+    }
+
+    #[test]
+    fn user_names_may_be_any_utf8() {
+        let name = reqwest::header::HeaderValue::from_bytes("zoë".as_bytes()).unwrap();
+        let decision = decision_for_status(StatusCode::OK, Some(&name));
+        assert_eq!(decision, AuthDecision::Allowed("zoë".into()));
     }
 
     #[tokio::test]

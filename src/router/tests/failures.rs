@@ -4,7 +4,7 @@ use super::*;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use trued_replication::reads::MAX_TRIES;
 
-async fn patient_router(behaviour: &[AgentBehaviour]) -> Fixture {
+pub(super) async fn patient_router(behaviour: &[AgentBehaviour]) -> Fixture {
     let settings = RouterSettings {
         per_try_timeout: Duration::from_secs(3),
         send_timeout: Duration::from_mins(1),
@@ -13,7 +13,7 @@ async fn patient_router(behaviour: &[AgentBehaviour]) -> Fixture {
     Fixture::start(behaviour, Authorizer::new(Some(Access::Read), None), settings).await
 }
 
-fn assert_nothing_blamed(fixture: &Fixture) {
+pub(super) fn assert_nothing_blamed(fixture: &Fixture) {
     let metrics = fixture.metrics.text().unwrap();
     assert!(metrics.contains("trued_router_fileservers_offline 0"), "{metrics}");
     assert!(fixture.agents.iter().all(|agent| agent.reports.lock().unwrap().is_empty()));

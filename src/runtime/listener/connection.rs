@@ -37,6 +37,8 @@ const TRUSTED_IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 /// Socket send buffer in bytes. An auto-tuned buffer grows to megabytes and accepts data only when
 /// a third is free, so a slow reader would hold kernel memory and appear stalled.
 const SEND_BUFFER: usize = 256 * 1024;
+/// Encrypted bytes that may wait for room in the socket. Every slow reader holds this much memory.
+const TLS_SEND_BUFFER: usize = 32 * 1024;
 
 /// Why a connection ended early.
 #[derive(Debug, thiserror::Error)]
@@ -122,8 +124,10 @@ impl Connection {
         stream: &'a mut TcpStream,
     ) -> Result<TlsStream<&'a mut TcpStream>, ConnectionError> {
         let stop = self.server.tasks.token();
+        let accept = TlsAcceptor::from(config)
+            .accept_with(stream, |session| session.set_buffer_limit(Some(TLS_SEND_BUFFER)));
         let result = tokio::select! {
-            result = TlsAcceptor::from(config).accept(stream) => result,
+            result = accept => result,
             () = tokio::time::sleep(self.server.settings.header_timeout) => {
                 Err(io::ErrorKind::TimedOut.into())
             }

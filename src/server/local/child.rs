@@ -28,6 +28,10 @@ const BACKOFF_RESET_UPTIME: Duration = Duration::from_mins(1);
 /// Time a child has to exit before it is killed. Longer than the agent's own shutdown timeout.
 const EXIT_TIMEOUT: Duration = Duration::from_millis(8_500);
 
+/// The configuration sections that an agent reads.
+const AGENT_SECTIONS: [&str; 5] =
+    ["agent.", "fetch_cache.", "admission.", "operation_log.", "telemetry."];
+
 /// A running agent and its stdin pipe. The pipe is held separately because waiting for the child
 /// would close it.
 type RunningAgent = (Child, Option<ChildStdin>);
@@ -192,9 +196,9 @@ async fn terminate(child: &mut Child, pipe: Option<ChildStdin>, name: &str) {
     }
 }
 
-/// Converts explicitly set agent and telemetry keys to environment variables.
+/// Converts the explicitly set keys of [`AGENT_SECTIONS`] to environment variables.
 fn agent_environment(layers: &ConfigLayers) -> Vec<(String, String)> {
-    let is_agent_key = |name: &str| name.starts_with("agent.") || name.starts_with("telemetry.");
+    let is_agent_key = |name: &str| AGENT_SECTIONS.iter().any(|prefix| name.starts_with(prefix));
     let variable = |name: &str| format!("TRUED_{}", name.to_uppercase().replace('.', "__"));
     let set = layers.explicit_values().filter(|(name, _)| is_agent_key(name));
     set.map(|(name, value)| (variable(name), value.to_owned())).collect()
@@ -218,13 +222,15 @@ mod tests {
     fn passes_agent_settings_through_environment() {
         let directory = tempfile::tempdir().unwrap();
         let (file, none) = (directory.path().join("trued.toml"), directory.path().join("none"));
-        std::fs::write(&file, "[agent]\nmax_concurrent_uploads = 7\n[worker]\nconcurrency = 3\n")
-            .unwrap();
+        let text = "agent.max_concurrent_uploads = 7\nworker.concurrency = 3\n\
+                    fetch_cache.max_size = 0\nadmission.cpus = 2\noperation_log.max_size = 0\n";
+        std::fs::write(&file, text).unwrap();
         let parent = ConfigLayers::load(&none, Some(&file), std::iter::empty()).unwrap();
         let environment = agent_environment(&parent);
-        assert_eq!(environment.len(), 1, "{environment:?}");
+        assert_eq!(environment.len(), 4, "{environment:?}");
         let child = ConfigLayers::load(&none, None, environment.into_iter()).unwrap();
         assert_eq!(child.text("agent.max_concurrent_uploads"), "7");
+        assert_eq!(child.text("fetch_cache.max_size"), "0");
     }
 
     #[test]

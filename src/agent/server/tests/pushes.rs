@@ -5,6 +5,7 @@ mod finish;
 mod ingest;
 mod killed;
 mod limits;
+mod logged;
 mod waiting;
 
 use super::*;

@@ -4,10 +4,12 @@ use super::*;
 use std::collections::BTreeSet;
 
 /// Every route and the action that it requires.
-const ROUTES: [(Method, &str, Action); 38] = [
+const ROUTES: [(Method, &str, Action); 40] = [
     (Method::GET, "/v1/status", Action::Observe),
     (Method::PUT, "/v1/trusted-keys", Action::Configure),
+    (Method::PUT, "/v1/quota-overrides", Action::Configure),
     (Method::GET, "/v1/inventory", Action::Observe),
+    (Method::GET, "/v1/traffic?since=0&now=0", Action::Observe),
     (Method::POST, "/v1/repositories/7/checksum", Action::Verify),
     (Method::POST, "/v1/repositories/7/verify", Action::Verify),
     (Method::POST, "/v1/repositories/7/salvage", Action::Repair),

@@ -24,6 +24,7 @@ use trued_runtime::shutdown::failpoint;
 use super::super::{disk, identity, replica_dir};
 use super::prepare::{PreparedPush, PushRecord};
 use super::transaction::{self, RefUpdateTarget};
+use crate::fetch_cache::Scope;
 use crate::storage::objects::{self, GitContext};
 use crate::store::ReplicaStore;
 
@@ -34,6 +35,10 @@ impl PreparedPush {
     /// # Errors
     /// Returns `Failed`, `DiskFull`, or `Rejected` with git's message.
     pub async fn commit(mut self, store: &ReplicaStore) -> Result<FinishResponse, RpcError> {
+        let commands = &self.record.commands;
+        let moves_tag = commands.iter().any(|command| command.name.0.starts_with(b"refs/tags/"));
+        let scope = if moves_tag { Scope::Tags } else { Scope::Refs };
+        let _uncached = store.cache.begin_write(self.target.id, scope);
         failpoint("push.committing");
         if let Err(error) = self.update_refs(store).await {
             tracing::warn!(
@@ -153,6 +158,7 @@ async fn roll_forward(
     format: ObjectFormat,
     record: &PushRecord,
 ) -> Result<Checksum, RpcError> {
+    let _uncached = store.cache.begin_write(target.id, Scope::Tags);
     transaction::clear_locks(store, target).await?;
     let repository = target.repository.clone();
     let refs = disk::blocking(move || RefSnapshot::read(&repository, format)).await?;

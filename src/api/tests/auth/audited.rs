@@ -187,6 +187,11 @@ async fn change_goals(checker: &mut AuditChecker) {
         .await;
     let payload = json!({ "value": "1000", "reason": REASON });
     checker.change("PUT", "/limits/{name}", "fleet.in_flight", payload).await;
+    let account = json!({ "dimension": "user", "name": "ci", "reason": REASON });
+    let mut payload = account.clone();
+    (payload["percent"], payload["for_ms"]) = (json!(5), json!(600_000));
+    checker.change("POST", "/quotas/set", "", payload).await;
+    checker.change("POST", "/quotas/unset", "", account).await;
 }
 
 async fn change_backlog(checker: &mut AuditChecker) {

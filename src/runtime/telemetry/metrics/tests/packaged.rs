@@ -2,11 +2,13 @@
 
 use super::super::classic::to_classic;
 use super::super::loops::LoopMetrics;
+use super::super::traffic::TrafficMetrics;
 use super::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
+use trued_model::traffic::{CacheResult, TrafficStatus};
 
 fn packaging(name: &str) -> PathBuf {
     Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../..")).join("packaging").join(name)
@@ -16,7 +18,10 @@ fn packaging(name: &str) -> PathBuf {
 fn exposed() -> String {
     let loops = LoopMetrics::default();
     let (metrics, router) = Metrics::with_router();
-    let metrics = metrics.with_loops(&loops);
+    let traffic = TrafficMetrics::default();
+    let metrics = metrics.with_loops(&loops).with_traffic(&traffic);
+    let requests = [(CacheResult::Hit, 1)].into();
+    traffic.set("fs-1", TrafficStatus { requests, ..TrafficStatus::default() });
     let second = Duration::from_secs(1);
     metrics.set_goal_status("a", GoalState::Unmet, 3, false);
     metrics.set_goal_severity("a", Severity::High);
@@ -214,5 +219,5 @@ fn every_alert_has_runbook_and_test() {
             "{name} must fire and clear in each test"
         );
     }
-    assert!((1..=12).contains(&alert_count), "{alert_count} alerts: the limit is twelve");
+    assert!((1..=13).contains(&alert_count), "{alert_count} alerts: the limit is thirteen");
 }

@@ -1,0 +1,218 @@
+//! Decides which queued jobs start, wait or are shed. A pure function of its arguments.
+
+use std::collections::{BTreeMap, HashMap};
+use std::fmt;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use trued_git::ResourceUsage;
+use trued_model::traffic::{Account, ExceededQuota};
+
+use super::quotas::{Accounts, Ledger};
+
+/// Waiting this long halves a job's load in the queue order, so that no job starves.
+const AGEING: Duration = Duration::from_secs(10);
+/// Maximum number of delta compression threads per job.
+const MAX_THREADS: usize = 8;
+
+/// Identifies a job. IDs increase in order of arrival.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct JobId(pub(super) u64);
+
+/// One git process that serves a read.
+#[derive(Debug, Clone)]
+pub(super) struct Job {
+    pub(super) accounts: Accounts,
+    pub(super) estimate: ResourceUsage,
+    /// CPU time charged so far, and peak memory.
+    pub(super) used: ResourceUsage,
+    pub(super) phase: Phase,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Phase {
+    /// Needs no slot, so far.
+    Negotiating,
+    /// Waits for a slot since this time.
+    Queued(Instant),
+    /// Holds a slot and memory.
+    Running { over_quota: Option<ExceededQuota> },
+    /// Holds only memory, and sends its output at the client's pace.
+    Streaming,
+}
+
+/// Bounds of the queue.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Limits {
+    pub(super) max_queued: usize,
+    pub(super) max_wait: Duration,
+}
+
+/// The decision about a queued job.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Decision {
+    Start { over_quota: Option<ExceededQuota>, threads: usize },
+    Wait { over_quota: Option<ExceededQuota>, ahead: usize },
+    Shed { over_quota: Option<ExceededQuota>, reason: ShedReason },
+}
+
+impl Decision {
+    pub(crate) const fn over_quota(self) -> Option<ExceededQuota> {
+        let (Self::Start { over_quota, .. }
+        | Self::Wait { over_quota, .. }
+        | Self::Shed { over_quota, .. }) = self;
+        over_quota
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ShedReason {
+    QueueFull,
+    TimedOut,
+}
+
+impl fmt::Display for ShedReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::QueueFull => "the queue is full (admission.max_queued)",
+            Self::TimedOut => "the wait exceeded admission.max_wait",
+        })
+    }
+}
+
+/// A queued job and its place in the order.
+struct Candidate<'a> {
+    id: JobId,
+    job: &'a Job,
+    waited: Duration,
+    load: f64,
+    over_quota: Option<ExceededQuota>,
+}
+
+/// What the started jobs hold.
+#[derive(Default)]
+struct Occupancy<'a> {
+    slots: usize,
+    /// Slots of each user, or of each address for anonymous clients.
+    client_slots: HashMap<&'a Account, usize>,
+    over_quota_slots: usize,
+    memory: u64,
+}
+
+impl Job {
+    /// Returns the CPU time that the job is still expected to use, and its memory.
+    fn demand(&self) -> ResourceUsage {
+        ResourceUsage {
+            cpu: self.estimate.cpu.saturating_sub(self.used.cpu),
+            memory: self.estimate.memory.max(self.used.memory),
+        }
+    }
+}
+
+/// Returns a decision for every queued job.
+///
+/// - Jobs start in order of their load, which includes the predicted cost of their accounts'
+///   running and earlier queued jobs.
+/// - A job within its quotas may use twice as many slots as one over quota, and a quarter more of
+///   the memory. Light work therefore finds spare capacity however much heavy work is queued.
+/// - One client never holds more than half of those slots, even before it exceeds a quota.
+/// - If nothing holds a slot or memory, a job starts, whatever its quota or size.
+/// - A full queue sheds anonymous jobs first, and then those with the highest load.
+pub(super) fn schedule(
+    jobs: &BTreeMap<JobId, Job>,
+    ledger: &Ledger,
+    limits: Limits,
+    now: Instant,
+) -> Vec<(JobId, Decision)> {
+    let (mut held, mut candidates) = rank(jobs, ledger, now);
+    let (slots, memory) = (ledger.machine.slots(), ledger.machine.usable_memory());
+    let threads = ledger.machine.cpus as usize / (held.slots + candidates.len()).max(1);
+    // Pressure can reduce the slots below what heavy work already holds. That must not cost light
+    // work its spare slots.
+    let largest = held.client_slots.values().fold(held.over_quota_slots, |a, b| a.max(*b));
+    let light_limit = slots + largest.max(slots);
+    let (mut decisions, mut memory_is_short) = (Vec::new(), false);
+    candidates.retain(|candidate| {
+        let over_quota = candidate.over_quota;
+        let needed = held.memory + candidate.job.demand().memory;
+        let own_slots = held.client_slots.entry(&candidate.job.accounts.chain[0]).or_default();
+        let (has_slot, has_memory) = if over_quota.is_some() {
+            // One over-quota job always runs, so that light work cannot starve heavy work.
+            let is_first = held.over_quota_slots == 0 && *own_slots < slots;
+            let limit = if is_first { 2 * slots } else { slots };
+            // Smaller jobs must not keep taking the memory that an earlier job waits for.
+            (held.slots < limit, held.memory == 0 || !memory_is_short && needed <= memory / 4 * 3)
+        } else {
+            (held.slots < light_limit && *own_slots < slots, held.slots == 0 || needed <= memory)
+        };
+        memory_is_short |= has_slot && !has_memory;
+        let decision = if has_slot && has_memory {
+            *own_slots += 1;
+            held.slots += 1;
+            held.over_quota_slots += usize::from(over_quota.is_some());
+            held.memory = needed;
+            Decision::Start { over_quota, threads: threads.clamp(1, MAX_THREADS) }
+        } else if candidate.waited >= limits.max_wait {
+            Decision::Shed { over_quota, reason: ShedReason::TimedOut }
+        } else {
+            return true;
+        };
+        decisions.push((candidate.id, decision));
+        false
+    });
+    while candidates.len() > limits.max_queued {
+        let worst = candidates.iter().enumerate().max_by(|(_, a), (_, b)| {
+            let anonymous = a.job.accounts.anonymous.cmp(&b.job.accounts.anonymous);
+            anonymous.then(a.load.total_cmp(&b.load))
+        });
+        let Some((index, _)) = worst else { break };
+        let Candidate { id, over_quota, .. } = candidates.remove(index);
+        decisions.push((id, Decision::Shed { over_quota, reason: ShedReason::QueueFull }));
+    }
+    decisions.extend(candidates.iter().enumerate().map(|(ahead, candidate)| {
+        (candidate.id, Decision::Wait { over_quota: candidate.over_quota, ahead })
+    }));
+    decisions
+}
+
+/// Returns what the started jobs hold, and the queued jobs in the order to start them.
+fn rank<'a>(
+    jobs: &'a BTreeMap<JobId, Job>,
+    ledger: &Ledger,
+    now: Instant,
+) -> (Occupancy<'a>, Vec<Candidate<'a>>) {
+    let mut demand: HashMap<&'a Account, ResourceUsage> = HashMap::new();
+    let mut add_demand = |job: &'a Job| {
+        let own = job.demand();
+        ledger.load_with(&job.accounts, |account| {
+            let total = demand.entry(account).or_default();
+            total.cpu += own.cpu;
+            total.memory += own.memory;
+            *total
+        })
+    };
+    let mut held = Occupancy::default();
+    for job in jobs.values() {
+        match job.phase {
+            Phase::Running { over_quota } => {
+                *held.client_slots.entry(&job.accounts.chain[0]).or_default() += 1;
+                held.slots += 1;
+                held.over_quota_slots += usize::from(over_quota.is_some());
+            }
+            Phase::Streaming => {}
+            Phase::Negotiating | Phase::Queued(_) => continue,
+        }
+        held.memory += job.demand().memory;
+        add_demand(job);
+    }
+    let mut candidates = Vec::new();
+    for (&id, job) in jobs {
+        let Phase::Queued(since) = job.phase else { continue };
+        let (load, waited) = (add_demand(job), now.saturating_duration_since(since));
+        let (load, over_quota) = (load.ratio, load.exceeded());
+        candidates.push(Candidate { id, job, waited, load, over_quota });
+    }
+    let order = |job: &Candidate<'_>| job.load / (1.0 + job.waited.div_duration_f64(AGEING));
+    candidates.sort_by(|a, b| order(a).total_cmp(&order(b)));
+    (held, candidates)
+}

@@ -1,0 +1,188 @@
+//! The operation log: one record for each request of a Git client.
+//!
+//! A finished request only updates memory. A background task writes the files, and controllers
+//! collect the per-minute totals.
+
+mod counters;
+mod files;
+mod minutes;
+#[cfg(test)]
+mod tests;
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use trued_model::Timestamp;
+use trued_model::client::Client;
+use trued_model::id::RepositoryId;
+use trued_model::traffic::{
+    CacheResult, Operation, OperationOutcome, OperationRecord, TrafficMinute,
+};
+use trued_runtime::shutdown::Shutdown;
+
+use counters::TrafficCounters;
+use files::LogFiles;
+use minutes::RecentMinutes;
+
+use crate::space::SpaceTracker;
+use crate::store::ReplicaStore;
+
+/// Interval between writes to the files.
+const FLUSH_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum records that wait for a write. Further records are dropped.
+const MAX_UNWRITTEN: usize = 16_384;
+
+/// The operation log of one agent.
+#[derive(Debug, Default)]
+pub(super) struct OperationLog {
+    pub(super) counters: TrafficCounters,
+    minutes: Mutex<RecentMinutes>,
+    /// Records that wait for the writer, or `None` if no files are written.
+    unwritten: Mutex<Option<Vec<OperationRecord>>>,
+    dropped: AtomicUsize,
+}
+
+/// The record of a running operation. It is logged when the last holder drops it.
+#[derive(Debug)]
+pub(super) struct PendingOperation {
+    log: Arc<OperationLog>,
+    started: Instant,
+    record: Mutex<OperationRecord>,
+}
+
+impl OperationLog {
+    pub(super) fn new() -> Arc<Self> {
+        Arc::default()
+    }
+
+    /// Starts a record, whose outcome is `abandoned` until it is set.
+    pub(super) fn begin(
+        self: &Arc<Self>,
+        repository: RepositoryId,
+        client: &Client,
+        operation: Operation,
+    ) -> Arc<PendingOperation> {
+        let record = OperationRecord {
+            time: trued_runtime::clock::now(),
+            repository,
+            user: client.user.clone(),
+            address: client.address,
+            operation,
+            queued: false,
+            over_quota: None,
+            wait_ms: 0,
+            duration_ms: 0,
+            cpu_ms: 0,
+            peak_memory_bytes: 0,
+            bytes: 0,
+            cache: CacheResult::Bypass,
+            outcome: OperationOutcome::Abandoned,
+        };
+        let (log, record) = (Arc::clone(self), Mutex::new(record));
+        Arc::new(PendingOperation { log, started: Instant::now(), record })
+    }
+
+    fn append(&self, record: OperationRecord) {
+        {
+            // Reading the clock under the lock keeps the minutes in order.
+            let mut minutes = self.minutes.lock();
+            minutes.add(&record, trued_runtime::clock::now());
+        }
+        // Controllers use the request count as a cursor, so it must not be ahead of the minutes.
+        self.counters.add(&record);
+        if let Some(unwritten) = self.unwritten.lock().as_mut() {
+            if unwritten.len() < MAX_UNWRITTEN {
+                unwritten.push(record);
+            } else {
+                self.dropped.fetch_add(1, Ordering::Relaxed);
+            }
+        }
+    }
+
+    /// Returns the number of records since startup that could not be written to the files.
+    pub(super) fn dropped(&self) -> i64 {
+        i64::try_from(self.dropped.load(Ordering::Relaxed)).unwrap_or(i64::MAX)
+    }
+
+    /// Returns the recent minutes that changed after the first `since` requests. `now` is the
+    /// database's time.
+    pub(super) fn minutes(&self, since: i64, now: Timestamp) -> Vec<TrafficMinute> {
+        self.minutes.lock().report(since, now)
+    }
+
+    /// Starts writing records to files of at most `max_size` bytes in total, unless it is 0.
+    pub(super) fn spawn_writer(
+        self: &Arc<Self>,
+        tasks: &Shutdown,
+        store: &ReplicaStore,
+        max_size: i64,
+    ) {
+        let Ok(max_size @ 1..) = u64::try_from(max_size) else { return };
+        *self.unwritten.lock() = Some(Vec::new());
+        let files = LogFiles { directory: store.layout.log(), max_size };
+        let (log, space) = (Arc::clone(self), Arc::clone(&store.space));
+        // A support task stops last, so it also writes the requests that the shutdown ends.
+        tasks.spawn_support("operation-log", move |stop| {
+            Arc::clone(&log).run_writer(files.clone(), Arc::clone(&space), stop)
+        });
+    }
+
+    async fn run_writer(
+        self: Arc<Self>,
+        files: LogFiles,
+        space: Arc<SpaceTracker>,
+        stop: CancellationToken,
+    ) {
+        let (mut stopping, mut failing) = (false, false);
+        while !stopping {
+            stopping = stop.run_until_cancelled(tokio::time::sleep(FLUSH_INTERVAL)).await.is_none();
+            if self.unwritten.lock().as_ref().is_none_or(Vec::is_empty) {
+                continue;
+            }
+            let (log, files, space) = (Arc::clone(&self), files.clone(), Arc::clone(&space));
+            let result = tokio::task::spawn_blocking(move || {
+                log.flush(&files, space.totals().is_ok_and(|totals| totals.free > 0))
+            })
+            .await
+            .unwrap_or_else(|error| Err(io::Error::other(error)));
+            if let Err(error) = &result
+                && !failing
+            {
+                let error = error as &dyn std::error::Error;
+                tracing::warn!(error, "failed to write the operation log; dropping records");
+            }
+            failing = result.is_err();
+        }
+    }
+
+    /// Writes or drops the waiting records. Without `has_space`, the rest of the disk is left to
+    /// journals and locks. Blocks.
+    fn flush(&self, files: &LogFiles, has_space: bool) -> io::Result<()> {
+        let mut records = self.unwritten.lock().as_mut().map(std::mem::take).unwrap_or_default();
+        let result = if has_space {
+            files.append(&mut records)
+        } else {
+            Err(io::ErrorKind::StorageFull.into())
+        };
+        self.dropped.fetch_add(records.len(), Ordering::Relaxed);
+        result
+    }
+}
+
+impl PendingOperation {
+    pub(super) fn update(&self, change: impl FnOnce(&mut OperationRecord)) {
+        change(&mut self.record.lock());
+    }
+}
+
+impl Drop for PendingOperation {
+    fn drop(&mut self) {
+        let duration_ms = i64::try_from(self.started.elapsed().as_millis()).unwrap_or(i64::MAX);
+        self.log.append(OperationRecord { duration_ms, ..self.record.get_mut().clone() });
+    }
+}

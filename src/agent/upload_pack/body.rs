@@ -1,0 +1,167 @@
+//! Decodes the body of a read request, within size and time limits.
+
+use std::io::Write as _;
+use std::time::Duration;
+
+use axum::body::{Body, Bytes};
+use flate2::write::GzDecoder;
+use futures::StreamExt as _;
+use tokio::io::{AsyncWrite, AsyncWriteExt as _};
+use tokio::time::Instant;
+use trued_runtime::body::{ByteStream, drain, with_idle_timeout};
+
+/// Maximum request size in bytes, before and after decompression: over a million wants and haves.
+const MAX_REQUEST: usize = 128 << 20;
+/// Maximum size in bytes of a request that is buffered, and can therefore be cached and validated.
+const MAX_BUFFERED: usize = 1 << 20;
+/// Maximum time for buffering. The caller needs the response headers before its own timeout.
+const BUFFER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Bytes decompressed at a time. They expand by a factor of about 1,000 at most.
+const CHUNK_SIZE: usize = 4 * 1024;
+/// Maximum pause in a request body. Longer than the router's limit for its client.
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Why a request body could not be decoded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(super) enum BodyError {
+    #[error("the request body is incomplete")]
+    Incomplete,
+    #[error("the request body is too large")]
+    TooLarge,
+    #[error("the request body is not valid gzip")]
+    Gzip,
+}
+
+/// A request body whose start has been decoded.
+pub(super) struct RequestBody {
+    /// The decoded start, or the whole request.
+    pub(super) head: Bytes,
+    decoder: Decoder,
+}
+
+impl RequestBody {
+    /// Decodes up to [`MAX_BUFFERED`] bytes. An error is reported later, by [`Self::feed`].
+    pub(super) async fn buffer(body: Body, gzip: bool) -> Self {
+        let blocks = with_idle_timeout(body.into_data_stream(), RECEIVE_TIMEOUT);
+        let (mut decoder, mut head) = (Decoder::new(blocks, gzip, MAX_REQUEST), Vec::new());
+        let deadline = Instant::now() + BUFFER_TIMEOUT;
+        while head.len() <= MAX_BUFFERED
+            && let Ok(Some(plain)) = tokio::time::timeout_at(deadline, decoder.next()).await
+        {
+            head.extend_from_slice(&plain);
+        }
+        Self { head: head.into(), decoder }
+    }
+
+    /// Returns whether [`Self::head`] is the whole request.
+    pub(super) fn is_complete(&self) -> bool {
+        self.decoder.result == Some(Ok(()))
+    }
+
+    /// Writes the request to git and closes git's input.
+    pub(super) async fn feed(self, mut stdin: impl AsyncWrite + Unpin) -> Result<(), BodyError> {
+        let Self { head: mut plain, mut decoder } = self;
+        // A write fails when git has exited. Its exit status carries the reason.
+        while stdin.write_all(&plain).await.is_ok()
+            && let Some(next) = decoder.next().await
+        {
+            plain = next;
+        }
+        drop(stdin);
+        // Closing a connection with unread input resets it, and the caller would lose the response.
+        drain(decoder.blocks).await;
+        decoder.result.unwrap_or(Ok(()))
+    }
+}
+
+struct Decoder {
+    blocks: ByteStream,
+    /// Received bytes that are not yet decoded.
+    pending: Bytes,
+    gzip: Option<GzDecoder<Vec<u8>>>,
+    /// Bytes allowed before the size limit is exceeded.
+    remaining: usize,
+    /// Set when the body has ended or failed.
+    result: Option<Result<(), BodyError>>,
+}
+
+impl Decoder {
+    fn new(blocks: ByteStream, gzip: bool, limit: usize) -> Self {
+        let gzip = gzip.then(|| GzDecoder::new(Vec::new()));
+        Self { blocks, pending: Bytes::new(), gzip, remaining: limit, result: None }
+    }
+
+    /// Returns the next decoded bytes, or `None` after the end or an error. Cancel safe.
+    async fn next(&mut self) -> Option<Bytes> {
+        if self.result.is_some() {
+            return None;
+        }
+        self.decode().await.inspect_err(|error| self.result = Some(Err(*error))).ok()
+    }
+
+    async fn decode(&mut self) -> Result<Bytes, BodyError> {
+        if self.pending.is_empty() {
+            let Some(block) = self.blocks.next().await else {
+                let tail = self.gzip.take().map_or(Ok(Vec::new()), GzDecoder::finish);
+                self.result = Some(Ok(()));
+                return tail.map(Bytes::from).map_err(|_| BodyError::Gzip);
+            };
+            self.pending = block.map_err(|_| BodyError::Incomplete)?;
+        }
+        let chunk = self.pending.split_to(self.pending.len().min(CHUNK_SIZE));
+        let plain = match &mut self.gzip {
+            None => chunk.clone(),
+            Some(decoder) => {
+                decoder.write_all(&chunk).map_err(|_| BodyError::Gzip)?;
+                std::mem::take(decoder.get_mut()).into()
+            }
+        };
+        let size = plain.len().max(chunk.len());
+        self.remaining = self.remaining.checked_sub(size).ok_or(BodyError::TooLarge)?;
+        Ok(plain)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flate2::Compression;
+    use flate2::write::GzEncoder;
+
+    use super::*;
+
+    fn compress(bytes: &[u8]) -> Vec<u8> {
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
+        encoder.write_all(bytes).unwrap();
+        encoder.finish().unwrap()
+    }
+
+    async fn inflate(body: &[u8]) -> Result<Vec<u8>, BodyError> {
+        let blocks = futures::stream::iter([Ok(body.to_vec().into())]).fuse().boxed();
+        let body = RequestBody { head: Bytes::new(), decoder: Decoder::new(blocks, true, 1 << 20) };
+        let mut written = Vec::new();
+        body.feed(&mut written).await?;
+        Ok(written)
+    }
+
+    #[tokio::test]
+    async fn gzip_requests_are_decompressed_up_to_the_size_limit() {
+        let request = b"0032want 0123456789012345678901234567890123456789\n".repeat(1_000);
+        assert_eq!(inflate(&compress(&request)).await.unwrap(), request);
+        assert_eq!(inflate(&compress(&vec![0; 16 << 20])).await, Err(BodyError::TooLarge));
+        assert_eq!(inflate(b"this is plain text, not gzip").await, Err(BodyError::Gzip));
+        assert_eq!(inflate(&compress(&request)[..40]).await, Err(BodyError::Gzip));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_small_valid_request_is_complete() {
+        for (size, complete) in [(0, true), (MAX_BUFFERED, true), (2 * MAX_BUFFERED, false)] {
+            let body = RequestBody::buffer(vec![b'x'; size].into(), false).await;
+            assert_eq!(body.is_complete(), complete, "{size}");
+            let mut written = Vec::new();
+            body.feed(&mut written).await.unwrap();
+            assert_eq!(written.len(), size);
+        }
+        let truncated = compress(b"0009done\n")[..12].to_vec();
+        assert!(!RequestBody::buffer(truncated.into(), true).await.is_complete());
+    }
+}
