@@ -4,8 +4,8 @@
 //! without the cache and admission control ("off"). Server CPU time is that of all of a fleet's
 //! processes, including git and the otherwise idle controller.
 
-mod client;
-mod fleet;
+pub(crate) mod client;
+pub(crate) mod fleet;
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -48,16 +48,16 @@ pub enum Scenario {
 pub struct Measurement {
     /// The measured quantity.
     pub name: String,
-    /// The value with the default settings.
+    /// The value with the measured feature enabled.
     pub on: f64,
-    /// The value without the cache and admission control, if measured.
+    /// The value without that feature, if measured.
     pub off: Option<f64>,
     /// The target, or an empty string.
     pub target: &'static str,
 }
 
 impl Measurement {
-    fn new(name: &str, on: f64, off: Option<f64>, target: &'static str) -> Self {
+    pub(crate) fn new(name: &str, on: f64, off: Option<f64>, target: &'static str) -> Self {
         Self { name: name.to_owned(), on, off, target }
     }
 }
@@ -221,7 +221,7 @@ async fn memory(fleet: &LocalFleet) -> anyhow::Result<Vec<Measurement>> {
 }
 
 /// Returns a nearest-rank percentile in milliseconds, or 0 without samples.
-fn percentile(times: &[Duration], percent: usize) -> f64 {
+pub(crate) fn percentile(times: &[Duration], percent: usize) -> f64 {
     let mut sorted = times.to_vec();
     sorted.sort_unstable();
     let rank = (sorted.len() * percent).div_ceil(100);

@@ -88,6 +88,7 @@ const COMMANDS: &[&str] = &[
     "attempts",
     "limits",
     "quota list",
+    "debug-rule list",
     "component list",
     "token list",
     "git-token list",
@@ -250,6 +251,7 @@ fn fill_placeholders(route: &str, finding: i64) -> String {
         Some("goals") => "replicas-match",
         Some("repairs") => "re-replicate",
         Some("why") => return format!("{route}?subject=fs-1"),
+        _ if route == "/routing/explain" => return format!("{route}?repository=crowd%2F1"),
         _ => "crowd%2F1",
     };
     let named = route.replace("{name}", name).replace("{*page}", "goals/replicas-match");
@@ -301,6 +303,7 @@ fn api_state(db: &Database) -> anyhow::Result<ApiState> {
             component_id: "bench".into(),
             checksum_key: ChecksumKey { id: 1, secret: [7; 32] },
             clone_base: String::new(),
+            ssh_base: String::new(),
             max_utilization: 90,
             outbox: None,
             rate_percent: Arc::new(AtomicU32::new(100)),

@@ -206,6 +206,34 @@ CREATE TABLE git_tokens (
     revoked_at  BIGINT                  -- when the token was revoked
 );
 
+-- Public keys of SSH clients.
+CREATE TABLE ssh_keys (
+    fingerprint TEXT PRIMARY KEY,  -- as printed by ssh-keygen -l: SHA256:...
+    algorithm   TEXT NOT NULL,     -- key type, such as ssh-ed25519
+    comment     TEXT NOT NULL,     -- comment in the public key file
+    user_name   TEXT NOT NULL,     -- user recorded for pushes
+    permissions TEXT NOT NULL,     -- read and write repository patterns
+    created_at  BIGINT NOT NULL,   -- creation time
+    created_by  TEXT NOT NULL,     -- creator
+    expires_at  BIGINT,            -- expiry, or NULL if valid until removed
+    used_at     BIGINT             -- last use, accurate to ten minutes
+);
+
+-- Random keys that all routers share.
+CREATE TABLE secrets (
+    name  TEXT PRIMARY KEY,  -- purpose of the key
+    value BLOB NOT NULL      -- 32 bytes
+);
+
+-- The routing rules for reads. At most one row.
+CREATE TABLE routing_rules (
+    id     BIGINT PRIMARY KEY CHECK (id = 1),  -- always 1
+    rules  TEXT NOT NULL,    -- the file as the operator wrote it
+    set_at BIGINT NOT NULL,  -- time of the last change
+    set_by TEXT NOT NULL,    -- operator
+    reason TEXT NOT NULL     -- the operator's reason
+);
+
 -- Temporary overrides of quotas. Expired rows are deleted when the next override is set.
 CREATE TABLE quota_overrides (
     dimension  TEXT NOT NULL,    -- repository, user or address
@@ -215,6 +243,15 @@ CREATE TABLE quota_overrides (
     set_by     TEXT NOT NULL,    -- operator
     reason     TEXT NOT NULL,    -- the operator's reason
     PRIMARY KEY (dimension, name)
+);
+
+-- Temporary rules that log, delay or fail reads. Expired rows are deleted when a rule is added.
+CREATE TABLE debug_rules (
+    id         INTEGER PRIMARY KEY AUTOINCREMENT,  -- rule ID
+    definition TEXT NOT NULL,    -- conditions and action, as JSON
+    expires_at BIGINT NOT NULL,  -- when the rule stops applying
+    set_by     TEXT NOT NULL,    -- operator
+    reason     TEXT NOT NULL     -- the operator's reason
 );
 
 -- Web UI sessions. Expired rows are deleted at the next login.
@@ -309,6 +346,16 @@ CREATE TABLE former_names (
     PRIMARY KEY (repository_id, name)
 );
 CREATE INDEX former_names_by_name ON former_names (name, generation, repository_id);
+
+-- Replicas that the routing map may list. Writers wait for outdated rows to expire.
+CREATE TABLE route_leases (
+    repository_id BIGINT NOT NULL,  -- repository
+    name          TEXT NOT NULL,    -- requested name, possibly with .git appended
+    fileserver_id BIGINT NOT NULL,  -- fileserver of a replica that was readable
+    expires_at    BIGINT NOT NULL,  -- expiry of the last entry that may list the replica
+    PRIMARY KEY (repository_id, name, fileserver_id)
+);
+CREATE INDEX route_leases_by_name ON route_leases (name);
 
 -- Purged repositories and abandoned imports, kept forever. Their orphaned replicas may be deleted.
 CREATE TABLE tombstones (

@@ -11,6 +11,7 @@ use trued_api_types::{
     RevokeTokenRequest,
 };
 use trued_db::git_tokens::{self, GitTokenRow, NewGitToken};
+use trued_model::DurationMs;
 use trued_model::git_token::{self, ANONYMOUS_USER};
 use trued_model::operator::Operator;
 use trued_model::permissions::Permissions;
@@ -47,6 +48,22 @@ fn token_details(row: GitTokenRow) -> GitTokenDetails {
     }
 }
 
+/// Validates the user, permissions and lifetime of a new Git token or SSH key.
+pub(crate) fn check_credential(
+    user: &str,
+    permissions: &Permissions,
+    ttl_ms: Option<DurationMs>,
+) -> Result<(), AdminError> {
+    check_name("a user", user)?;
+    if user == ANONYMOUS_USER {
+        return Err(AdminError::bad_request(
+            "the user anonymous is reserved for clients without credentials",
+        ));
+    }
+    check_lifetime(ttl_ms)?;
+    permissions.validate().map_err(|error| AdminError::bad_request(error.to_string()))
+}
+
 /// Creates a Git token. The secret is returned only once.
 ///
 /// # Errors
@@ -59,15 +76,8 @@ pub async fn create(
     let CreateGitTokenRequest { name, user, read, write, ttl_ms, reason, dry_run } = request;
     let user = user.unwrap_or_else(|| name.clone());
     check_name("a Git token", &name)?;
-    check_name("a user", &user)?;
-    if user == ANONYMOUS_USER {
-        return Err(AdminError::bad_request(
-            "the user anonymous is reserved for clients without credentials",
-        ));
-    }
-    check_lifetime(ttl_ms)?;
     let permissions = Permissions { read, write };
-    permissions.validate().map_err(|error| AdminError::bad_request(error.to_string()))?;
+    check_credential(&user, &permissions, ttl_ms)?;
     if dry_run {
         return Ok(CreateGitTokenResponse { name, user, token: None, expires_at: None });
     }

@@ -257,6 +257,8 @@ pub async fn finish(
         detail,
     );
     let repository = repositories::finish_import(&db, id, &checksum, &agreeing).await?;
+    // The name may have led to another repository until now.
+    trued_db::route_leases::wait_for_outdated(&admin.db, id).await;
     super::repositories::details(admin, repository).await
 }
 

@@ -9,7 +9,7 @@ use trued_api_types::{
     ChangeResponse, QuarantinedReplicaDetails, RemoveRepositoryRequest, RenameRepositoryRequest,
     UndeleteRepositoryRequest,
 };
-use trued_db::{quarantine, repositories};
+use trued_db::{quarantine, repositories, route_leases};
 use trued_model::fleet::Repository;
 use trued_model::humanize::format_count;
 use trued_model::id::RepositoryId;
@@ -57,6 +57,7 @@ pub async fn remove(
     );
     repositories::remove(&db, repository.id).await?;
     (admin.hooks.deliver_markers)(repository.id).await;
+    route_leases::wait_for_outdated(&admin.db, repository.id).await;
     let message = format!(
         "repository {} ({}) is removed and its name is free; `trued repo undelete {}` restores it \
          until its {} {} deleted",
@@ -95,6 +96,7 @@ pub async fn undelete(
         if taken { problem.hint("use --name to restore it under another name") } else { problem }
     })?;
     (admin.hooks.deliver_markers)(repository.id).await;
+    route_leases::wait_for_outdated(&admin.db, repository.id).await;
     let message =
         format!("repository {} is restored as {new}; its replicas will be verified", repository.id);
     Ok(ChangeResponse { message, changed: true })
@@ -168,6 +170,7 @@ pub async fn rename(
         detail,
     );
     repositories::rename(&db, repository.id, &request.name).await?;
+    route_leases::wait_for_outdated(&admin.db, repository.id).await;
     Ok(ChangeResponse {
         message: format!("{} renamed to {}", repository.name, request.name),
         changed: true,

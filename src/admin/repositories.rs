@@ -163,6 +163,7 @@ pub async fn details(
     Ok(RepositoryDetails {
         id: repository.id,
         clone_url: clone_url(&admin.clone_base, &repository),
+        ssh_url: clone_url(&admin.ssh_base, &repository),
         labels: labels.remove(&repository.id.0).unwrap_or_default(),
         name: repository.name,
         replication_factor: repository.replication_factor,

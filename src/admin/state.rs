@@ -122,6 +122,8 @@ pub struct Admin {
     pub checksum_key: ChecksumKey,
     /// Base URL of the routers for clone URLs; empty if not configured.
     pub clone_base: String,
+    /// Base URL of the routers' SSH servers; empty if not configured.
+    pub ssh_base: String,
     /// Maximum disk utilization for placing new replicas, in percent.
     pub max_utilization: i64,
     /// Outbox for notifications between processes, if configured.

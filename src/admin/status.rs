@@ -1,5 +1,6 @@
 //! Operation for the fleet status, including health codes.
 
+use super::debug_rules;
 use super::drains::{forecast_seconds, progress};
 use super::error::AdminError;
 use super::forecasts;
@@ -193,7 +194,7 @@ async fn read_all(admin: &Admin, db_error: Option<&str>) -> Result<FleetStatus, 
             .collect(),
         backpressure: backpressure(admin),
         health,
-        notes: collect_notes(admin),
+        notes: [debug_rules::notes(admin).await?, collect_notes(admin)].concat(),
     })
 }
 

@@ -38,11 +38,11 @@ impl TokenQuery {
     }
 }
 
-/// Validates the lifetime of a new token.
+/// Validates the lifetime of a new token or SSH key.
 pub(crate) fn check_lifetime(ttl_ms: Option<DurationMs>) -> Result<(), AdminError> {
     if ttl_ms.is_some_and(|lifetime| !(1_000..=MAX_TOKEN_LIFETIME).contains(&lifetime)) {
         return Err(AdminError::bad_request(
-            "the token lifetime must be between one second and ten years, or unlimited",
+            "the lifetime must be between one second and ten years, or unlimited",
         ));
     }
     Ok(())

@@ -4,6 +4,7 @@
 
 mod changes;
 mod components;
+mod debug_rules;
 mod drains;
 mod error;
 mod fileservers;
@@ -16,7 +17,9 @@ pub mod mutes;
 mod quotas;
 mod refs;
 mod removals;
+mod routing;
 mod rows;
+mod ssh_keys;
 mod tokens;
 mod traffic;
 mod work;
@@ -27,6 +30,7 @@ pub use changes::{
     LabelRequest, PlanImportRequest, RevokeComponentRequest, RotateKeyRequest, ScrubRequest,
     SetIntentRequest, SetReplicationFactorRequest, SetUrlRequest, SetWeightRequest,
 };
+pub use debug_rules::{AddDebugRuleRequest, DebugRuleList, RemoveDebugRuleRequest};
 pub use work::{
     AttemptList, BacklogIds, BulkActionRequest, BulkActionResponse, CancelAttemptRequest,
     FindingDetails, LimitDetails, LimitList, LimitSource, RepairDetails, RepairList,
@@ -50,9 +54,14 @@ pub use health::{HealthCode, HealthReport, MuteRequest, MutedCode};
 pub use history::{AuditList, AuditLogEntry, FinishedAttemptList, PushDetails, PushList};
 pub use quotas::{QuotaList, QuotaOverrideDetails, SetQuotaRequest, UnsetQuotaRequest};
 pub use refs::{RefChange, RefChangeResult, SetHeadRequest, UpdateRefsRequest, UpdateRefsResponse};
+pub use routing::{
+    RouteExplanation, RouteOverrideRequest, RouteOverrideResponse, RoutingRules,
+    SetRoutingRulesRequest,
+};
 pub use rows::{
     AttemptRow, BacklogRow, ClosedFindingRow, EvaluationRow, InventoryDriftRow, LiveAttemptRow,
 };
+pub use ssh_keys::{AddSshKeyRequest, RemoveSshKeyRequest, SshKeyDetails, SshKeyList};
 pub use tokens::{
     CreateTokenRequest, CreateTokenResponse, RevokeTokenRequest, TokenDetails, TokenList,
 };
@@ -252,6 +261,9 @@ pub struct RepositoryDetails {
     /// Git clone URL; null if no router URL is configured or the repository was removed.
     #[serde(default)]
     pub clone_url: Option<String>,
+    /// Clone URL for SSH; null if no SSH URL is configured or the repository was removed.
+    #[serde(default)]
+    pub ssh_url: Option<String>,
     /// Labels, for goals to select on.
     pub labels: Labels,
     /// Replication factor.

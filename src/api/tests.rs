@@ -25,6 +25,7 @@ use trued_runtime::testing::component;
 
 mod auth;
 mod connection_loss;
+mod debug_rules;
 mod dry_runs;
 mod imports;
 mod mutes;
@@ -33,6 +34,7 @@ mod policy;
 mod quotas;
 mod replicas;
 mod reporting;
+mod routing;
 mod top;
 mod work;
 
@@ -90,6 +92,7 @@ fn fixture_on(scratch: ScratchDatabase) -> ApiFixture {
             component_id: "c-1".into(),
             checksum_key: ChecksumKey { id: 1, secret: [1; 32] },
             clone_base: "http://git.example".into(),
+            ssh_base: "ssh://git@git.example".into(),
             max_utilization: 90,
             outbox: None,
             rate_percent: Arc::new(std::sync::atomic::AtomicU32::new(100)),
@@ -329,8 +332,9 @@ async fn responses_have_exactly_the_documented_fields() {
         |value: &Value| value.as_object().unwrap().keys().cloned().collect::<Vec<_>>().join(" ");
     assert_eq!(
         keys(&details),
-        "checksum clone_url id labels name replicas replication_factor version voter_count"
+        "checksum clone_url id labels name replicas replication_factor ssh_url version voter_count"
     );
+    assert!(details["ssh_url"].as_str().unwrap().starts_with("ssh://git@git.example/"));
     assert_eq!(
         keys(&details["replicas"][0]),
         "checksum corruption fileserver in_sync path rack scrub_pending scrubbed_at state \

@@ -1,9 +1,10 @@
 //! Route table of `/api/v1`: the path, required role and summary of each route.
 
 use super::handlers::{
-    adopt, backlog, circuit_breakers, compare, components, drains, dry_run, fileservers,
-    git_tokens, goals, history, imports, labels, limits, maintenance_leases, mutes, overrides,
-    populate, quotas, refs, removals, repositories, status, tokens, top, why, work,
+    adopt, backlog, circuit_breakers, compare, components, debug_rules, drains, dry_run,
+    fileservers, git_tokens, goals, history, imports, labels, limits, maintenance_leases, mutes,
+    overrides, populate, quotas, refs, removals, repositories, routing, ssh_keys, status, tokens,
+    top, why, work,
 };
 use super::routes::RouteTable;
 use trued_model::operator::OperatorRole::{Admin, Operator, Viewer};
@@ -220,6 +221,13 @@ fn add_policy_routes(routes: RouteTable) -> RouteTable {
         .get("/quotas", Viewer, "List the default quotas and their overrides", quotas::list)
         .post("/quotas/set", Operator, "Override a quota temporarily", quotas::set)
         .post("/quotas/unset", Operator, "Remove a quota override", quotas::unset)
+        .get("/routing/rules", Viewer, "Get the routing rules", routing::show)
+        .put("/routing/rules", Operator, "Replace the routing rules", routing::set)
+        .get("/routing/explain", Viewer, "Explain the routing of a repository", routing::explain)
+        .post("/routing/overrides", Operator, "Issue a routing override", routing::issue_override)
+        .get("/debug-rules", Viewer, "List debug rules", debug_rules::list)
+        .post("/debug-rules/add", Admin, "Log, delay or fail some reads", debug_rules::add)
+        .post("/debug-rules/remove", Admin, "Remove a debug rule", debug_rules::remove)
         .post(
             "/labels/fileservers",
             Operator,
@@ -270,4 +278,7 @@ fn add_access_routes(routes: RouteTable) -> RouteTable {
             git_tokens::create,
         )
         .post("/git-tokens/{name}/revoke", Admin, "Revoke a Git token", git_tokens::revoke)
+        .get("/ssh-keys", Admin, "List the SSH keys of Git clients", ssh_keys::list)
+        .post("/ssh-keys", Admin, "Add an SSH key", ssh_keys::add)
+        .post("/ssh-keys/remove", Admin, "Remove an SSH key", ssh_keys::remove)
 }

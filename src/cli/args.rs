@@ -1,10 +1,13 @@
 //! Commands, flags and their help text.
 
 mod blank;
+mod debug_rule;
 pub mod examples;
 mod goal;
 mod quota;
 mod resources;
+mod route;
+mod ssh_key;
 mod top;
 mod work;
 
@@ -19,6 +22,7 @@ use trued_runtime::telemetry::LogFormat;
 
 use goal::validate_timestamp;
 
+pub use debug_rule::{AddDebugRuleArgs, DebugRuleCommand, DebugRuleSubcommand};
 pub use goal::{GoalCommand, GoalOverrideArgs, GoalSubcommand, NewGoalArgs};
 pub use quota::{AccountArgs, QuotaCommand, QuotaSubcommand};
 pub use resources::{
@@ -26,6 +30,8 @@ pub use resources::{
     EvacuateArgs, FileserverCommand, FileserverSubcommand, ImportArgs, LabelArgs, LostArgs,
     OkToStopArgs, QuiesceArgs, RepoCommand, RepoSubcommand,
 };
+pub use route::{RouteCommand, RouteSubcommand};
+pub use ssh_key::{SshKeyCommand, SshKeySubcommand};
 pub use top::TopArgs;
 pub use work::{
     AttemptSubcommand, AttemptsArgs, BacklogArgs, BacklogSubcommand, FindingFilterArgs,
@@ -126,6 +132,8 @@ pub enum Command {
     Token(TokenCommand),
     /// Manage the tokens of Git clients.
     GitToken(GitTokenCommand),
+    /// Manage the SSH keys of Git clients.
+    SshKey(SshKeyCommand),
     /// Manage repositories.
     Repo(RepoCommand),
     /// Manage fileservers.
@@ -145,6 +153,10 @@ pub enum Command {
     Limits(LimitsCommand),
     /// Show the quotas of repositories, users and addresses, or override them temporarily.
     Quota(QuotaCommand),
+    /// Show, set or explain the rules that choose a replica for each read.
+    Route(RouteCommand),
+    /// Log, delay or fail a share of reads for a limited time.
+    DebugRule(DebugRuleCommand),
     /// Explain the state of a repository, replica or fileserver: goals, repairs and history.
     Why(WhyArgs),
     /// Show a summary of the fleet. Exit code 3: findings are open; 7: a goal is unknown.

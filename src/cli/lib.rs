@@ -27,6 +27,7 @@ pub mod command_hint;
 pub mod component;
 pub mod confirm;
 pub mod daemon;
+pub mod debug_rule;
 pub mod drain;
 pub mod failure;
 pub mod fileserver;
@@ -44,7 +45,9 @@ pub mod quota;
 pub mod remedy;
 pub mod repair;
 pub mod repo;
+pub mod routing;
 pub mod settings;
+pub mod ssh_key;
 pub mod status;
 pub mod timeline;
 pub mod token;
@@ -116,10 +119,13 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<Exit> {
     };
     // Short commands print their own output. Long-running commands also log their activity.
     let filter = match (service_name.is_some(), human_readable) {
-        // `trued up` already prints events on stdout.
-        (_, true) => "warn,sqlx=error,trued::event=off",
-        (true, false) => "info,sqlx=warn",
-        (false, false) => "warn,sqlx=error",
+        // `trued up` already prints events on stdout. Debug rules and demotions log at INFO.
+        (_, true) => {
+            "warn,sqlx=error,russh=off,trued::event=off,\
+             trued_replication::reads=info,trued_replication::health_tracker=info"
+        }
+        (true, false) => "info,sqlx=warn,russh=off",
+        (false, false) => "warn,sqlx=error,russh=off",
     };
     let traces = service_name.and_then(|name| {
         settings::trace_endpoint(&global)
@@ -138,6 +144,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<Exit> {
         Command::Audit(options) => audit::run(&global, options).await,
         Command::Token(options) => token::run(&global, options).await,
         Command::GitToken(options) => git_token::run(&global, options).await,
+        Command::SshKey(options) => ssh_key::run(&global, options).await,
         Command::Repo(options) => repo::run(&global, options).await,
         Command::Fileserver(options) => fileserver::run(&global, options).await,
         Command::Goal(options) => goal::run(&global, options).await,
@@ -146,6 +153,8 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<Exit> {
         Command::Attempts(options) => attempts::run(&global, options).await,
         Command::Limits(options) => limits::run(&global, options).await,
         Command::Quota(options) => quota::run(&global, options).await,
+        Command::Route(options) => routing::run(&global, options).await,
+        Command::DebugRule(options) => debug_rule::run(&global, options).await,
         Command::Why(options) => why::run(&global, &options).await,
         Command::Status(options) => status::run(&global, &options).await,
         Command::Top(options) => top::run(&global, &options).await,

@@ -152,7 +152,10 @@ pub fn render(repository: &RepositoryDetails) -> String {
         repository
             .removed_at
             .map_or_else(String::new, |at| format!(", removed {}", format_timestamp(at, now))),
-        repository.clone_url.as_ref().map_or_else(String::new, |url| format!("{url}\n")),
+        [&repository.clone_url, &repository.ssh_url]
+            .into_iter()
+            .flatten()
+            .fold(String::new(), |lines, url| lines + url + "\n"),
         format_count(repository.replication_factor, "replica"),
         format_count(repository.voter_count, "voter"),
         quorum(repository.voter_count),

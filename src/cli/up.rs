@@ -41,10 +41,14 @@ fn next_steps(global: &GlobalArgs) -> String {
 }
 
 fn print_summary(summary: &LocalFleetSummary<'_>) {
-    let LocalFleetSummary { url, clone_url, data, goals, agents, all_online } = summary;
+    let LocalFleetSummary { url, clone_url, ssh_url, host_keys, data, goals, agents, all_online } =
+        summary;
     let state = if *all_online { "ready" } else { "ready, but not all fileservers are online" };
     output::line(&format!("{state}: {url}"));
     output::line(&format!("router       {clone_url}  (git clone {clone_url}/NAME.git)"));
+    if let Some(ssh_url) = ssh_url {
+        output::line(&format!("ssh          {ssh_url}  (host key {})", host_keys.join(", ")));
+    }
     output::line(&format!("data         {}", data.display()));
     output::line(&format!("goals        {}", goals.display()));
     for line in agents {

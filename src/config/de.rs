@@ -156,6 +156,17 @@ pub fn base_url<'de, D: Deserializer<'de>>(input: D) -> Result<String, D::Error>
     http_url(input).map(|url| url.trim_end_matches('/').to_owned())
 }
 
+/// An SSH URL, with trailing slashes removed.
+pub fn ssh_url<'de, D: Deserializer<'de>>(input: D) -> Result<String, D::Error> {
+    parse(input, "ssh://USER@HOST:PORT", |text| {
+        let host = text.strip_prefix("ssh://").unwrap_or_default().trim_end_matches('/');
+        if text.is_empty() || !host.is_empty() && !host.contains(char::is_whitespace) {
+            return Ok(text.trim_end_matches('/').to_owned());
+        }
+        Err(format!("{text:?} is not a URL such as ssh://git@git.example:2222"))
+    })
+}
+
 /// The URL of an OTLP trace collector.
 pub fn collector<'de, D: Deserializer<'de>>(input: D) -> Result<String, D::Error> {
     checked(input, "http://HOST:PORT", value::collector)

@@ -55,6 +55,7 @@ pub struct Config {
     pub retention: RetentionConfig,
     pub push: PushConfig,
     pub router: RouterConfig,
+    pub ssh: SshConfig,
     pub agent: AgentConfig,
     pub fetch_cache: FetchCacheConfig,
     pub admission: AdmissionConfig,
@@ -226,6 +227,8 @@ pub struct RedisConfig {
     pub password_file: Option<PathBuf>,
     #[serde(deserialize_with = "de::count::<_, _, 1, 100_000>")]
     pub max_notifications: usize,
+    #[serde(deserialize_with = "de::boolean")]
+    pub routing_map: bool,
 }
 
 /// The `backpressure.*` keys.
@@ -303,6 +306,7 @@ pub struct PushConfig {
 /// The `router.*` and `route_cache.*` keys.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
+#[expect(clippy::struct_excessive_bools, reason = "each field is a configuration key")]
 pub struct RouterConfig {
     #[serde(deserialize_with = "de::address")]
     pub listen: SocketAddr,
@@ -324,6 +328,8 @@ pub struct RouterConfig {
     pub deadline: Duration,
     #[serde(deserialize_with = "de::duration")]
     pub per_try_timeout: Duration,
+    #[serde(deserialize_with = "de::boolean")]
+    pub hedge_listings: bool,
     #[serde(deserialize_with = "de::count::<_, _, 1, 10_000>")]
     pub max_load_average: u32,
     #[serde(rename = "route_cache.max_stale", deserialize_with = "de::duration")]
@@ -362,6 +368,22 @@ impl RouterConfig {
         let scheme = if self.certificate.is_some() { "https" } else { "http" };
         format!("{scheme}://{bound_address}")
     }
+}
+
+/// The `ssh.*` keys.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SshConfig {
+    #[serde(deserialize_with = "de::optional_address")]
+    pub listen: Option<SocketAddr>,
+    #[serde(deserialize_with = "de::ssh_url")]
+    pub url: String,
+    #[serde(deserialize_with = "de::words")]
+    pub host_keys: Vec<String>,
+    #[serde(deserialize_with = "de::optional_path")]
+    pub user_ca_file: Option<PathBuf>,
+    #[serde(deserialize_with = "de::optional_path")]
+    pub revoked_keys_file: Option<PathBuf>,
 }
 
 /// The `agent.*` keys.

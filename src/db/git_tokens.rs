@@ -49,16 +49,16 @@ pub struct NewGitToken<'a> {
     pub ttl: Option<DurationMs>,
 }
 
-/// A token that is neither expired nor revoked.
+/// A Git token or SSH key that is neither expired nor revoked.
 #[derive(Debug, Clone, PartialEq, Eq, sqlx::FromRow)]
-pub struct ValidGitToken {
+pub struct ValidCredential {
     /// The user recorded for pushes.
     pub user_name: String,
-    /// The access that the token grants.
+    /// The access that the credential grants.
     pub permissions: Json<Permissions>,
     /// Time until expiry by the database clock, or `None` if it is valid until revoked.
     pub remaining: Option<DurationMs>,
-    /// Whether the caller should call [`record_use`].
+    /// Whether the caller should record the use.
     pub usage_outdated: bool,
 }
 
@@ -135,7 +135,7 @@ pub async fn revoke(db: &Database, name: &str) -> Result<bool> {
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn authenticate(db: &Database, hash: &[u8; 32]) -> Result<Option<ValidGitToken>> {
+pub async fn authenticate(db: &Database, hash: &[u8; 32]) -> Result<Option<ValidCredential>> {
     on!(db, p => sqlx::query_as(
         "/* git_tokens::authenticate */ SELECT t.user_name, t.permissions, \
          t.expires_at - c.now AS remaining, \

@@ -10,7 +10,7 @@ use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::{DurationMs, Timestamp};
 
 /// A repository and its readable replicas.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Route {
     /// Repository ID.
     pub id: RepositoryId,
@@ -21,7 +21,7 @@ pub struct Route {
 }
 
 /// A readable replica and its fileserver's state at query time.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct ReadReplica {
     /// Fileserver ID.
     pub fileserver: FileserverId,

@@ -87,7 +87,7 @@ impl Permissions {
 
 /// Matches a glob in which `*` excludes slashes and `**` does not. Each star costs time linear in
 /// the name, so no pattern backtracks.
-fn matches_glob(pattern: &[u8], name: &[u8]) -> bool {
+pub(crate) fn matches_glob(pattern: &[u8], name: &[u8]) -> bool {
     let mut reached = vec![false; name.len() + 1];
     if let Some(first) = reached.first_mut() {
         *first = true;

@@ -53,9 +53,10 @@ pub const PUBLISHED: [&str; 45] = [
 ];
 
 /// Tables that goals may not read, such as keys, passwords and migration metadata.
-pub const PRIVATE: [&str; 11] = [
+pub const PRIVATE: [&str; 16] = [
     "_sqlx_migrations",
     "components",
+    "debug_rules",
     "fleet",
     "former_names",
     "git_tokens",
@@ -63,7 +64,11 @@ pub const PRIVATE: [&str; 11] = [
     "quota_overrides",
     "removal_markers",
     "repair_definitions",
+    "route_leases",
+    "routing_rules",
+    "secrets",
     "sessions",
+    "ssh_keys",
     "tokens",
 ];
 

@@ -6,11 +6,12 @@
 //!
 //! No other crate uses apalis or Redis types. Retries, schedules, heartbeats and acknowledgements
 //! are implemented in SQL instead of by apalis. Redis carries notifications and triggers between
-//! processes. Without it, polling finds the same work later.
+//! processes. Without it, polling finds the same work later. Routers also cache routes in Redis.
 
 mod feeder;
 mod notifications;
 mod outbox;
+mod redis_cache;
 mod redis_transport;
 mod run;
 mod trigger;
@@ -20,6 +21,7 @@ mod tests;
 
 pub use notifications::{AttemptNotifier, NotificationListener};
 pub use outbox::{DeliveryCounts, Outbox, TransportStatus};
+pub use redis_cache::RedisCache;
 pub use redis_transport::{RedisSettings, RedisTransport, RedisTransportError};
 pub use run::{AttemptHandler, WorkerPoolConfig, run};
 pub use trigger::{EvaluationRequest, ReconcileTrigger};

@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use trued_model::rng::Rng;
 
 /// Timeout for connecting and for non-blocking commands.
-const TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of a blocking pop in seconds. A dead peer is detected after twice this time.
 const POP_SECONDS: u64 = 5;
 /// Extra IDs to drain per wakeup. The worker claims all it can anyway, so they would only cause
@@ -298,7 +298,7 @@ impl RedisTransport {
         }
     }
 
-    async fn connect(
+    pub(super) async fn connect(
         &self,
         response_timeout: Option<Duration>,
     ) -> Result<MultiplexedConnection, RedisTransportError> {

@@ -21,7 +21,7 @@ pub struct FileserverSnapshot {
     pub may_try: bool,
     /// This router's requests in flight to the fileserver.
     pub running: i64,
-    /// Whether the fileserver recently reported that it is busy.
+    /// Whether the fileserver recently reported that it is busy, or lost to backup requests.
     pub busy: bool,
     /// Load average in thousandths, if a heartbeat is newer than the database record.
     pub load: Option<i64>,
@@ -34,6 +34,9 @@ pub struct ReadPreference<'a> {
     pub rack: &'a str,
     /// Load average, in thousandths, at which a fileserver is tried last.
     pub max_load_average: i64,
+    /// Groups of replica indexes chosen by routing rules, best first. Other replicas are not used.
+    /// `None` stands for one group of all replicas.
+    pub tiers: Option<&'a [Vec<usize>]>,
 }
 
 /// Indexes into the replicas passed to [`order`], best first.
@@ -46,8 +49,9 @@ pub struct ReplicaOrder {
     pub last_resort: Vec<usize>,
 }
 
-/// Orders replicas: serving and not overloaded first, then by same rack, then by [`affinity`].
-/// Replicas with much more load than others of equal health and rack preference follow those.
+/// Orders replicas: serving and not overloaded first, then by tier, then by same rack, then by
+/// [`affinity`]. Replicas with much more load than others of equal health, tier and rack preference
+/// follow those.
 pub fn order(
     repository: RepositoryId,
     replicas: &[ReadReplica],
@@ -56,9 +60,13 @@ pub fn order(
 ) -> ReplicaOrder {
     let readable = replicas.iter().enumerate().filter(|(_, replica)| !replica.root_replaced);
     let mut candidates: Vec<_> = readable
-        .map(|(index, replica)| {
-            let (class, load) = classify(replica, &snapshot(replica.fileserver), preference);
-            (class, load, Reverse(affinity(repository, replica.fileserver)), index)
+        .filter_map(|(index, replica)| {
+            let tier = match preference.tiers {
+                Some(tiers) => tiers.iter().position(|tier| tier.contains(&index))?,
+                None => 0,
+            };
+            let (class, load) = classify(replica, &snapshot(replica.fileserver), tier, preference);
+            Some((class, load, Reverse(affinity(repository, replica.fileserver)), index))
         })
         .collect();
     candidates.sort_unstable();
@@ -88,6 +96,7 @@ pub fn affinity(repository: RepositoryId, fileserver: FileserverId) -> u64 {
 struct ReplicaClass {
     offline: bool,
     deprioritized: bool,
+    tier: usize,
     remote_rack: bool,
 }
 
@@ -95,6 +104,7 @@ struct ReplicaClass {
 fn classify(
     replica: &ReadReplica,
     snapshot: &FileserverSnapshot,
+    tier: usize,
     preference: ReadPreference<'_>,
 ) -> (ReplicaClass, i64) {
     let load = snapshot.load.unwrap_or(replica.load);
@@ -104,6 +114,7 @@ fn classify(
             || load >= preference.max_load_average
             || replica.intent != Intent::Serve
             || replica.health == Health::Offline,
+        tier,
         remote_rack: preference.rack.is_empty() || replica.rack != preference.rack,
     };
     // One point of load average weighs as much as one of this router's requests.
@@ -126,7 +137,8 @@ pub(crate) mod tests {
         busy: false,
         load: None,
     };
-    const PREFERENCE: ReadPreference<'_> = ReadPreference { rack: "r1", max_load_average: 32_000 };
+    const PREFERENCE: ReadPreference<'_> =
+        ReadPreference { rack: "r1", max_load_average: 32_000, tiers: None };
 
     pub(crate) fn test_replica(id: i64, rack: &str) -> ReadReplica {
         ReadReplica {
@@ -230,6 +242,25 @@ pub(crate) mod tests {
             _ => FileserverSnapshot { may_try: false, ..IDLE },
         };
         assert_eq!(preferred_ids(&replicas, snapshot), [3, 2]);
+    }
+
+    #[test]
+    fn tiers_outrank_rack_and_affinity_but_not_health() {
+        let replicas = [test_replica(1, "r9"), test_replica(2, "r9"), test_replica(3, "r1")];
+        let ids = |tiers: &[Vec<usize>], second: FileserverSnapshot| {
+            let snapshot = |id: FileserverId| if id.0 == 2 { second } else { IDLE };
+            let preference = ReadPreference { tiers: Some(tiers), ..PREFERENCE };
+            let order = order(REPOSITORY, &replicas, snapshot, preference);
+            order.preferred.iter().chain(&order.last_resort).map(|at| at + 1).collect::<Vec<_>>()
+        };
+        assert_eq!(ids(&[vec![0, 1], vec![2]], IDLE), [2, 1, 3]);
+        assert_eq!(ids(&[vec![0]], IDLE), [1]);
+        for unhealthy in [
+            FileserverSnapshot { may_try: false, ..IDLE },
+            FileserverSnapshot { busy: true, ..IDLE },
+        ] {
+            assert_eq!(ids(&[vec![1], vec![0, 2]], unhealthy), [3, 1, 2]);
+        }
     }
 
     proptest! {

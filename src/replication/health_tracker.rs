@@ -8,6 +8,10 @@
 //! it. An offline fileserver gets heartbeats instead of reads. After a successful heartbeat it is
 //! on probation and gets one probe read at a time, whose result decides. A fileserver that answers
 //! status requests but cannot run git therefore stays out of rotation.
+//!
+//! A listing that loses to its backup request is cancelled before it can time out, which would hide
+//! a frozen fileserver from the detector. Repeated losses therefore demote the fileserver: it is
+//! tried last and gets heartbeats, and a failed heartbeat counts as a failure.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,6 +43,10 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_OBSERVATION_AGE: Duration = Duration::from_secs(10);
 /// How long a fileserver that reported being busy is tried last.
 const BUSY_FOR: Duration = Duration::from_secs(5);
+/// Lost races without a success in between that demote a fileserver.
+const LOST_RACES_THRESHOLD: u32 = 3;
+/// How long a fileserver stays demoted after a lost race or a failed heartbeat.
+const DEMOTED_FOR: Duration = Duration::from_secs(5);
 /// Limit on tracked fileservers, larger than any fleet.
 const MAX_TRACKED: usize = 20_000;
 
@@ -57,9 +65,18 @@ struct FileserverState {
     detector: FailureDetector,
     running: i64,
     busy_until: Option<Instant>,
+    /// Listings lost to a backup request since the last success.
+    lost_races: u32,
+    demoted_until: Option<Instant>,
     load: Option<i64>,
     /// Time of the last conclusive request or failed heartbeat.
     observed_at: Option<Instant>,
+}
+
+impl FileserverState {
+    fn is_demoted(&self, now: Instant) -> bool {
+        self.demoted_until.is_some_and(|until| until > now)
+    }
 }
 
 /// Tracks one request to a fileserver. Dropping it without an outcome counts as inconclusive.
@@ -94,7 +111,7 @@ impl HealthTracker {
             health: state.detector.health(),
             may_try: state.detector.may_try(),
             running: state.running,
-            busy: state.busy_until.is_some_and(|until| until > now),
+            busy: state.busy_until.is_some_and(|until| until > now) || state.is_demoted(now),
             load: state.load,
         }
     }
@@ -110,6 +127,8 @@ impl HealthTracker {
             detector: FailureDetector::default(),
             running: 0,
             busy_until: None,
+            lost_races: 0,
+            demoted_until: None,
             load: None,
             observed_at: None,
         });
@@ -126,6 +145,20 @@ impl HealthTracker {
         }
     }
 
+    /// Records that a later request to another replica responded before this fileserver.
+    pub fn record_lost_race(&self, fileserver: FileserverId, now: Instant) {
+        let mut states = self.states.lock();
+        let Some(state) = states.get_mut(&fileserver) else { return };
+        state.lost_races = state.lost_races.saturating_add(1);
+        if state.lost_races >= LOST_RACES_THRESHOLD {
+            if !state.is_demoted(now) {
+                self.metrics.count_demotion();
+                tracing::info!(fileserver.name = state.endpoint.name, "slow fileserver demoted");
+            }
+            state.demoted_until = Some(now + DEMOTED_FOR);
+        }
+    }
+
     /// Applies a request's outcome. `probe` is whether the request was the probation probe.
     fn record_outcome(
         &self,
@@ -137,6 +170,9 @@ impl HealthTracker {
         let mut states = self.states.lock();
         let Some(state) = states.get_mut(&fileserver) else { return };
         let changed = state.detector.end(outcome, probe);
+        if outcome == RequestOutcome::Success {
+            state.lost_races = 0;
+        }
         if outcome != RequestOutcome::Inconclusive {
             // Report nothing about a fileserver that has failed but is not yet offline.
             let undecided = outcome == RequestOutcome::Failure
@@ -156,6 +192,15 @@ impl HealthTracker {
     fn record_heartbeat(&self, fileserver: FileserverId, load: Option<i64>, now: Instant) {
         let mut states = self.states.lock();
         let Some(state) = states.get_mut(&fileserver) else { return };
+        if state.detector.health() == LocalHealth::Online {
+            // The heartbeat was for a demotion, or a read has succeeded since it was sent.
+            if load.is_none() && state.lost_races >= LOST_RACES_THRESHOLD {
+                state.demoted_until = Some(now + DEMOTED_FOR);
+                drop(states);
+                self.record_outcome(fileserver, RequestOutcome::Failure, false, now);
+            }
+            return;
+        }
         if load.is_none() {
             // Do not report during probation, so that controllers can bring the fileserver back and
             // reads can probe it.
@@ -175,11 +220,12 @@ impl HealthTracker {
     }
 
     /// Returns the fileservers that need heartbeats.
-    fn offline_fileservers(&self) -> Vec<(FileserverId, Endpoint)> {
-        let states = self.states.lock();
-        let offline_fileservers =
-            states.iter().filter(|(_, state)| state.detector.health() != LocalHealth::Online);
-        offline_fileservers.map(|(id, state)| (*id, state.endpoint.clone())).collect()
+    fn heartbeat_targets(&self) -> Vec<(FileserverId, Endpoint)> {
+        let (states, now) = (self.states.lock(), Instant::now());
+        let targets = states.iter().filter(|(_, state)| {
+            state.detector.health() != LocalHealth::Online || state.is_demoted(now)
+        });
+        targets.map(|(id, state)| (*id, state.endpoint.clone())).collect()
     }
 
     /// Returns the observations that are recent enough to report.
@@ -242,7 +288,7 @@ impl Drop for RequestGuard {
     }
 }
 
-/// Sends heartbeats to offline fileservers until stopped.
+/// Sends heartbeats to offline and demoted fileservers until stopped.
 pub async fn run_heartbeats(tracker: Arc<HealthTracker>, rng: Arc<Rng>, stop: CancellationToken) {
     loop {
         tokio::select! {
@@ -250,7 +296,7 @@ pub async fn run_heartbeats(tracker: Arc<HealthTracker>, rng: Arc<Rng>, stop: Ca
             () = tokio::time::sleep(rng.jitter(HEARTBEAT_INTERVAL)) => {}
         }
         let mut requests: FuturesUnordered<_> = tracker
-            .offline_fileservers()
+            .heartbeat_targets()
             .into_iter()
             .map(|(id, endpoint)| {
                 let agents = tracker.agents.clone();
@@ -412,6 +458,32 @@ mod tests {
 
     fn tracker() -> Arc<HealthTracker> {
         Arc::new(HealthTracker::new(agents(), Arc::new(Metrics::with_router().1)))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lost_races_demote_briefly_and_only_failed_heartbeats_mark_offline() {
+        for (load, expected) in [(Some(0), LocalHealth::Online), (None, LocalHealth::Offline)] {
+            let (tracker, replica) = (tracker(), test_replica(1, "r1"));
+            let id = replica.fileserver;
+            let snapshot = || tracker.snapshot(id, Instant::now());
+            let lose = || {
+                drop(tracker.begin(id, &replica.endpoint));
+                tracker.record_lost_race(id, Instant::now());
+            };
+            for _ in 0..LOST_RACES_THRESHOLD {
+                lose();
+                tracker.begin(id, &replica.endpoint).end(RequestOutcome::Success);
+            }
+            assert!(!snapshot().busy && tracker.heartbeat_targets().is_empty());
+            (0..LOST_RACES_THRESHOLD).for_each(|_| lose());
+            assert!(snapshot().busy && snapshot().health == LocalHealth::Online);
+            for _ in 0..FAILURE_THRESHOLD {
+                assert_eq!(tracker.heartbeat_targets().len(), 1);
+                tokio::time::advance(HEARTBEAT_INTERVAL + HEARTBEAT_TIMEOUT).await;
+                tracker.record_heartbeat(id, load, Instant::now());
+            }
+            assert_eq!((snapshot().health, snapshot().busy), (expected, load.is_none()));
+        }
     }
 
     #[tokio::test]

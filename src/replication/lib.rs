@@ -5,9 +5,13 @@
 //! typed results. The caller owns the client's transport and authorization.
 
 pub mod balancer;
+pub mod debug_rules;
 pub mod diagnosis;
 pub mod health_tracker;
+pub mod hedge;
 pub mod push;
 pub mod push_recovery;
+pub mod read_context;
 pub mod reads;
 pub mod replay;
+pub mod rule_store;

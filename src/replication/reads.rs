@@ -7,31 +7,44 @@
 //! A read that an agent sheds is not a failure of either kind: the next replica is tried, and
 //! nothing is recorded against the first.
 //!
+//! A slow ref listing is also sent to the next replica; see [`super::hedge`]. Debug rules apply to
+//! each try; see [`super::debug_rules`].
+//!
 //! The start of each response is buffered, so that a read can still fail over to another replica.
 //!
 //! A short response is buffered completely, which hides a fileserver failure from the client. A
 //! long one starts streaming after 64 KiB or one second. This adds a little latency to the first
 //! byte in exchange for fewer client-visible errors.
 
+mod inspect;
+
+use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::StreamExt as _;
+use futures::future::BoxFuture;
+use futures::{FutureExt as _, StreamExt as _};
 use tokio::time::Instant;
 use trued_db::routing::{ReadReplica, Route};
+use trued_model::debug_rule::ReadKind;
 use trued_model::id::RepositoryId;
 use trued_model::rng::Rng;
+use trued_model::routing_rules::Reader;
 use trued_model::wire::RpcErrorCode;
 use trued_model::wire::read::{FailureKind, Frame, GitFailure};
 use trued_rpc::{AgentClient, CallError, ErrorClass, Frames, GitReadOptions};
 use trued_runtime::telemetry::metrics::router::RouterMetrics;
 
 use super::balancer::{self, ReadPreference};
+use super::debug_rules::{DebugEffect, SelectedRules};
 use super::diagnosis::{Failures, SuspectReplicas};
 use super::health_tracker::{HealthTracker, RequestGuard};
+use super::hedge::{Hedger, Race};
+use super::read_context::ReadContext;
 use super::replay::ReplayableBody;
+use super::rule_store::RuleStore;
 use crate::health_tracker::RequestOutcome;
 
 /// Pause after the first round over all replicas. It doubles after each round.
@@ -68,8 +81,12 @@ pub struct ReadRouter {
     pub agents: AgentClient,
     /// Tracks fileserver health.
     pub health_tracker: Arc<HealthTracker>,
+    /// Hedges ref listings, unless hedging is disabled.
+    pub hedger: Option<Hedger>,
     /// Replicas to try last.
     pub suspects: Arc<SuspectReplicas>,
+    /// Rules set by operators.
+    pub rules: Arc<RuleStore>,
     /// Router metrics.
     pub metrics: Arc<RouterMetrics>,
     /// Source of jitter.
@@ -85,6 +102,9 @@ pub enum ReadError {
     /// No replica is currently readable.
     #[error("no replica of this repository is available")]
     NoReplica,
+    /// The repository has in-sync replicas, but the routing rules select none of them.
+    #[error("the routing rules allow no in-sync replica for this read; see `trued route explain`")]
+    ExcludedByRules,
     /// The retry budget is exhausted.
     #[error("too many reads are being retried")]
     RetryBudgetExhausted,
@@ -183,11 +203,59 @@ enum TryOutcome {
     CallFailed(CallError),
 }
 
+impl TryOutcome {
+    /// Describes the outcome for the log of a debug rule.
+    fn describe(&self) -> String {
+        let size = |head: &[Bytes]| head.iter().map(Bytes::len).sum::<usize>();
+        match self {
+            Self::Served(head) => format!("served {} bytes", size(head)),
+            Self::Streaming(head, _) => format!("streaming after {} bytes", size(head)),
+            Self::GitFailed(_, failure) => format!("git failed: {}", failure.reason),
+            Self::Inconclusive => "no response".to_owned(),
+            Self::CallFailed(error) => error.to_string(),
+        }
+    }
+}
+
+/// A try that has reached its first frame, an error or its deadline.
+struct OpenedTry {
+    replica: ReadReplica,
+    effect: DebugEffect,
+    /// Time to the first output, if there is any. A keepalive is not output.
+    latency: Option<Duration>,
+    /// `None` if a debug rule kept the request from being sent.
+    call: Option<AgentCall>,
+}
+
+/// A request to an agent.
+struct AgentCall {
+    request_guard: RequestGuard,
+    small_request: bool,
+    /// Whether a debug rule delayed the request.
+    delayed: bool,
+    timeout: Duration,
+    until: Instant,
+    /// All frames, including the first.
+    response: Result<Frames, CallError>,
+}
+
+/// The replicas that remain in a round.
+struct Round<'a> {
+    replicas: VecDeque<ReadReplica>,
+    /// A backup request to the first of them, kept because the request that it raced has failed.
+    backup: Option<BoxFuture<'a, OpenedTry>>,
+}
+
 /// The state of a request across rounds.
 struct PendingRead<'a> {
+    context: &'a ReadContext,
     request: &'a GitReadOptions,
     replay: Option<ReplayableBody>,
     deadline: Instant,
+    kind: ReadKind,
+    debug_rules: SelectedRules,
+    /// The request's packets, if a debug rule selected the read.
+    packets: Vec<String>,
     tries: u32,
     /// The error to report if an agent rejected the read because of a limit.
     limit_error: Option<ReadError>,
@@ -214,6 +282,7 @@ impl ReadRouter {
         &self,
         mut route: Arc<Route>,
         resolve_route: impl Fn() -> F,
+        context: &ReadContext,
         request: &GitReadOptions,
         replay: Option<ReplayableBody>,
     ) -> Result<StartedRead, ReadError>
@@ -221,7 +290,16 @@ impl ReadRouter {
         F: Future<Output = Result<Option<Arc<Route>>, E>>,
     {
         self.agents.budget().deposit();
+        let kind = inspect::kind(request, replay.as_ref());
+        let debug_rules =
+            self.rules.debug.select(&context.repository, &context.client.user, kind, &self.rng);
+        let packets =
+            inspect::describe(request, replay.as_ref().filter(|_| !debug_rules.is_empty()));
         let mut read = PendingRead {
+            kind,
+            debug_rules,
+            packets,
+            context,
             request,
             replay,
             deadline: Instant::now() + self.settings.deadline,
@@ -251,15 +329,16 @@ impl ReadRouter {
     }
 
     /// Tries each replica at most once. Returns `None` if another round may succeed.
-    async fn run_round(
-        &self,
+    async fn run_round<'a>(
+        &'a self,
         route: &Route,
-        read: &mut PendingRead<'_>,
+        read: &mut PendingRead<'a>,
     ) -> Result<Option<(Vec<Bytes>, Remainder)>, ReadError> {
-        let replicas = self.order(route);
+        let replicas = self.order(route, read.context)?;
         let (mut failures, mut rejection, mut shed) = (Failures::default(), None, None);
         let (mut retryable, mut is_retry) = (replicas.is_empty(), read.tries > 0);
-        for (index, replica) in replicas.iter().enumerate() {
+        let mut round = Round { replicas: replicas.into(), backup: None };
+        while let Some(replica) = round.replicas.pop_front() {
             let now = Instant::now();
             // Two replicas can have the same corruption, so a third is tried too, unless it is
             // offline.
@@ -269,7 +348,7 @@ impl ReadRouter {
             {
                 break;
             }
-            let last = index + 1 == replicas.len()
+            let last = round.replicas.is_empty()
                 || read.replay.as_ref().is_some_and(ReplayableBody::is_streamed);
             let body = read.replay.as_mut().map(ReplayableBody::body);
             if matches!(body, Some(None)) {
@@ -279,13 +358,20 @@ impl ReadRouter {
             }
             if std::mem::take(&mut is_retry)
                 && rejection.is_none()
+                && round.backup.is_none()
                 && !self.agents.budget().try_withdraw()
             {
                 return Err(ReadError::RetryBudgetExhausted);
             }
             read.tries += 1;
             let until = self.try_deadline(read.deadline, last && !failures.are_shared());
-            match self.try_replica(route.id, replica, read.request, body.flatten(), until).await {
+            let opening = match round.backup.take() {
+                Some(backup) => backup,
+                None => self.open(route.id, &replica, read, body.flatten(), until),
+            };
+            let (replica, outcome) =
+                self.run_try(route.id, replica, opening, read, &mut round).await;
+            match outcome {
                 TryOutcome::Served(head) => {
                     self.suspects.diagnose(route.id, &failures, true);
                     return Ok(Some((head, Remainder::Complete)));
@@ -310,7 +396,7 @@ impl ReadRouter {
                         // An advertisement has no client input to reject.
                         rejection =
                             read.replay.is_some().then_some((head, Remainder::Failed(kind)));
-                        failures.push(replica, failure);
+                        failures.push(&replica, failure);
                     }
                 },
                 TryOutcome::Inconclusive => {}
@@ -334,12 +420,25 @@ impl ReadRouter {
         if response.is_some() || retryable { Ok(response) } else { Err(read.give_up(route.id)) }
     }
 
-    /// Returns the replicas in the order to try them.
-    fn order(&self, route: &Route) -> Vec<ReadReplica> {
+    /// Returns the replicas in the order to try them. Fails if the routing rules exclude them all.
+    fn order(&self, route: &Route, context: &ReadContext) -> Result<Vec<ReadReplica>, ReadError> {
+        let tiers = if let Some(pinned) = &context.route_override {
+            let is_pinned = |replica: &ReadReplica| replica.endpoint.name == pinned.fileserver;
+            Some(vec![route.replicas.iter().position(is_pinned).into_iter().collect()])
+        } else {
+            let reader = Reader { repository: &context.repository, user: &context.client.user };
+            let tiers = self.rules.tiers(reader, &route.replicas, &self.rng);
+            let selects_none = tiers.as_ref().is_some_and(|tiers| tiers.iter().all(Vec::is_empty));
+            if selects_none && !route.replicas.is_empty() {
+                return Err(ReadError::ExcludedByRules);
+            }
+            tiers
+        };
         let now = Instant::now();
         let preference = ReadPreference {
             rack: &self.settings.rack,
             max_load_average: self.settings.max_load_average,
+            tiers: tiers.as_deref(),
         };
         let mut order = balancer::order(
             route.id,
@@ -353,12 +452,12 @@ impl ReadRouter {
                 .get(*index)
                 .is_some_and(|replica| self.suspects.contains(route.id, replica.fileserver, now))
         });
-        order
+        Ok(order
             .preferred
             .iter()
             .chain(&order.last_resort)
             .filter_map(|index| route.replicas.get(*index).cloned())
-            .collect()
+            .collect())
     }
 
     /// Returns the deadline of one try. The last replica gets all remaining time, and others get
@@ -367,26 +466,152 @@ impl ReadRouter {
         if last { deadline } else { deadline.min(Instant::now() + self.settings.per_try_timeout) }
     }
 
-    /// Sends the request to one replica, buffers the start of the response, and updates the health
-    /// tracker.
-    async fn try_replica(
+    /// Completes the try on `primary`, and hedges it if it is the first try of a listing. Returns
+    /// the outcome and the replica that it is from.
+    async fn run_try<'a>(
+        &'a self,
+        id: RepositoryId,
+        primary: ReadReplica,
+        opening: BoxFuture<'a, OpenedTry>,
+        read: &mut PendingRead<'a>,
+        round: &mut Round<'a>,
+    ) -> (ReadReplica, TryOutcome) {
+        let started = Instant::now();
+        let hedger = self.hedger.as_ref().filter(|_| read.kind == ReadKind::List);
+        let next = round.replicas.front().filter(|next| {
+            read.tries == 1 && hedger.is_some() && {
+                let snapshot = self.health_tracker.snapshot(next.fileserver, started);
+                snapshot.may_try && !snapshot.busy
+            }
+        });
+        let race = if let (Some(hedger), Some(next)) = (hedger, next) {
+            let (last, read) = (round.replicas.len() == 1, &mut *read);
+            let start_backup = move || {
+                let body = read.replay.as_mut().and_then(ReplayableBody::body);
+                self.open(id, next, read, body, self.try_deadline(read.deadline, last))
+            };
+            hedger.race(opening, start_backup, |opened| opened.latency.is_some()).await
+        } else {
+            Race::Primary(opening.await, None)
+        };
+        let mut lost_race = false;
+        let OpenedTry { replica, effect, latency, call } = match race {
+            Race::Primary(opened, backup) => {
+                if backup.is_some() {
+                    self.metrics.count_hedge("lost");
+                }
+                round.backup = backup.filter(|_| opened.latency.is_none());
+                opened
+            }
+            Race::Backup(opened) => {
+                self.metrics.count_hedge("won");
+                lost_race = read.debug_rules.effect(&primary.endpoint.name).delay.is_zero();
+                // The primary has not failed, so it remains available if the backup does.
+                round.replicas.pop_front();
+                round.replicas.push_back(primary.clone());
+                opened
+            }
+        };
+        if let (Some(hedger), Some(latency)) = (hedger, latency) {
+            hedger.record_latency(latency);
+        }
+        let outcome = if let Some(call) = call {
+            self.finish_call(id, &replica, call).await
+        } else {
+            self.metrics.count_read_attempt("injected");
+            TryOutcome::Inconclusive
+        };
+        if lost_race && matches!(outcome, TryOutcome::Served(_) | TryOutcome::Streaming(..)) {
+            self.health_tracker.record_lost_race(primary.fileserver, Instant::now());
+        }
+        if !effect.rules.is_empty() {
+            tracing::info!(
+                rules = ?effect.rules,
+                repository.id = id.0,
+                fileserver.name = replica.endpoint.name,
+                client = %read.context.client,
+                elapsed = ?started.elapsed(),
+                outcome = outcome.describe(),
+                "debug rule: read result"
+            );
+        }
+        (replica, outcome)
+    }
+
+    /// Returns a future that applies the debug rules, sends the request to one replica and waits
+    /// for the first frame. Dropping it cancels the request and records no failure.
+    fn open<'a>(
+        &'a self,
+        id: RepositoryId,
+        replica: &ReadReplica,
+        read: &PendingRead<'a>,
+        body: Option<reqwest::Body>,
+        until: Instant,
+    ) -> BoxFuture<'a, OpenedTry> {
+        let (replica, request) = (replica.clone(), read.request);
+        let effect = read.debug_rules.effect(&replica.endpoint.name);
+        if !effect.rules.is_empty() {
+            tracing::info!(
+                rules = ?effect.rules,
+                repository.id = id.0,
+                repository.name = read.context.repository,
+                fileserver.name = replica.endpoint.name,
+                client = %read.context.client,
+                kind = read.kind.as_str(),
+                protocol = request.protocol,
+                gzip = request.gzip,
+                packets = ?read.packets,
+                delay = ?effect.delay,
+                fails = effect.fails,
+                "debug rule: read request"
+            );
+        }
+        async move {
+            let delayed = !effect.delay.is_zero();
+            if delayed {
+                let remaining = until.saturating_duration_since(Instant::now());
+                tokio::time::sleep(effect.delay.min(remaining)).await;
+            }
+            let sent = Instant::now();
+            if effect.fails || (delayed && sent >= until) {
+                return OpenedTry { replica, effect, latency: None, call: None };
+            }
+            let request_guard = self.health_tracker.begin(replica.fileserver, &replica.endpoint);
+            let small_request = body.as_ref().is_none_or(|body| {
+                body.as_bytes().is_some_and(|bytes| bytes.len() <= SMALL_REQUEST_BYTES)
+            });
+            let timeout = until.saturating_duration_since(sent);
+            let mut latency = None;
+            let response = async {
+                let mut frames =
+                    self.agents.read_git(&replica.endpoint, id, request, body, timeout).await?;
+                let first = tokio::time::timeout_at(until, frames.next()).await.ok().flatten();
+                let has_output = match &first {
+                    Some(Ok(Frame::Data(block))) => !block.is_empty(),
+                    Some(Ok(Frame::Exit(result))) => result.is_ok(),
+                    Some(Err(_)) | None => false,
+                };
+                latency = has_output.then(|| sent.elapsed());
+                Ok::<Frames, CallError>(futures::stream::iter(first).chain(frames).boxed())
+            }
+            .await;
+            let call =
+                AgentCall { request_guard, small_request, delayed, timeout, until, response };
+            OpenedTry { replica, effect, latency, call: Some(call) }
+        }
+        .boxed()
+    }
+
+    /// Buffers the start of a response and updates the health tracker.
+    async fn finish_call(
         &self,
         id: RepositoryId,
         replica: &ReadReplica,
-        request: &GitReadOptions,
-        body: Option<reqwest::Body>,
-        until: Instant,
+        call: AgentCall,
     ) -> TryOutcome {
-        let mut request_guard = self.health_tracker.begin(replica.fileserver, &replica.endpoint);
-        let small_request = body.as_ref().is_none_or(|body| {
-            body.as_bytes().is_some_and(|bytes| bytes.len() <= SMALL_REQUEST_BYTES)
-        });
-        let timeout = until.saturating_duration_since(Instant::now());
-        let buffered = async {
-            let frames =
-                self.agents.read_git(&replica.endpoint, id, request, body, timeout).await?;
-            buffer_response(frames, until).await
-        };
+        let AgentCall { mut request_guard, small_request, delayed, timeout, until, response } =
+            call;
+        let buffered = async { buffer_response(response?, until).await };
         match buffered.await {
             Ok(Buffered::Exited(head, Ok(()))) => {
                 self.metrics.count_read_attempt("started");
@@ -422,10 +647,10 @@ impl ReadRouter {
                 self.metrics.count_read_attempt(error.metric_label());
                 tracing::debug!(repository.id = id.0, fileserver.name = replica.endpoint.name, %error, "read failed");
                 if error.is_fileserver_fault() {
-                    // Earlier tries of an expensive request may have left too little time for this
-                    // one.
+                    // A debug rule, or earlier tries of an expensive request, may have left too
+                    // little time for this one.
                     let timed_out_early = matches!(error, CallError::TimedOut { .. })
-                        && timeout < self.settings.per_try_timeout / 2;
+                        && (delayed || timeout < self.settings.per_try_timeout / 2);
                     if timed_out_early || !small_request {
                         return TryOutcome::Inconclusive;
                     }

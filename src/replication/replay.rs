@@ -90,6 +90,11 @@ impl ReplayableBody {
         self.rest.is_none() && self.buffered.iter().flatten().take(5).eq(b"0000")
     }
 
+    /// Returns the buffered blocks. Those of a streamed body are gone once it has been sent.
+    pub(crate) fn buffered(&self) -> &[Bytes] {
+        &self.buffered
+    }
+
     /// Returns whether the body can be sent only once.
     #[must_use]
     pub fn is_streamed(&self) -> bool {

@@ -1,28 +1,38 @@
-//! Authorizes Git clients using Git tokens, an external forge or anonymous access.
+//! Authorizes Git clients using Git tokens, SSH keys, an external forge or anonymous access.
 //!
 //! A repository that the client may not read is reported as not found. Missing or unknown
 //! credentials get the same authentication challenge for every repository name.
 
 pub mod forge;
+pub mod ssh;
 pub(crate) mod tokens;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use forge::ForgeAuthorizer;
+use ssh::SshTrust;
 use std::net::IpAddr;
-use tokens::{TokenCache, TokenStatus};
-use trued_db::git_tokens::ValidGitToken;
+use std::sync::Arc;
+use tokens::{CredentialCache, CredentialStatus};
 use trued_model::git_token::{self, ANONYMOUS_USER};
+use trued_model::permissions::Permissions;
 
+pub use ssh::{SshAuthError, SshIdentity};
 pub use trued_model::permissions::Access;
 
-/// A client's `Authorization` header and the secret in it.
+/// The credentials of a Git client. Each request verifies them again.
 #[derive(Clone, PartialEq, Eq)]
-pub struct ClientCredentials {
-    /// The complete header, forwarded to the forge.
-    pub header: String,
-    /// The Basic password or the Bearer token.
-    pub secret: String,
+pub enum ClientCredentials {
+    /// An `Authorization` header.
+    Http {
+        /// The complete header, forwarded to the forge.
+        header: String,
+        /// The Basic password or the Bearer token.
+        secret: String,
+    },
+    /// A key or certificate from [`Authorizer::authenticate_ssh_key`] or
+    /// [`Authorizer::authenticate_ssh_certificate`].
+    Ssh(Arc<SshIdentity>),
 }
 
 impl std::fmt::Debug for ClientCredentials {
@@ -45,7 +55,7 @@ impl ClientCredentials {
         } else {
             return None;
         };
-        Some(Self { header: header.to_owned(), secret })
+        Some(Self::Http { header: header.to_owned(), secret })
     }
 }
 
@@ -77,19 +87,26 @@ pub enum AuthDecision {
 #[derive(Debug)]
 pub struct Authorizer {
     anonymous: Option<Access>,
-    tokens: Option<TokenCache>,
+    tokens: Option<CredentialCache>,
     forge: Option<ForgeAuthorizer>,
+    ssh_trust: Option<SshTrust>,
 }
 
 impl Authorizer {
     /// Creates an authorizer. The router adds Git tokens when it starts.
     #[must_use]
     pub const fn new(anonymous: Option<Access>, forge: Option<ForgeAuthorizer>) -> Self {
-        Self { anonymous, tokens: None, forge }
+        Self { anonymous, tokens: None, forge, ssh_trust: None }
     }
 
-    /// Also accepts Git tokens.
-    pub(crate) fn with_tokens(self, tokens: TokenCache) -> Self {
+    /// Also accepts SSH certificates and rejects revoked SSH keys.
+    #[must_use]
+    pub fn with_ssh_trust(self, trust: SshTrust) -> Self {
+        Self { ssh_trust: Some(trust), ..self }
+    }
+
+    /// Also accepts the Git tokens and SSH keys in the database.
+    pub(crate) fn with_tokens(self, tokens: CredentialCache) -> Self {
         Self { tokens: Some(tokens), ..self }
     }
 
@@ -101,12 +118,12 @@ impl Authorizer {
         credentials: Option<&ClientCredentials>,
         address: IpAddr,
     ) -> bool {
-        if self.allows_anonymous(access) {
+        if self.allows_anonymous(access) || ssh_identity(credentials).is_some() {
             return false;
         }
         match (token_secret(credentials), &self.tokens) {
             (Some(secret), Some(tokens)) => {
-                tokens.verify(secret, access, address).await == TokenStatus::Invalid
+                tokens.verify(secret, access, address).await == CredentialStatus::Invalid
             }
             _ => self.forge.is_none(),
         }
@@ -120,14 +137,18 @@ impl Authorizer {
         credentials: Option<&ClientCredentials>,
         address: IpAddr,
     ) -> AuthDecision {
+        if let Some(identity) = ssh_identity(credentials) {
+            return Box::pin(self.authorize_ssh(access, target, identity, address)).await;
+        }
         let secret = token_secret(credentials);
         if let (Some(secret), Some(tokens)) = (secret, &self.tokens) {
             match tokens.verify(secret, access, address).await {
-                TokenStatus::Valid(token) => {
-                    return self.authorize_by_token(access, target.name, &token);
+                CredentialStatus::Valid(token) => {
+                    let (user, permissions) = (&token.user_name, &token.permissions.0);
+                    return self.authorize_by_patterns(access, target.name, user, permissions);
                 }
-                TokenStatus::Unverifiable => return AuthDecision::Unavailable,
-                TokenStatus::Invalid => {}
+                CredentialStatus::Unverifiable => return AuthDecision::Unavailable,
+                CredentialStatus::Invalid => {}
             }
         }
         // With anonymous access, unknown credentials are ignored.
@@ -149,14 +170,15 @@ impl Authorizer {
         self.anonymous.is_some_and(|granted| granted >= access)
     }
 
-    fn authorize_by_token(
+    fn authorize_by_patterns(
         &self,
         access: Access,
         name: &str,
-        token: &ValidGitToken,
+        user: &str,
+        permissions: &Permissions,
     ) -> AuthDecision {
-        match token.permissions.access_to(name).max(self.anonymous) {
-            Some(granted) if granted >= access => AuthDecision::Allowed(token.user_name.clone()),
+        match permissions.access_to(name).max(self.anonymous) {
+            Some(granted) if granted >= access => AuthDecision::Allowed(user.to_owned()),
             Some(_) => AuthDecision::ReadOnly,
             None => AuthDecision::Hidden,
         }
@@ -194,8 +216,15 @@ impl Authorizer {
 
 /// Returns the client's secret if it has the prefix of a Git token.
 fn token_secret(credentials: Option<&ClientCredentials>) -> Option<&str> {
-    let secret = credentials?.secret.as_str();
-    secret.starts_with(git_token::PREFIX).then_some(secret)
+    let ClientCredentials::Http { secret, .. } = credentials? else { return None };
+    secret.starts_with(git_token::PREFIX).then_some(secret.as_str())
+}
+
+fn ssh_identity(credentials: Option<&ClientCredentials>) -> Option<&Arc<SshIdentity>> {
+    match credentials? {
+        ClientCredentials::Ssh(identity) => Some(identity),
+        ClientCredentials::Http { .. } => None,
+    }
 }
 
 #[cfg(test)]
@@ -320,8 +349,9 @@ mod tests {
 
     #[test]
     fn parses_basic_and_bearer_credentials() {
-        assert_eq!(ClientCredentials::parse("Bearer abc").unwrap().secret, "abc");
-        assert_eq!(basic("x:y").secret, "x:y");
+        let bearer = ClientCredentials::parse("Bearer abc").unwrap();
+        assert!(matches!(bearer, ClientCredentials::Http { secret, .. } if secret == "abc"));
+        assert!(matches!(basic("x:y"), ClientCredentials::Http { secret, .. } if secret == "x:y"));
         for invalid in ["", "Basic", "Basic %%%", "Digest x", "Negotiate abc"] {
             assert!(ClientCredentials::parse(invalid).is_none(), "{invalid}");
         }

@@ -1,19 +1,24 @@
-//! The Git front end: serves smart HTTP, authorizes clients and resolves repository names. Reads
-//! and pushes then go through [`trued_replication`].
+//! The Git front end. Smart HTTP and SSH share one [`service`], which authorizes clients and
+//! resolves repository names. Reads and pushes then go through [`trued_replication`].
 //!
-//! Routers are stateless, so any number may run. Routes come from the database on each request, and
-//! fileserver health from the router's own traffic. A router performs no repairs. It reports
+//! Routers are stateless, so any number may run. Routes come from the database or the routing map,
+//! and fileserver health from the router's own traffic. A router performs no repairs. It reports
 //! observations, and controllers decide fleet health.
 
 pub mod authorize;
 pub mod create;
 pub mod http;
+pub mod leased_cache;
 pub mod route_cache;
+pub mod service;
+pub mod ssh;
 
 use authorize::Authorizer;
-use authorize::tokens::TokenCache;
+use authorize::tokens::CredentialCache;
 use create::{CreationQuota, RepositoryCreator};
+use leased_cache::LeaseStore;
 use route_cache::RouteCache;
+use service::{ConcurrencyLimits, Dispatcher, RejectionCounter};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
@@ -24,8 +29,11 @@ use trued_model::rng::Rng;
 use trued_model::wire::read::CloneFilter;
 use trued_replication::diagnosis::SuspectReplicas;
 use trued_replication::health_tracker::{self, HealthTracker};
+use trued_replication::hedge::Hedger;
 use trued_replication::push::PushCoordinator;
 use trued_replication::reads::{ReadRouter, ReadSettings};
+use trued_replication::replay::ReplayBudget;
+use trued_replication::rule_store::RuleStore;
 use trued_rpc::AgentClient;
 use trued_runtime::listener::TrustedProxies;
 use trued_runtime::shutdown::Shutdown;
@@ -48,6 +56,8 @@ pub struct RouterSettings {
     pub deadline: Duration,
     /// Timeout for one replica while others remain to be tried.
     pub per_try_timeout: Duration,
+    /// Whether a slow ref listing is also sent to another replica.
+    pub hedge_listings: bool,
     /// Load average, in thousandths, at which a fileserver is tried last.
     pub max_load_average: i64,
     /// Proxies whose `X-Forwarded-For` header is used.
@@ -88,14 +98,18 @@ pub struct Router {
     pub push_coordinator: Arc<PushCoordinator>,
     /// Router metrics.
     pub metrics: Arc<RouterMetrics>,
+    /// Backs the routing map and the SSH key cache, if they are enabled.
+    pub lease_store: Option<Arc<LeaseStore>>,
     /// Source of jitter and tie-breaking.
     pub rng: Arc<Rng>,
     /// TLS certificate for client connections, if TLS is enabled.
     pub certificate: Option<Arc<ServerCertificate>>,
+    /// Socket and host keys, if SSH is enabled.
+    pub ssh: Option<ssh::SshListener>,
 }
 
 impl Router {
-    /// Starts the HTTP server, heartbeats for offline fileservers and observation reporting.
+    /// Starts the servers, heartbeats for offline fileservers and observation reporting.
     /// Returns the route cache, which reports whether reads are possible while the database is
     /// down.
     pub fn start(self, shutdown: &Shutdown, listener: TcpListener) -> Arc<RouteCache> {
@@ -106,19 +120,26 @@ impl Router {
             authorizer,
             push_coordinator,
             metrics,
+            lease_store,
             rng,
             certificate,
+            ssh,
         } = self;
         let settings = Arc::new(settings);
         let health_tracker = Arc::new(HealthTracker::new(agents.clone(), Arc::clone(&metrics)));
-        let route_cache =
-            Arc::new(RouteCache::new(database.clone(), &settings, Arc::clone(&metrics)));
+        let route_cache = RouteCache::new(database.clone(), &settings, Arc::clone(&metrics));
+        let route_cache = Arc::new(route_cache.with_map(lease_store.as_ref()));
+        if let Some(store) = &lease_store {
+            let (store, cache) = (Arc::clone(store), Arc::clone(&route_cache));
+            shutdown.spawn("routing map", move |stop| Arc::clone(&store).run(stop));
+            shutdown.spawn("route leases", move |stop| Arc::clone(&cache).prune_leases(stop));
+        }
         // A push coordinator belongs to one router, so these cells are still empty.
         let _ = push_coordinator.route_cache.set(Arc::<RouteCache>::clone(&route_cache));
         let _ = push_coordinator.health_tracker.set(Arc::clone(&health_tracker));
         let max_stale = settings.route_cache_max_stale;
-        let tokens = TokenCache::new(database.clone(), Arc::clone(&route_cache), max_stale);
-        let authorizer = Arc::new(authorizer.with_tokens(tokens));
+        let tokens = CredentialCache::new(database.clone(), Arc::clone(&route_cache), max_stale);
+        let authorizer = Arc::new(authorizer.with_tokens(tokens.with_leases(lease_store)));
         let creator = RepositoryCreator {
             database: database.clone(),
             agents: agents.clone(),
@@ -127,7 +148,12 @@ impl Router {
             max_utilization: settings.max_utilization,
             rng: Arc::clone(&rng),
         };
+        let rules = Arc::new(RuleStore::new(database.clone()));
+        let polled = Arc::clone(&rules);
+        shutdown.spawn("rules", move |stop| Arc::clone(&polled).run(stop));
         let reads = Arc::new(ReadRouter {
+            hedger: settings.hedge_listings.then(Hedger::default),
+            rules,
             suspects: Arc::new(SuspectReplicas::new(agents.clone(), shutdown.clone())),
             settings: ReadSettings {
                 rack: settings.rack.clone(),
@@ -155,18 +181,39 @@ impl Router {
                 stop,
             )
         });
-        let frontend = http::HttpFrontend::new(
-            &settings,
-            Arc::clone(&route_cache),
-            authorizer,
+        let limits = Arc::new(ConcurrencyLimits::new(settings.max_concurrent_requests));
+        let rejections = Arc::new(RejectionCounter {
+            reads: Arc::clone(&metrics),
+            pushes: push_coordinator.metrics.clone(),
+        });
+        let max_inflated_size = push_coordinator.settings.max_inflated_size.unsigned_abs();
+        let dispatcher = Dispatcher {
+            settings: Arc::clone(&settings),
+            route_cache: Arc::clone(&route_cache),
             creator,
             reads,
             push_coordinator,
-            metrics,
-        );
-        let (watched, name) = (Arc::clone(&frontend), settings.name.clone());
+            metrics: Arc::clone(&metrics),
+            replay_budget: ReplayBudget::default(),
+        };
+        // All transports share this service, and therefore its limits.
+        let service = service::build(dispatcher, Arc::clone(&authorizer), &limits, &rejections);
+        if let Some(ssh) = ssh {
+            let (settings, service, tasks) = (settings.clone(), service.clone(), shutdown.clone());
+            shutdown.spawn_once(ssh::serve(
+                ssh,
+                settings,
+                max_inflated_size,
+                service,
+                authorizer,
+                metrics.ssh(),
+                tasks,
+            ));
+        }
+        let frontend = http::HttpFrontend { settings: Arc::clone(&settings), service, rejections };
+        let name = settings.name.clone();
         shutdown.spawn("saturation", move |stop| {
-            report_saturation(Arc::clone(&watched), saturation_db.clone(), name.clone(), stop)
+            report_saturation(Arc::clone(&limits), saturation_db.clone(), name.clone(), stop)
         });
         shutdown.spawn_once(http::serve(listener, certificate, frontend, shutdown.clone()));
         route_cache
@@ -175,7 +222,7 @@ impl Router {
 
 /// Records in the database that the router is rejecting requests, for the `SATURATED` health code.
 async fn report_saturation(
-    frontend: Arc<http::HttpFrontend>,
+    limits: Arc<ConcurrencyLimits>,
     db: Database,
     name: String,
     stop: CancellationToken,
@@ -183,7 +230,7 @@ async fn report_saturation(
     let report = async {
         loop {
             tokio::time::sleep(SATURATION_REPORT_INTERVAL).await;
-            if let Some(saturation) = frontend.saturation()
+            if let Some(saturation) = limits.saturation()
                 && let Err(error) = components::record_saturation(&db, &name, &saturation).await
             {
                 tracing::debug!(%error, "cannot record saturation");

@@ -3,16 +3,22 @@
 //!
 //! While the database is down, reads use recently cached routes for a limited time. Those do not
 //! reflect later renames, removals or replicas going out of sync.
+//!
+//! With the routing map, reads of hot repositories use leased routes. Those are never stale,
+//! because writers wait for them to expire; see [`route_leases`].
 
 use super::RouterSettings;
+use super::leased_cache::{Fill, LeaseStore, LeasedCache, Lookup};
 use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
-use trued_db::Database;
+use tokio_util::sync::CancellationToken;
+use trued_db::health::DatabaseState;
 use trued_db::routing::{self, Route};
+use trued_db::{Database, route_leases};
 use trued_replication::push::RouteInvalidator;
 use trued_runtime::telemetry::metrics::router::RouterMetrics;
 
@@ -24,10 +30,16 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// How long invalidations are retained. Longer than any lookup can be in flight.
 const INVALIDATION_RETENTION: Duration = Duration::from_secs(10);
+/// Reads of a name within two leases that justify recording a lease, which is a database write.
+const HOT_READS: u32 = 8;
+/// Timeout for recording a lease, after which the read continues without filling the map.
+const LEASE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval between deletions of expired leases.
+const PRUNE_INTERVAL: Duration = Duration::from_mins(1);
 
-/// A Git service.
+/// The git command that serves a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum GitService {
+pub enum GitProgram {
     /// Clones and fetches.
     UploadPack,
     /// `git archive --remote`. Clients discover it through the upload-pack advertisement.
@@ -40,9 +52,9 @@ pub enum GitService {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GitEndpoint {
     /// `GET …/info/refs?service=…`
-    Advertisement(GitService),
+    Advertisement(GitProgram),
     /// `POST …/git-upload-pack`, `…/git-upload-archive` or `…/git-receive-pack`
-    Request(GitService),
+    Request(GitProgram),
     /// A file request of the dumb HTTP protocol.
     Dumb,
 }
@@ -67,27 +79,33 @@ impl GitRequestTarget {
         let (name, endpoint) = if let Some(name) = path.strip_suffix("/info/refs") {
             let service = match () {
                 () if has_parameter("service=git-upload-pack") => {
-                    GitEndpoint::Advertisement(GitService::UploadPack)
+                    GitEndpoint::Advertisement(GitProgram::UploadPack)
                 }
                 () if has_parameter("service=git-receive-pack") => {
-                    GitEndpoint::Advertisement(GitService::ReceivePack)
+                    GitEndpoint::Advertisement(GitProgram::ReceivePack)
                 }
                 () => GitEndpoint::Dumb,
             };
             (name, service)
         } else if let Some(name) = path.strip_suffix("/git-upload-pack") {
-            (name, GitEndpoint::Request(GitService::UploadPack))
+            (name, GitEndpoint::Request(GitProgram::UploadPack))
         } else if let Some(name) = path.strip_suffix("/git-upload-archive") {
-            (name, GitEndpoint::Request(GitService::UploadArchive))
+            (name, GitEndpoint::Request(GitProgram::UploadArchive))
         } else if let Some(name) = path.strip_suffix("/git-receive-pack") {
-            (name, GitEndpoint::Request(GitService::ReceivePack))
+            (name, GitEndpoint::Request(GitProgram::ReceivePack))
         } else if let Some(name) = path.strip_suffix("/HEAD") {
             (name, GitEndpoint::Dumb)
         } else {
             (path.split_once("/objects/")?.0, GitEndpoint::Dumb)
         };
         let name = percent_decode_str(name).decode_utf8().ok()?;
-        is_plausible_name(&name).then(|| Self { name: name.into_owned(), endpoint })
+        Self::new(name.into_owned(), endpoint)
+    }
+
+    /// Returns `None` if `name` cannot be a repository name.
+    #[must_use]
+    pub fn new(name: String, endpoint: GitEndpoint) -> Option<Self> {
+        is_plausible_name(&name).then_some(Self { name, endpoint })
     }
 
     /// Whether the request addresses `route` by a name that the repository no longer has.
@@ -126,6 +144,8 @@ pub struct RouteCache {
     max_stale: Duration,
     metrics: Arc<RouterMetrics>,
     state: Mutex<CacheState>,
+    /// The routing map, if it is enabled.
+    map: Option<LeasedCache<Route>>,
 }
 
 /// The cached routes and the current database outage, under one lock.
@@ -166,6 +186,86 @@ impl RouteCache {
             max_stale: settings.route_cache_max_stale,
             metrics,
             state: Mutex::new(CacheState { routes, down: None }),
+            map: None,
+        }
+    }
+
+    /// Enables the routing map if there is a store.
+    #[must_use]
+    pub fn with_map(self, store: Option<&Arc<LeaseStore>>) -> Self {
+        let map = store.map(|store| {
+            LeasedCache::new(Arc::clone(store), "route", route_leases::LEASE, HOT_READS)
+        });
+        Self { map, ..self }
+    }
+
+    /// Like [`Self::resolve`], but uses the routing map. Not for pushes or retries.
+    ///
+    /// # Errors
+    /// Fails if the database is down and the route is not cached or too old.
+    pub async fn resolve_for_read(
+        &self,
+        target: &GitRequestTarget,
+    ) -> Result<Option<Arc<Route>>, DatabaseDown> {
+        let Some(map) = &self.map else { return self.resolve(target).await };
+        let lookup = map.lookup(&target.name).await;
+        let fill = match lookup {
+            Lookup::Memory(route) => {
+                self.metrics.count_route_lookup("memory");
+                return Ok(Some(route));
+            }
+            Lookup::Redis(route) => {
+                self.metrics.count_route_lookup("redis");
+                // Keep it for an outage. Another router read it at most one lease ago.
+                if let Some(at) = Instant::now().checked_sub(route_leases::LEASE) {
+                    self.state.lock().routes.put(&target.name, &route, at);
+                }
+                return Ok(Some(route));
+            }
+            Lookup::Miss(fill) => fill,
+        };
+        let is_writable = || {
+            matches!(self.db.health().state, DatabaseState::Available) && !self.is_database_down()
+        };
+        let Some(fill) = fill.filter(|_| is_writable()) else { return self.resolve(target).await };
+        let found = Box::pin(self.fill_map(target, fill)).await;
+        found.or_else(|_| self.cached(target, Instant::now()).map(Some))
+    }
+
+    /// Records a lease, then reads the route. In this order, every writer either precedes the read
+    /// or sees the lease.
+    async fn fill_map(
+        &self,
+        target: &GitRequestTarget,
+        fill: Fill<'_, Route>,
+    ) -> Result<Option<Arc<Route>>, DatabaseDown> {
+        let record = route_leases::record(&self.db, &target.name, target.bare_name());
+        let recorded = tokio::time::timeout(LEASE_TIMEOUT, record).await;
+        let leased = recorded.ok().and_then(Result::ok).unwrap_or_default();
+        let found = self.resolve_in_database(target).await?;
+        if let Some(route) = &found
+            && !route.replicas.is_empty()
+            && !target.uses_former_name(route)
+            && route.replicas.iter().all(|replica| leased.contains(&(route.id, replica.fileserver)))
+        {
+            fill.store(route).await;
+        }
+        Ok(found)
+    }
+
+    /// Deletes expired route leases until `stop` is cancelled.
+    pub async fn prune_leases(self: Arc<Self>, stop: CancellationToken) {
+        let prune = async {
+            loop {
+                tokio::time::sleep(PRUNE_INTERVAL).await;
+                if let Err(error) = route_leases::prune(&self.db).await {
+                    tracing::debug!(%error, "cannot delete expired route leases");
+                }
+            }
+        };
+        tokio::select! {
+            () = stop.cancelled() => {}
+            () = prune => {}
         }
     }
 
@@ -177,21 +277,26 @@ impl RouteCache {
         &self,
         target: &GitRequestTarget,
     ) -> Result<Option<Arc<Route>>, DatabaseDown> {
+        let found = self.resolve_in_database(target).await;
+        found.or_else(|_| self.cached(target, Instant::now()).map(Some))
+    }
+
+    async fn resolve_in_database(
+        &self,
+        target: &GitRequestTarget,
+    ) -> Result<Option<Arc<Route>>, DatabaseDown> {
         let now = Instant::now();
         if !self.should_query(now) {
-            return self.cached(target, now).map(Some);
+            return Err(DatabaseDown);
         }
-        match tokio::time::timeout(LOOKUP_TIMEOUT, self.query(target)).await {
-            Ok(Ok(found)) => Ok(self.record_lookup(target, found.map(Arc::new), now)),
-            Ok(Err(error)) => {
-                self.mark_database_down(&error.to_string(), Instant::now());
-                self.cached(target, Instant::now()).map(Some)
-            }
-            Err(_) => {
-                self.mark_database_down("timed out", Instant::now());
-                self.cached(target, Instant::now()).map(Some)
-            }
-        }
+        self.metrics.count_route_lookup("sql");
+        let reason = match tokio::time::timeout(LOOKUP_TIMEOUT, self.query(target)).await {
+            Ok(Ok(found)) => return Ok(self.record_lookup(target, found.map(Arc::new), now)),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => "timed out".to_owned(),
+        };
+        self.mark_database_down(&reason, Instant::now());
+        Err(DatabaseDown)
     }
 
     /// Queries the database. Retries once after a dropped connection, which does not imply an
@@ -352,21 +457,21 @@ mod tests {
 
     #[test]
     fn parses_git_urls() {
-        let upload = GitEndpoint::Advertisement(GitService::UploadPack);
+        let upload = GitEndpoint::Advertisement(GitProgram::UploadPack);
         for (address, name, bare_name, endpoint) in [
             ("/a.git/info/refs?service=git-upload-pack", "a.git", "a", upload),
             ("/g/s/a/info/refs?service=git-upload-pack", "g/s/a", "g/s/a", upload),
-            ("/a/git-upload-pack", "a", "a", GitEndpoint::Request(GitService::UploadPack)),
+            ("/a/git-upload-pack", "a", "a", GitEndpoint::Request(GitProgram::UploadPack)),
             (
                 "/a.git/git-receive-pack",
                 "a.git",
                 "a",
-                GitEndpoint::Request(GitService::ReceivePack),
+                GitEndpoint::Request(GitProgram::ReceivePack),
             ),
             ("/%C3%9Cber.git/HEAD", "Über.git", "Über", GitEndpoint::Dumb),
             ("/a/info/refs", "a", "a", GitEndpoint::Dumb),
             ("/a/objects/info/packs", "a", "a", GitEndpoint::Dumb),
-            ("/a%2Fb/git-upload-pack", "a/b", "a/b", GitEndpoint::Request(GitService::UploadPack)),
+            ("/a%2Fb/git-upload-pack", "a/b", "a/b", GitEndpoint::Request(GitProgram::UploadPack)),
         ] {
             let found = parse_url(address).unwrap_or_else(|| panic!("{address}"));
             assert_eq!(

@@ -30,12 +30,16 @@ use trued_runtime::testing::{component, credentials, stub_agent};
 
 mod budget;
 mod cache_invalidation;
+mod debug_rules;
 mod failures;
 mod first_push;
 mod git_client;
+mod hedging;
 mod local_only;
 mod overload;
 mod push_metrics;
+mod routing_map;
+mod routing_rules;
 
 /// How a fake agent handles a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -182,6 +186,8 @@ pub(super) fn settings() -> RouterSettings {
         max_concurrent_requests: 4,
         deadline: Duration::from_secs(4),
         per_try_timeout: Duration::from_millis(300),
+        // Tests count the requests to each agent.
+        hedge_listings: false,
         max_load_average: 32_000,
         trusted_proxies: trued_runtime::listener::TrustedProxies::default(),
         route_cache_max_stale: Duration::from_mins(1),
@@ -258,8 +264,10 @@ impl Fixture {
             authorizer,
             push_coordinator: Arc::new(coordinator),
             metrics: Arc::new(router_metrics),
+            lease_store: None,
             rng,
             certificate: None,
+            ssh: None,
         };
         router.start(&shutdown, listener);
         Self { url, agents, metrics, shutdown, scratch }

@@ -162,6 +162,12 @@ impl AgentClient {
         Self { clock: clock.clone(), ..self }
     }
 
+    /// Returns the time on the clock that grants use.
+    #[must_use]
+    pub fn now(&self) -> trued_model::Timestamp {
+        self.clock.now()
+    }
+
     /// Returns the fleet that this client signs for.
     #[must_use]
     pub fn fleet(&self) -> &str {

@@ -6,6 +6,8 @@
 //! - [`ClientAddress`], the client's address after trusted proxies;
 //! - `ConnectInfo<SocketAddr>`, the address of the TCP peer;
 //! - with mutual TLS, the peer's [`PublicKey`].
+//!
+//! Other protocols share connections in the same way through [`serve_connections`].
 
 mod address;
 mod connection;
@@ -15,17 +17,19 @@ mod tests;
 mod upload;
 
 pub use address::{ClientAddress, TrustedProxies};
+pub use connection::configure_socket;
+pub use shares::{Phase, Shares, Slot};
 pub use upload::UploadLimit;
 
 use crate::shutdown::{Shutdown, failpoint, supervise};
 use crate::tls::ServerCertificate;
 use axum::Router;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use shares::{Party, Shares};
 use std::collections::HashSet;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 use tokio_rustls::rustls::ServerConfig;
@@ -104,6 +108,13 @@ struct Server {
     settings: ListenerSettings,
     routes: Router,
     tasks: Shutdown,
+}
+
+/// State of an accept loop.
+struct Acceptor<F> {
+    listener: TcpListener,
+    serve: F,
+    tasks: Shutdown,
     shares: Shares,
     /// Counts open sockets. A displaced connection leaves `shares` before its task closes the
     /// socket, so a flood could otherwise exhaust the file descriptors.
@@ -122,15 +133,33 @@ pub async fn serve(
         let certificate = Arc::clone(certificate);
         tasks.spawn("certificate", move |stop| Arc::clone(&certificate).watch(stop));
     }
+    let connections = settings.connections;
+    let server = Arc::new(Server { transport, settings, routes, tasks: tasks.clone() });
+    serve_connections(listener, connections, tasks, move |stream, peer, slot| {
+        connection::serve(Arc::clone(&server), stream, peer, slot)
+    })
+    .await;
+}
+
+/// Accepts up to `connections` concurrent connections until shutdown, and runs `serve` for each in
+/// `tasks`. `serve` must return when its [`Slot`] is displaced.
+pub async fn serve_connections<F, C>(
+    listener: TcpListener,
+    connections: usize,
+    tasks: Shutdown,
+    serve: F,
+) where
+    F: Fn(TcpStream, SocketAddr, Slot) -> C,
+    C: Future<Output = ()> + Send + 'static,
+{
     let _ = rustix::net::listen(&listener, BACKLOG);
-    let capacity = fit_capacity(settings.connections, raise_descriptor_limit(settings.connections));
+    let capacity = fit_capacity(connections, raise_descriptor_limit(connections));
     let (shares, sockets) = (Shares::new(capacity), Semaphore::new(capacity + MAX_CLOSING).into());
     let stop = tasks.token();
-    let server = Arc::new(Server { transport, settings, routes, tasks, shares, sockets });
-    let (listener, server) = (&listener, &server);
+    let acceptor = &Acceptor { listener, serve, tasks, shares, sockets };
     supervise("connections", stop, move |stop| async move {
         tokio::select! {
-            () = accept(listener, server) => {}
+            () = accept(acceptor) => {}
             () = stop.cancelled() => {}
         }
     })
@@ -139,9 +168,14 @@ pub async fn serve(
 
 /// Accepts connections even at the limit. Leaving them in the kernel's queue would make every
 /// client wait for the one that holds the connections.
-async fn accept(listener: &TcpListener, server: &Arc<Server>) {
+async fn accept<F, C>(acceptor: &Acceptor<F>)
+where
+    F: Fn(TcpStream, SocketAddr, Slot) -> C,
+    C: Future<Output = ()> + Send + 'static,
+{
+    let Acceptor { listener, serve, tasks, shares, sockets } = acceptor;
     let mut next_warning = Instant::now();
-    while let Ok(permit) = Arc::clone(&server.sockets).acquire_owned().await {
+    while let Ok(permit) = Arc::clone(sockets).acquire_owned().await {
         let accepted = listener.accept().await;
         failpoint("client.accepted");
         let (stream, peer) = match accepted {
@@ -154,15 +188,14 @@ async fn accept(listener: &TcpListener, server: &Arc<Server>) {
             }
         };
         if Instant::now() >= next_warning
-            && let Some((largest, connections)) = server.shares.largest_if_full()
+            && let Some((largest, connections)) = shares.largest_if_full()
         {
             tracing::warn!(client = %largest, connections, "connection limit reached");
             next_warning = Instant::now() + WARNING_INTERVAL;
         }
-        let party = Party::Address(ClientAddress(peer.ip()).network());
-        let Some(slot) = server.shares.admit(party) else { continue };
-        let connection = connection::serve(Arc::clone(server), stream, peer, slot);
-        server.tasks.spawn_once(async move {
+        let Some(slot) = shares.admit_address(peer.ip()) else { continue };
+        let connection = serve(stream, peer, slot);
+        tasks.spawn_once(async move {
             connection.await;
             drop(permit);
         });
@@ -183,10 +216,15 @@ fn raise_descriptor_limit(connections: usize) -> u64 {
 fn fit_capacity(connections: usize, descriptors: u64) -> usize {
     let fitting = usize::try_from(descriptors / DESCRIPTORS_PER_CONNECTION).unwrap_or(usize::MAX);
     if fitting < connections {
-        tracing::warn!(
+        let message = format!(
             "the limit of {descriptors} open files allows only {fitting} of {connections} \
              connections; raise the hard limit (LimitNOFILE)"
         );
+        if fitting < connections.div_ceil(2) {
+            tracing::warn!("{message}");
+        } else {
+            tracing::info!("{message}");
+        }
     }
     fitting.min(connections)
 }

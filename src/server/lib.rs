@@ -14,6 +14,7 @@ pub mod process;
 mod repairs;
 mod route;
 pub mod settings;
+mod ssh;
 pub mod wiring;
 
 pub use error::{ErrorKind, ServerError};

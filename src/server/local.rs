@@ -20,6 +20,7 @@ use trued_db::{Database, fileservers};
 use trued_goals::library::write_builtin;
 use trued_model::Timestamp;
 use trued_router::authorize::Access;
+use trued_router::ssh::SshListener;
 use trued_runtime::shutdown::Shutdown;
 use trued_runtime::telemetry::EVENT;
 use trued_runtime::telemetry::metrics::Metrics;
@@ -27,7 +28,7 @@ use trued_runtime::telemetry::metrics::Metrics;
 use crate::files::{self, DefinitionDirectories};
 use crate::process::{ApiListener, SHUTDOWN_TIMEOUT, handle_sighup, wait_for_signal};
 use crate::wiring::{ControllerInputs, ProcessContext};
-use crate::{ProcessConfig, ServerError, database, notify, route};
+use crate::{ProcessConfig, ServerError, database, notify, route, ssh};
 use child::AgentSupervisor;
 use directory::DataDirectory;
 use fleet::LocalFleet;
@@ -61,6 +62,10 @@ pub struct LocalFleetSummary<'a> {
     pub url: &'a str,
     /// Base URL of the router.
     pub clone_url: &'a str,
+    /// Base URL of the SSH server, unless it is disabled.
+    pub ssh_url: Option<&'a str>,
+    /// Fingerprints of the SSH host keys.
+    pub host_keys: Vec<String>,
     /// Data directory.
     pub data: &'a Path,
     /// Goals directory.
@@ -92,6 +97,7 @@ pub async fn run(
     let api_listener = ApiListener::open(&layers, &config).await?;
     let url = api_listener.url.clone();
     let router_listener = RouterListener::bind_if_configured(&layers, &config).await?;
+    let ssh = ssh::bind(&layers, &config).await?;
     let mut progress = StartupProgress::begin(report);
     let data = DataDirectory::acquire(&options.data)?;
     let (db, identity) =
@@ -109,7 +115,15 @@ pub async fn run(
     if config.router.url.is_empty() {
         config.router.url.clone_from(&clone_url);
     }
-    let anonymous = anonymous_access(&layers, &config, router_listener.local_addr()?);
+    let ssh = open_ssh(ssh, members.ssh_port, &layers, &config, &db);
+    let ssh = progress.during("the database to provide the SSH host key", ssh).await?;
+    let ssh_address = ssh.as_ref().map(|ssh| ssh.listener.local_addr()).transpose()?;
+    let ssh_url = ssh_address.map(|address| format!("ssh://git@{address}"));
+    let host_keys = ssh.iter().flat_map(|ssh| ssh.host_keys.fingerprints()).collect();
+    if config.ssh.url.is_empty() {
+        config.ssh.url = ssh_url.clone().unwrap_or_default();
+    }
+    let anonymous = anonymous_access(&layers, &config, router_listener.local_addr()?, ssh_address);
     // The router decides from the configuration whether to check the Host header.
     config.router.anonymous_writes = anonymous == Some(Access::Write);
     let shutdown = Shutdown::new();
@@ -130,14 +144,18 @@ pub async fn run(
     );
     progress.during("the controller to load its goals", control).await?;
     runtime.start_worker(&shutdown, &members.worker)?;
-    runtime.start_router(&shutdown, &members.router, router_listener, anonymous, router_metrics)?;
-    data.write_up_file(&UpFile { url: url.clone(), pid: std::process::id() })?;
+    let router = &members.router;
+    runtime.start_router(&shutdown, router, router_listener, ssh, anonymous, router_metrics)?;
+    let pid = std::process::id();
+    data.write_up_file(&UpFile { url: url.clone(), pid, ssh_url: ssh_url.clone() })?;
     let stop = shutdown.token();
     tokio::select! {
         ready = wait_until_online(&db, &members, started_at, &mut progress) => {
             on_ready(LocalFleetSummary {
                 url: &url,
                 clone_url: &clone_url,
+                ssh_url: ssh_url.as_deref(),
+                host_keys,
                 data: data.path(),
                 goals: &goals,
                 all_online: ready?,
@@ -287,15 +305,51 @@ impl RouterListener {
     }
 }
 
-/// Returns the access for anonymous clients. A loopback router allows writes unless anonymous
-/// access is configured explicitly.
-fn anonymous_access(layers: &ConfigLayers, config: &Config, address: SocketAddr) -> Option<Access> {
+/// Prepares the SSH server. It listens on the fleet's saved port unless `ssh.listen` is set.
+async fn open_ssh(
+    mut bound: Option<TcpListener>,
+    saved_port: u16,
+    layers: &ConfigLayers,
+    config: &Config,
+    db: &Database,
+) -> anyhow::Result<Option<SshListener>> {
+    if layers.is_default("ssh.listen") {
+        let address = SocketAddr::from(([127, 0, 0, 1], saved_port));
+        let source = layers.describe_source("ssh.listen", None);
+        bound = Some(trued_api::bind_anywhere(address, &source).await?);
+    }
+    ssh::with_host_keys(bound, config, db).await
+}
+
+/// Returns the access for anonymous clients. A router that listens only on loopback allows writes
+/// unless anonymous access is configured explicitly.
+fn anonymous_access(
+    layers: &ConfigLayers,
+    config: &Config,
+    address: SocketAddr,
+    ssh_address: Option<SocketAddr>,
+) -> Option<Access> {
     let unset = |key: &str| layers.is_default(key);
     if address.ip().is_loopback()
+        && ssh_address.is_none_or(|address| address.ip().is_loopback())
         && unset("router.anonymous_reads")
         && unset("router.anonymous_writes")
     {
         return Some(Access::Write);
     }
     route::anonymous_access(&config.router)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn public_ssh_address_disables_default_anonymous_access() {
+        let layers = ConfigLayers::default();
+        let config = Config::from_layers(&layers).unwrap();
+        let (local, public) = ("127.0.0.1:1".parse().unwrap(), "0.0.0.0:2".parse().unwrap());
+        assert_eq!(anonymous_access(&layers, &config, local, Some(local)), Some(Access::Write));
+        assert_eq!(anonymous_access(&layers, &config, local, Some(public)), None);
+    }
 }

@@ -34,7 +34,7 @@ use trued_runtime::tls::ServerCertificate;
 
 use crate::error::{ErrorKind, ServerError, format_chain};
 use crate::wiring::{self, ControllerInputs, ProcessContext};
-use crate::{ProcessConfig, credentials, database, files, notify, route, settings};
+use crate::{ProcessConfig, credentials, database, files, notify, route, settings, ssh};
 
 /// Options of a controller process.
 #[derive(Debug)]
@@ -193,6 +193,7 @@ pub async fn run_router(
     let credentials = credentials::read(credentials_path, Role::Router)?;
     let listen_source = layers.describe_source("router.listen", Some("--listen"));
     let listener = trued_api::bind_anywhere(config.router.listen, &listen_source).await?;
+    let ssh = ssh::bind(&layers, &config).await?;
     let (metrics, router_metrics) = Metrics::with_router();
     let metrics_listener = match config.router.metrics_listen {
         Some(address) => Some((
@@ -209,6 +210,8 @@ pub async fn run_router(
     }
     credentials::check_fleet(credentials_path, &credentials, &fleet)?;
     credentials::check_current(&db, &credentials).await?;
+    let ssh = ssh::with_host_keys(ssh, &config, &db).await?;
+    ssh.as_ref().map(ssh::log_host_keys).transpose()?;
     let timing = ShutdownTiming {
         drain: config.http.shutdown_delay,
         timeout: SHUTDOWN_TIMEOUT.max(config.router.shutdown_grace),
@@ -237,7 +240,7 @@ pub async fn run_router(
         router_metrics,
         clock: &clock,
     };
-    routing.start(&shutdown, listener, metrics_listener, authorizer)?;
+    routing.start(&shutdown, listener, ssh, metrics_listener, authorizer)?;
     on_ready(&format!("router {} at {address}", credentials.component.name));
     notify::ready(&shutdown);
     run_until_stopped(&shutdown, timing).await

@@ -1,7 +1,7 @@
 //! Wires up a router: settings, authorization, and health and metrics endpoints.
 
 use crate::process::load_certificate;
-use crate::{ServerError, credentials, settings};
+use crate::{ServerError, credentials, settings, wiring};
 use futures::future::join_all;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -13,11 +13,14 @@ use trued_db::{Database, fileservers};
 use trued_model::grant::Credentials;
 use trued_model::rng::Rng;
 use trued_model::wire::RpcErrorCode;
-use trued_queue::{Outbox, ReconcileTrigger};
+use trued_queue::{Outbox, ReconcileTrigger, RedisCache};
 use trued_replication::push;
 use trued_router::authorize::forge::ForgeAuthorizer;
+use trued_router::authorize::ssh::SshTrust;
 use trued_router::authorize::{Access, Authorizer};
+use trued_router::leased_cache::LeaseStore;
 use trued_router::route_cache::RouteCache;
+use trued_router::ssh::SshListener;
 use trued_router::{Router, RouterSettings};
 use trued_rpc::{AgentClient, CallError};
 use trued_runtime::clock::SyncedClock;
@@ -90,8 +93,11 @@ pub async fn wait_until_trusted(db: &Database, agents: &AgentClient, shutdown: &
 /// Builds the authorizer for reads and pushes.
 ///
 /// # Errors
-/// Fails if the authorizer URL is invalid.
+/// Fails if the authorizer URL, `ssh.user_ca_file` or `ssh.revoked_keys_file` is invalid.
 pub fn authorizer(config: &Config, anonymous: Option<Access>) -> anyhow::Result<Authorizer> {
+    let ssh = &config.ssh;
+    let trust = SshTrust::load(ssh.user_ca_file.as_deref(), ssh.revoked_keys_file.as_deref())
+        .map_err(|error| ServerError::invalid(error.to_string()))?;
     let (roots, config) = (&config.trusted_roots, &config.router);
     let forge = match config.authorizer.as_str() {
         "" => None,
@@ -100,7 +106,7 @@ pub fn authorizer(config: &Config, anonymous: Option<Access>) -> anyhow::Result<
                 .map_err(|error| ServerError::invalid(error.to_string()))?,
         ),
     };
-    Ok(Authorizer::new(anonymous, forge))
+    Ok(Authorizer::new(anonymous, forge).with_ssh_trust(trust))
 }
 
 impl RouterInputs<'_> {
@@ -112,6 +118,7 @@ impl RouterInputs<'_> {
         self,
         shutdown: &Shutdown,
         listener: TcpListener,
+        ssh: Option<SshListener>,
         metrics_endpoint: Option<(TcpListener, Metrics)>,
         authorizer: Authorizer,
     ) -> anyhow::Result<()> {
@@ -147,8 +154,10 @@ impl RouterInputs<'_> {
             authorizer,
             push_coordinator: Arc::new(coordinator),
             metrics: Arc::new(router_metrics),
+            lease_store: lease_store(config, &db, &fleet.fleet_id, &rng)?,
             rng,
             certificate: load_certificate("router", files)?,
+            ssh,
         };
         let route_cache = router.start(shutdown, listener);
         if let Some((listener, metrics)) = metrics_endpoint {
@@ -156,6 +165,24 @@ impl RouterInputs<'_> {
         }
         Ok(())
     }
+}
+
+/// Creates the store behind the routing map, if the map is enabled.
+fn lease_store(
+    config: &Config,
+    db: &Database,
+    fleet: &str,
+    rng: &Arc<Rng>,
+) -> anyhow::Result<Option<Arc<LeaseStore>>> {
+    if !config.redis.routing_map {
+        return Ok(None);
+    }
+    let transport = wiring::redis_transport(config, fleet, rng)?.ok_or_else(|| {
+        ServerError::invalid("redis.routing_map is set, but redis.url is empty")
+            .hint("set redis.url, or turn the routing map off")
+    })?;
+    let redis = RedisCache::new(transport, fleet);
+    Ok(Some(Arc::new(LeaseStore::new(db.clone(), redis, credentials::random_secret()?))))
 }
 
 fn pre_receive_hook(
@@ -174,6 +201,7 @@ fn router_settings(config: &RouterConfig, name: &str, max_utilization: i64) -> R
         max_concurrent_requests: config.max_concurrent_requests,
         deadline: config.deadline,
         per_try_timeout: config.per_try_timeout.min(config.deadline),
+        hedge_listings: config.hedge_listings,
         max_load_average: i64::from(config.max_load_average) * 1_000,
         trusted_proxies: config.trusted_proxies.clone(),
         route_cache_max_stale: config.route_cache_max_stale,

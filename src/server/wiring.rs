@@ -32,6 +32,7 @@ use trued_planner::RepairRegistry;
 use trued_queue::{AttemptNotifier, Outbox, ReconcileTrigger, RedisSettings, RedisTransport};
 use trued_replication::push;
 use trued_router::authorize::Access;
+use trued_router::ssh::SshListener;
 use trued_rpc::AgentClient;
 use trued_runtime::clock::SyncedClock;
 use trued_runtime::shutdown::{Shutdown, wait_for_reload};
@@ -376,6 +377,7 @@ impl ProcessContext {
         shutdown: &Shutdown,
         credentials: &Credentials,
         listener: TcpListener,
+        ssh: Option<SshListener>,
         anonymous_access: Option<Access>,
         metrics: RouterMetrics,
     ) -> anyhow::Result<()> {
@@ -390,7 +392,7 @@ impl ProcessContext {
             router_metrics: metrics,
             clock: &self.clock,
         };
-        inputs.start(shutdown, listener, None, authorizer)?;
+        inputs.start(shutdown, listener, ssh, None, authorizer)?;
         start_heartbeat(&self.db, shutdown, &credentials.component, &self.clock);
         Ok(())
     }
@@ -619,6 +621,7 @@ impl ProcessContext {
                 component_id: credentials.component.id.clone(),
                 checksum_key: self.fleet.checksum_key.clone(),
                 clone_base: self.config.router.url.clone(),
+                ssh_base: self.config.ssh.url.clone(),
                 max_utilization: self.config.fleet.max_utilization,
                 outbox: self.outbox(),
                 rate_percent: Arc::clone(&self.rate),

@@ -6,7 +6,7 @@
 
 use axum::Router;
 use axum::extract::{Request, State};
-use axum::response::Response;
+use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -232,15 +232,19 @@ async fn fleet(scratch: ScratchDatabase, agent_count: usize) -> PushFleet {
 type HandlerState = (Arc<PushCoordinator>, PushContext);
 
 async fn info(State((coordinator, context)): State<HandlerState>) -> Response {
-    responses::push_advertisement(
-        advertise(&coordinator, context.repository, &context.client, 0).await,
-    )
+    match advertise(&coordinator, context.repository, &context.client, 0).await {
+        Ok(refs) => ([("content-type", responses::PUSH_ADVERTISEMENT_TYPE)], refs).into_response(),
+        Err(error) => responses::push_error(&error),
+    }
 }
 
 async fn receive(State((coordinator, context)): State<HandlerState>, request: Request) -> Response {
     let body =
         request.into_body().into_data_stream().map(|chunk| chunk.map_err(std::io::Error::other));
-    responses::push_result(receive_pack(&coordinator, &context, body.boxed()).await)
+    match receive_pack(&coordinator, &context, body.boxed()).await {
+        Ok(result) => responses::streamed(responses::PUSH_RESULT_TYPE, result.report),
+        Err(error) => responses::push_error(&error),
+    }
 }
 
 async fn serve(

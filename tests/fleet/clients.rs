@@ -1,5 +1,5 @@
 //! Simulated Git clients. They push, force-push, delete, list, fetch and clone through random
-//! routers and record the results.
+//! routers and record the results. Half of them use SSH.
 
 use super::disks::{self, QUORUM};
 use super::ledger::{ChainUpdate, ObservedRead, PushOutcome, RefValue, Register};
@@ -19,10 +19,20 @@ pub const SHARED_REF: &str = "refs/heads/shared";
 /// Maps ref names to commit IDs.
 type RefMap = BTreeMap<String, String>;
 
+/// How clients connect over SSH.
+pub struct SshAccess {
+    /// URL templates, like [`SharedState::routers`].
+    pub routers: Vec<String>,
+    /// The value of `GIT_SSH_COMMAND`.
+    pub command: String,
+}
+
 /// State shared by all clients.
 pub struct SharedState {
     /// URL template for each router; `{}` is replaced by the repository name.
     pub routers: Vec<String>,
+    /// SSH access to the same routers, if OpenSSH is installed.
+    pub ssh: Option<SshAccess>,
     pub repositories: usize,
     /// Storage roots of all agents.
     pub roots: Vec<PathBuf>,
@@ -36,6 +46,7 @@ pub struct SharedState {
     pub observed: Vec<Mutex<Vec<ObservedRead>>>,
     pub violations: Mutex<Vec<String>>,
     pub acknowledged: AtomicU64,
+    pub acknowledged_over_ssh: AtomicU64,
     pub rejected: AtomicU64,
     pub unknown: AtomicU64,
     pub reads: AtomicU64,
@@ -46,12 +57,14 @@ pub struct SharedState {
 impl SharedState {
     pub fn new(
         routers: Vec<String>,
+        ssh: Option<SshAccess>,
         roots: Vec<PathBuf>,
         repositories: usize,
         stale_reads: bool,
     ) -> Self {
         Self {
             routers,
+            ssh,
             repositories,
             roots,
             corrupted: (0..repositories).map(|_| false.into()).collect(),
@@ -60,6 +73,7 @@ impl SharedState {
             observed: (0..repositories).map(|_| Mutex::default()).collect(),
             violations: Mutex::default(),
             acknowledged: 0.into(),
+            acknowledged_over_ssh: 0.into(),
             rejected: 0.into(),
             unknown: 0.into(),
             reads: 0.into(),
@@ -77,8 +91,23 @@ impl SharedState {
         }
     }
 
-    fn url(&self, router: usize, repository: usize) -> String {
-        self.routers[router].replace("{}", &format!("r{repository}"))
+    fn run_git(&self, store: &Path, arguments: &[&str], seconds: &str) -> Output {
+        let output = Command::new("timeout")
+            .args(["-s", "KILL", seconds, "git"])
+            .args(arguments)
+            .current_dir(store)
+            .env("GIT_CONFIG_NOSYSTEM", "1")
+            .env("GIT_CONFIG_GLOBAL", "/dev/null")
+            .env("GIT_TERMINAL_PROMPT", "0")
+            .envs(self.ssh.iter().map(|ssh| ("GIT_SSH_COMMAND", &ssh.command)))
+            .stdin(Stdio::null())
+            .output()
+            .expect("run git");
+        // Back off, so that retries against a dead router do not starve other clients of CPU.
+        if !output.status.success() {
+            std::thread::sleep(Duration::from_millis(200));
+        }
+        output
     }
 
     fn is_corrupted(&self, repository: usize) -> bool {
@@ -115,24 +144,6 @@ pub struct Client<'a> {
     pub registers: BTreeMap<(usize, String), Register>,
 }
 
-fn run_git(store: &Path, arguments: &[&str], seconds: &str) -> Output {
-    let output = Command::new("timeout")
-        .args(["-s", "KILL", seconds, "git"])
-        .args(arguments)
-        .current_dir(store)
-        .env("GIT_CONFIG_NOSYSTEM", "1")
-        .env("GIT_CONFIG_GLOBAL", "/dev/null")
-        .env("GIT_TERMINAL_PROMPT", "0")
-        .stdin(Stdio::null())
-        .output()
-        .expect("run git");
-    // Back off, so that retries against a dead router do not starve other clients of CPU.
-    if !output.status.success() {
-        std::thread::sleep(Duration::from_millis(200));
-    }
-    output
-}
-
 /// Parses the result for one ref from the push report. The exit status alone is not sufficient.
 fn parse_outcome(output: &Output, reference: &str) -> PushOutcome {
     let stdout = String::from_utf8_lossy(&output.stdout);
@@ -160,6 +171,12 @@ impl<'a> Client<'a> {
         let tree = git(&store, &["hash-object", "-t", "tree", "-w", "/dev/null"]);
         let rng = TestRng::new(seed.wrapping_add(1 + number as u64));
         Self { state, number, store, tree, commit_count: 0, rng, registers: BTreeMap::new() }
+    }
+
+    fn url(&self, router: usize, repository: usize) -> String {
+        let ssh = self.state.ssh.as_ref().filter(|_| self.number.is_multiple_of(2));
+        let routers = ssh.map_or(&self.state.routers, |ssh| &ssh.routers);
+        routers[router].replace("{}", &format!("r{repository}"))
     }
 
     /// Runs random operations until stopped.
@@ -215,9 +232,12 @@ impl<'a> Client<'a> {
         let refspec = format!("{}:{reference}", change.1.as_deref().unwrap_or_default());
         // Occasionally simulate a client that disconnects mid-push.
         let timeout = if self.rng.below(100) < 2 { "0.2" } else { "60" };
-        let url = self.state.url(router, repository);
-        let output =
-            run_git(&self.store, &["push", "--porcelain", &lease, &url, &refspec], timeout);
+        let url = self.url(router, repository);
+        let output = self.state.run_git(
+            &self.store,
+            &["push", "--porcelain", &lease, &url, &refspec],
+            timeout,
+        );
         let outcome = parse_outcome(&output, reference);
         let count = match outcome {
             PushOutcome::Acknowledged => &self.state.acknowledged,
@@ -225,6 +245,9 @@ impl<'a> Client<'a> {
             PushOutcome::Unknown => &self.state.unknown,
         };
         count.fetch_add(1, Ordering::Relaxed);
+        if outcome == PushOutcome::Acknowledged && url.starts_with("ssh:") {
+            self.state.acknowledged_over_ssh.fetch_add(1, Ordering::Relaxed);
+        }
         (outcome, router)
     }
 
@@ -263,8 +286,9 @@ impl<'a> Client<'a> {
 
     /// Lists refs through a random router.
     fn read(&mut self, repository: usize) -> Option<RefMap> {
+        let state = self.state;
         self.read_and_check(repository, |store, url| {
-            run_git(store, &["ls-remote", "-q", url], "60")
+            state.run_git(store, &["ls-remote", "-q", url], "60")
         })
     }
 
@@ -274,11 +298,12 @@ impl<'a> Client<'a> {
         if !mirror.exists() {
             git(&self.store, &["init", "-q", "--bare", mirror.to_str().expect("text")]);
         }
+        let state = self.state;
         self.read_and_check(repository, |_, url| {
             let fetch = ["fetch", "-q", "--prune", "--no-auto-maintenance", url, "+refs/*:refs/*"];
-            let fetched = run_git(&mirror, &fetch, "60");
+            let fetched = state.run_git(&mirror, &fetch, "60");
             let list = ["for-each-ref", "--format=%(objectname)\t%(refname)"];
-            if fetched.status.success() { run_git(&mirror, &list, "60") } else { fetched }
+            if fetched.status.success() { state.run_git(&mirror, &list, "60") } else { fetched }
         })
     }
 
@@ -290,7 +315,7 @@ impl<'a> Client<'a> {
     ) -> Option<RefMap> {
         let router = self.rng.index(self.state.routers.len());
         let (corrupted, started) = (self.state.is_corrupted(repository), Instant::now());
-        let output = list_refs(&self.store, &self.state.url(router, repository));
+        let output = list_refs(&self.store, &self.url(router, repository));
         self.state.reads.fetch_add(1, Ordering::Relaxed);
         if !output.status.success() {
             self.state.failed_reads.fetch_add(1, Ordering::Relaxed);
@@ -327,8 +352,9 @@ impl<'a> Client<'a> {
 
     fn clone(&mut self, repository: usize) {
         let router = self.rng.index(self.state.routers.len());
-        let url = self.state.url(router, repository);
-        let output = run_git(&self.store, &["clone", "-q", "--bare", &url, "clone"], "60");
+        let url = self.url(router, repository);
+        let output =
+            self.state.run_git(&self.store, &["clone", "-q", "--bare", &url, "clone"], "60");
         self.state.reads.fetch_add(1, Ordering::Relaxed);
         let clone = self.store.join("clone");
         if !output.status.success() {

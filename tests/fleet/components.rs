@@ -66,8 +66,10 @@ fn settings(directory: &Path, redis: &str, stale_reads: bool) -> String {
         "[goals]\ndirectory = \"{0}/goals\"\nschedule = \"*/5 * * * * *\"\n\
          poll_interval = \"2s\"\n[repairs]\ndirectory = \"{0}/repairs\"\n[fleet]\n\
          grace = \"20s\"\nrack_grace = \"40s\"\n[heartbeat]\ninterval = \"2s\"\n[worker]\n\
-         lease = \"9s\"\nshutdown_grace = \"5s\"\n[redis]\nurl = \"{redis}\"\n[push]\n\
+         lease = \"9s\"\nshutdown_grace = \"5s\"\n[redis]\nurl = \"{redis}\"\n\
+         routing_map = true\n[push]\n\
          lease = \"6s\"\nqueue_timeout = \"10s\"\nstall_timeout = \"3s\"\n[router]\n\
+         hedge_listings = true\n\
          anonymous_reads = true\nanonymous_writes = true\nshutdown_grace = \"5s\"\n[route_cache]\n\
          max_stale = \"{max_stale}\"\n[agent]\nscan_interval = \"3s\"\n",
         directory.display()
@@ -202,6 +204,15 @@ impl ChaosFleet {
         format!("http://{}:7070/{name}.git", self.network.address(FIRST_ROUTER + router))
     }
 
+    /// Returns a repository's SSH URL on the given router.
+    pub fn ssh_url(&self, router: usize, name: &str) -> String {
+        format!("ssh://git@{}/{name}.git", self.ssh_address(FIRST_ROUTER + router))
+    }
+
+    fn ssh_address(&self, node: usize) -> String {
+        format!("{}:7022", self.network.address(node))
+    }
+
     pub fn name(&self, node: usize) -> &str {
         &self.components[node].name
     }
@@ -229,6 +240,9 @@ impl ChaosFleet {
             .env("NO_COLOR", "1")
             .env_remove("TRUED_URL")
             .current_dir(&self.directory);
+        if (FIRST_ROUTER..FIRST_AGENT).contains(&node) {
+            command.env("TRUED_SSH__LISTEN", self.ssh_address(node));
+        }
         if let Some(library) = &self.faketime {
             let clock = self.directory.join(format!("{}.clock", component.name));
             command.env("LD_PRELOAD", library).env("FAKETIME_TIMESTAMP_FILE", clock);

@@ -2,9 +2,12 @@
 //! acknowledged update.
 //!
 //! Two controllers, two workers, two routers, six agents in three racks, PostgreSQL and Redis run
-//! as processes with separate networks, disks and clocks. An acknowledged update must never be
-//! lost, read stale or overwritten. Once faults stop, every goal must be met within
-//! [`MAX_EVALUATIONS`], replicas must be identical and intact, and nothing may be left over.
+//! as processes with separate networks, disks and clocks. Routers serve HTTP and SSH and use the
+//! routing map.
+//!
+//! An acknowledged update must never be lost, read stale or overwritten. Once faults stop, every
+//! goal must be met within [`MAX_EVALUATIONS`], replicas must be identical and intact, and nothing
+//! may be left over.
 //!
 //! Use `script/fleet SEED=… MINUTES=…` for longer runs; the test suite uses a new seed each time.
 //! This is a separate binary because it saturates two CPUs and would make other tests time out.
@@ -28,8 +31,9 @@ mod network;
 #[path = "../support/mod.rs"]
 mod support;
 
+use crate::support::ssh::{SshClient, require_openssh};
 use crate::support::{secs, wait_until};
-use clients::{Client, SHARED_REF, SharedState};
+use clients::{Client, SHARED_REF, SharedState, SshAccess};
 use components::{AGENTS, COMPONENTS, ChaosFleet, ROUTERS};
 use corruption::{CorruptionTracker, REPLICATION_FACTOR};
 use faults::{FaultInjector, FaultSchedule};
@@ -98,7 +102,8 @@ fn nothing_acknowledged_is_lost_whatever_fails() {
     override_params(&fleet, &[UNFINISHED_OVERRIDE], true);
     let routers = (0..ROUTERS).map(|router| fleet.clone_url(router, "{}")).collect();
     let roots = (1..=AGENTS).map(|n| fleet.disk(n).join("root")).collect();
-    let state = SharedState::new(routers, roots, repositories, stale_reads);
+    let ssh = require_openssh().then(|| register_ssh_key(&fleet));
+    let state = SharedState::new(routers, ssh, roots, repositories, stale_reads);
     // Until all replicas are healthy, not all of them vote on pushes.
     wait_until_healthy(&fleet, &state, secs(120));
     let client_count =
@@ -141,6 +146,14 @@ fn nothing_acknowledged_is_lost_whatever_fails() {
     report_summary(&state, &faults, seed);
 }
 
+/// Registers the key that all SSH clients use.
+fn register_ssh_key(fleet: &ChaosFleet) -> SshAccess {
+    let client = SshClient::generate(&fleet.directory, "clients");
+    fleet.run_ok(&["ssh-key", "add", "clients", &client.public_key(), "--write", "**"]);
+    let routers = (0..ROUTERS).map(|router| fleet.ssh_url(router, "{}")).collect();
+    SshAccess { routers, command: client.command_line() }
+}
+
 /// Prints statistics and fails the test if any violation was recorded.
 fn report_summary(state: &SharedState, faults: &FaultInjector, seed: u64) {
     let violations = state.violations.lock().expect("mutex poisoned");
@@ -152,7 +165,9 @@ fn report_summary(state: &SharedState, faults: &FaultInjector, seed: u64) {
         count(&state.rejected),
         count(&state.unknown)
     );
-    let acknowledged = count(&state.acknowledged);
+    let (acknowledged, over_ssh) =
+        (count(&state.acknowledged), count(&state.acknowledged_over_ssh));
+    println!("pushes over SSH: {over_ssh}");
     println!(
         "acknowledged: {acknowledged}, faults: {}, lost: {}, seed: {seed}",
         faults.count(),
@@ -163,6 +178,7 @@ fn report_summary(state: &SharedState, faults: &FaultInjector, seed: u64) {
         acknowledged > 0 && faults.count() > 0,
         "no push was acknowledged or no fault was injected"
     );
+    assert!(over_ssh > 0 || state.ssh.is_none(), "no push over SSH was acknowledged");
 }
 
 /// Stops the clients on drop, including during a panic.

@@ -27,7 +27,8 @@ use trued_model::rng::Rng;
 
 /// Uses short leases so that paused routers often outlast them.
 const SETTINGS: &str = "[goals]\nschedule = \"*/5 * * * * *\"\n[push]\nlease = \"6s\"\n[router]\n\
-     anonymous_reads = true\nanonymous_writes = true\n[route_cache]\nmax_stale = \"0s\"\n";
+     anonymous_reads = true\nanonymous_writes = true\nhedge_listings = true\n[route_cache]\n\
+     max_stale = \"0s\"\n";
 const FILESERVERS: usize = 6;
 const ROUTERS: usize = 2;
 const CLIENTS: u64 = 8;

@@ -54,6 +54,10 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("git-token create", "ci --user ann --read a b --write team/* --for 90d", 0),
     ("git-token list", "", 0),
     ("git-token revoke", "ci --reason x", 0),
+    ("ssh-key add", "ann PUBLIC-KEY --read a b --write team/* --for 90d", 0),
+    ("ssh-key add", "ann GOAL --read a", 2),
+    ("ssh-key list", "", 0),
+    ("ssh-key remove", "SHA256:gJG4bxt93UoP7SFvaKKaMCxByU6nFByFIep/RXCe1jQ --reason x", 0),
     ("fileserver label", "fs-1 fs-2 disk=hdd old=1", 0),
     ("fileserver label", "fs-1 old- cold", 0),
     ("fileserver label", "fs-1 a=b=c", 2),
@@ -106,6 +110,15 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("quota set", "user ci 5 --for 31d --reason x", 2),
     ("quota list", "", 0),
     ("quota unset", "repository demo", 0),
+    ("route set", "/dev/null --reason x", 0),
+    ("route set", "GOAL --reason x", 2),
+    ("route show", "", 0),
+    ("route explain", "demo --user ci", 0),
+    ("route override", "demo HOLDER --for 1h --reason x", 0),
+    ("debug-rule add", "delay 5 --delay 1s --user nobody --kind list --for 1h --reason x", 0),
+    ("debug-rule add", "log 5 --for 2h --reason x", 2),
+    ("debug-rule list", "", 0),
+    ("debug-rule remove", "1", 0),
     ("why", "demo", 0),
     ("status", "", 3),
     ("top", "", 0),
@@ -122,6 +135,8 @@ const COMMANDS: &[(&str, &str, i32)] = &[
 const UNMET_GOAL: &str = "-- goal: always\n-- summary: No repository is named demo.\n-- subject: key\n\
      -- repair: nothing\n-- population: repositories\nSELECT name AS key, 'because' AS reason \
      FROM repositories WHERE name = 'demo'\n";
+const PUBLIC_KEY: &str =
+    "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIKYSOHp2i2Ey3KqgJJRCu7yNkhJWryk/kn0Hhj5og/xa";
 /// The failing repair.
 const FAILING_REPAIR: &str = "summary = \"Does nothing.\"\nsubject = \"key\"\nexec = [\"/bin/false\"]\n\
      retry.first = \"1m\"\n";
@@ -208,6 +223,8 @@ fn every_command_has_documented_json_and_exit_code() {
         .replace("nothing\n", "slow\n-- breaker: 0\n")
         .replace("name AS", "'f' AS");
     std::fs::write(goals.join("flood.sql"), flood).expect("written");
+    let public_key = up.data().join("ann.pub");
+    std::fs::write(&public_key, PUBLIC_KEY).expect("written");
     up.run_ok(&["component", "add", "worker", "w-8"]);
     // Restart to load all the new files together.
     up.process().signal("TERM");
@@ -230,6 +247,7 @@ fn every_command_has_documented_json_and_exit_code() {
             "REPAIR" => repairs.join("nothing.toml").display().to_string(),
             "SOURCE" => source.display().to_string(),
             "DATABASE" => format!("sqlite:{}", up.data().join("trued.db").display()),
+            "PUBLIC-KEY" => public_key.display().to_string(),
             "ID" => id(),
             "ATTEMPT" => slow_attempt(&up),
             "HOLDER" => up.replicas("demo")[0].fileserver.clone(),

@@ -2,8 +2,8 @@
 //! and final refs.
 //!
 //! The table is `differential/operations.txt`. Set `TRUED_TEST_OPERATION` to run only rows that
-//! contain some text. Operations receive nothing but a URL, so another transport needs only another
-//! [`Transport`] value. `conformance` covers requests that git's own client cannot send.
+//! contain some text. The table runs once over HTTP and once over SSH. `conformance` covers
+//! requests that git's own client cannot send.
 //!
 //! A row that does not push runs twice against the router, so every request is compared with a cold
 //! and with a warm fetch cache.
@@ -13,6 +13,7 @@ mod http_backend;
 use crate::push::wait_for_identical_refs;
 use crate::router::clone_url;
 use crate::support::source::references;
+use crate::support::ssh::{SshClient, require_openssh};
 use crate::support::up::LocalFleet;
 use crate::traffic::operation_log;
 use http_backend::HttpBackend;
@@ -28,16 +29,38 @@ fn client_operations_match_stock_git_over_http() {
     let stock = HttpBackend::start(&up.sources());
     up.run_ok(&["repo", "create", "probe"]);
     let router = clone_url(&up, "probe");
-    compare_all(
-        &up,
-        &Transport { stock: &stock.url, router: router.trim_end_matches("/probe.git") },
-    );
+    let router = router.trim_end_matches("/probe.git");
+    compare_all(&up, &Transport { stock: &stock.url, router, environment: &[] });
+}
+
+#[test]
+fn client_operations_match_stock_git_over_ssh() {
+    if !require_openssh() {
+        return;
+    }
+    let up = LocalFleet::start(&["--fileservers", "3"]);
+    let client = SshClient::generate(up.directory.path(), "tester");
+    up.run_ok(&["ssh-key", "add", "tester", &client.public_key(), "--write", "**"]);
+    up.run_ok(&["repo", "create", "probe"]);
+    let shown = up.json(&["repo", "show", "probe"]);
+    let router = shown["ssh_url"].as_str().expect("missing ssh_url").trim_end_matches("/probe.git");
+    let stock = format!("ssh://stock{}", up.sources().display());
+    let (wrapper, openssh) = (format!("bash '{FILES}/ssh.sh'"), client.command_line());
+    let environment = [
+        ("GIT_SSH_COMMAND", wrapper.as_str()),
+        ("GIT_SSH_VARIANT", "ssh"),
+        ("OPENSSH", openssh.as_str()),
+        ("STOCK_CONFIG", http_backend::CONFIG),
+    ];
+    compare_all(&up, &Transport { stock: &stock, router, environment: &environment });
 }
 
 /// Base URLs of the two servers. The stock server serves [`LocalFleet::sources`].
 struct Transport<'a> {
     stock: &'a str,
     router: &'a str,
+    /// Environment variables of the client.
+    environment: &'a [(&'a str, &'a str)],
 }
 
 /// One row of the table, whose header documents the fields.
@@ -93,7 +116,7 @@ fn compare_all(up: &LocalFleet, transport: &Transport<'_>) {
     operations.retain(|operation| operation.script.contains(&filter));
     assert!(!operations.is_empty(), "no operation contains {filter:?}");
     let fixtures = tempfile::tempdir().unwrap();
-    let created = run("create_fixtures", fixtures.path(), "unused");
+    let created = run("create_fixtures", fixtures.path(), "unused", &[]);
     assert_eq!(created.code, Some(0), "{created:?}");
     let failures: Vec<_> = operations
         .iter()
@@ -137,7 +160,9 @@ fn compare(
         up.run_ok(&["repo", "import", repository.to_str().unwrap()]);
     }
     let initial_refs = references(&repository);
-    let run_at = |base: &str| run(operation.script, fixtures, &format!("{base}/{name}.git"));
+    let run_at = |base: &str| {
+        run(operation.script, fixtures, &format!("{base}/{name}.git"), transport.environment)
+    };
     let stock = run_at(transport.stock);
     let fails_with = |outcome: &Outcome, message: &str| {
         outcome.code != Some(0) && outcome.stderr.contains(message)
@@ -177,17 +202,22 @@ fn compare(
 }
 
 /// Runs a script in an empty directory, stopping at the first failed command.
-fn run(script: &str, fixtures: &Path, url: &str) -> Outcome {
+fn run(script: &str, fixtures: &Path, url: &str, environment: &[(&str, &str)]) -> Outcome {
     let directory = tempfile::tempdir().unwrap();
     let output = isolated("timeout")
         .args(["120", "bash", "-c", &format!(". '{FILES}/prelude.sh'; {script}")])
         .current_dir(&directory)
         .env("FIXTURES", fixtures)
         .env("URL", url)
+        .envs(environment.iter().copied())
         .stdin(Stdio::null())
         .output()
         .expect("run bash");
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).replace(url, "$URL");
+    // Git omits the user when it prints a URL.
+    let printed = url.replace("git@", "");
+    let text = |bytes: &[u8]| {
+        String::from_utf8_lossy(bytes).replace(url, "$URL").replace(&printed, "$URL")
+    };
     Outcome {
         code: output.status.code(),
         stdout: text(&output.stdout),

@@ -265,7 +265,11 @@ fn impossible_drain_is_rejected_immediately() {
 // drain ends only when no process remains.
 #[test]
 fn concurrent_drains_wait_for_running_clones() {
-    let up = LocalFleet::start(&["--fileservers", "5"]);
+    // With a cache, git would finish without waiting for the slow clone.
+    let config = tempfile::NamedTempFile::new().expect("create file");
+    std::fs::write(config.path(), "[fetch_cache]\nmax_size = 0\n").expect("written");
+    let config_path = config.path().to_str().expect("text");
+    let up = LocalFleet::start(&["--fileservers", "5", "--config", config_path]);
     import_repositories(&up);
     let source = heavy(&up.sources(), "heavy", 48 << 20);
     up.run_ok(&["repo", "import", source.to_str().expect("text")]);

@@ -54,6 +54,7 @@ mod router;
 mod scrub;
 mod sighup;
 mod soak;
+mod ssh;
 #[path = "../support/mod.rs"]
 mod support;
 mod takeover;

@@ -12,6 +12,7 @@
 mod content;
 mod events;
 mod invariants;
+mod route_leases;
 mod state;
 
 use events::successors;

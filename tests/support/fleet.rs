@@ -47,6 +47,9 @@ impl TestFleet {
         let file = directory.join("trued.toml");
         write_shipped(directory);
         let repairs = directory.join("repairs");
+        // Hedging changes request counts on an overloaded machine, so tests enable it explicitly.
+        let no_hedging = (!settings.contains("hedge_listings"))
+            .then(|| ("TRUED_ROUTER__HEDGE_LISTINGS".to_owned(), "false".to_owned()));
         let settings = format!("{settings}\n[repairs]\ndirectory = \"{}\"\n", repairs.display());
         std::fs::write(&file, settings).expect("written");
         let listen = format!("127.0.0.1:{}", free_port());
@@ -58,7 +61,7 @@ impl TestFleet {
             workers: Vec::new(),
             agents: Vec::new(),
             routers: Vec::new(),
-            environment: Vec::new(),
+            environment: no_hedging.into_iter().collect(),
             addresses: Vec::new(),
             flags: Vec::new(),
             listen,

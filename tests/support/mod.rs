@@ -14,6 +14,7 @@ pub mod proxy;
 pub mod redis;
 pub mod rng;
 pub mod source;
+pub mod ssh;
 pub mod up;
 
 use std::time::{Duration, Instant};

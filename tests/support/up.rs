@@ -36,6 +36,8 @@ impl LocalFleet {
             .args(["up", "--listen", "127.0.0.1:0", "--data"])
             .arg(self.data())
             .args(&self.arguments);
+        // Tests rely on the order of replicas, which hedging changes on an overloaded machine.
+        command.env("TRUED_ROUTER__HEDGE_LISTINGS", "false");
         if !self.arguments.iter().any(|argument| argument == "--schedule") {
             command.args(["--schedule", "*/5 * * * * *"]);
         }

@@ -169,6 +169,33 @@ pub enum Benchmark {
         #[arg(long, value_name = "FILE")]
         trued: Option<PathBuf>,
     },
+    /// Measure SSH, hedged ref listings and the routing map, on real processes.
+    Routing(RoutingBenchArgs),
+}
+
+/// Arguments of `trued-bench routing`.
+#[derive(Debug, Args)]
+pub struct RoutingBenchArgs {
+    /// Git repository to serve. It is copied and not modified.
+    #[arg(default_value = ".", value_name = "REPOSITORY")]
+    pub repository: PathBuf,
+    /// Scenarios to run.
+    #[arg(
+        long,
+        value_delimiter = ',',
+        default_value = "clone,memory,hedge,map",
+        value_name = "NAME,…"
+    )]
+    pub scenarios: Vec<crate::routing::Scenario>,
+    /// Incompressible data that the `memory` scenario pushes and clones, in MiB.
+    #[arg(long, default_value_t = 1536, value_name = "N")]
+    pub size_mib: u32,
+    /// Redis server for the `map` scenario.
+    #[arg(long, default_value = "redis://127.0.0.1:6379", value_name = "URL")]
+    pub redis_url: String,
+    /// The `trued` binary to measure. Default: the one next to `trued-bench`.
+    #[arg(long, value_name = "FILE")]
+    pub trued: Option<PathBuf>,
 }
 
 /// Arguments of `trued-bench agents`.

@@ -1,9 +1,13 @@
 //! Generates synthetic fleets, runs benchmarks and prints the results as tables.
 
-use super::args::{BenchDatabaseArgs, Benchmark, LossBenchArgs, SyntheticFleetArgs};
+use super::args::{
+    BenchDatabaseArgs, Benchmark, LossBenchArgs, RoutingBenchArgs, SyntheticFleetArgs,
+};
 use crate::agents::AgentBehaviour;
 use crate::meter::ratio;
-use crate::{attempts, claims, dispatch, goals, growth, herd, loss, merge, push_cost, responses};
+use crate::{
+    attempts, claims, dispatch, goals, growth, herd, loss, merge, push_cost, responses, routing,
+};
 use anyhow::Context as _;
 use serde_json::json;
 use std::path::PathBuf;
@@ -107,11 +111,30 @@ pub async fn run(global: &GlobalArgs, benchmark: Benchmark) -> anyhow::Result<Ex
                 results.extend(Box::pin(herd::measure(scenario, &program, &repository)).await?);
             }
             output::print_value(global.output, &json!({ "measurements": results }), || {
-                herd_table(&results)
+                measurement_table(&results)
             })?;
         }
+        Benchmark::Routing(args) => measure_routing(global, args).await?,
     }
     Ok(Exit::Done)
+}
+
+async fn measure_routing(global: &GlobalArgs, args: RoutingBenchArgs) -> anyhow::Result<()> {
+    let (program, mut results) = (trued_binary(args.trued)?, Vec::new());
+    let inputs = routing::Inputs {
+        program: &program,
+        repository: &args.repository,
+        size_mib: args.size_mib,
+        redis_url: &args.redis_url,
+    };
+    for scenario in args.scenarios {
+        eprintln!("running scenario {scenario:?}");
+        results.extend(Box::pin(routing::measure(scenario, inputs)).await?);
+    }
+    output::print_value(global.output, &json!({ "measurements": results }), || {
+        measurement_table(&results)
+    })?;
+    Ok(())
 }
 
 /// Returns the path given with `--trued`, or that of the `trued` next to this executable.
@@ -420,7 +443,7 @@ fn pushes_table(costs: &[push_cost::PushCost]) -> String {
     table(&["PUSHES", "MS/PUSH", "RATIO", "LOG BYTES/PUSH"], rows)
 }
 
-fn herd_table(results: &[herd::Measurement]) -> String {
+fn measurement_table(results: &[herd::Measurement]) -> String {
     let rows = results.iter().map(|result| {
         vec![
             result.name.clone(),

@@ -20,14 +20,14 @@ static NEXT_NONCE: AtomicU64 = AtomicU64::new(1);
 
 /// How much history a fetch requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Depth {
+pub(crate) enum Depth {
     One,
     Full,
 }
 
 /// Fetches one repository's `HEAD` as one user.
-#[derive(Debug)]
-pub(super) struct FetchClient {
+#[derive(Debug, Clone)]
+pub(crate) struct FetchClient {
     http: reqwest::Client,
     url: String,
     token: String,
@@ -37,7 +37,7 @@ pub(super) struct FetchClient {
 
 impl FetchClient {
     /// Creates a client that connects from `127.0.0.HOST`.
-    pub(super) fn new(url: &str, token: String, head: &str, host: u8) -> anyhow::Result<Self> {
+    pub(crate) fn new(url: &str, token: String, head: &str, host: u8) -> anyhow::Result<Self> {
         let http = trued_runtime::http::plain_client_builder()?
             .local_address(Some(Ipv4Addr::new(127, 0, 0, host).into()))
             .timeout(TIMEOUT)
@@ -46,15 +46,26 @@ impl FetchClient {
     }
 
     /// Requests the advertisement.
-    pub(super) async fn capabilities(&self) -> anyhow::Result<()> {
+    pub(crate) async fn capabilities(&self) -> anyhow::Result<()> {
         let url = format!("{}/info/refs?service=git-upload-pack", self.url);
         self.send(self.http.get(url)).await?.bytes().await?;
         Ok(())
     }
 
+    /// Returns a client of the same user that can list the refs of another repository.
+    pub(crate) fn with_url(&self, url: String) -> Self {
+        Self { url, ..self.clone() }
+    }
+
     /// Sends the three requests of `git clone --depth 1`.
-    pub(super) async fn shallow_clone(&self) -> anyhow::Result<()> {
+    pub(crate) async fn shallow_clone(&self) -> anyhow::Result<()> {
         self.capabilities().await?;
+        self.list_refs().await?;
+        discard_pack(self.request_pack(Depth::One, None).await?).await
+    }
+
+    /// Lists the branches and tags.
+    pub(crate) async fn list_refs(&self) -> anyhow::Result<()> {
         let arguments = [
             "peel",
             "symrefs",
@@ -62,12 +73,13 @@ impl FetchClient {
             "ref-prefix refs/heads/",
             "ref-prefix refs/tags/",
         ];
-        self.command("ls-refs", &arguments).await?.bytes().await?;
-        discard_pack(self.request_pack(Depth::One, None).await?).await
+        let refs = self.command("ls-refs", &arguments).await?.bytes().await?;
+        ensure!(refs.ends_with(b"0000"), "a ref listing failed: {}", refs.escape_ascii());
+        Ok(())
     }
 
     /// Fetches a pack with a request that was never sent before, and returns the duration.
-    pub(super) async fn uncacheable_fetch(&self, depth: Depth) -> anyhow::Result<Duration> {
+    pub(crate) async fn uncacheable_fetch(&self, depth: Depth) -> anyhow::Result<Duration> {
         let (started, nonce) = (Instant::now(), NEXT_NONCE.fetch_add(1, Ordering::Relaxed));
         discard_pack(self.request_pack(depth, Some(nonce)).await?).await?;
         Ok(started.elapsed())
@@ -75,7 +87,7 @@ impl FetchClient {
 
     /// Requests a pack. A `nonce` is sent as a shallow commit that does not exist, which changes
     /// the cache key but not git's work.
-    pub(super) async fn request_pack(
+    pub(crate) async fn request_pack(
         &self,
         depth: Depth,
         nonce: Option<u64>,
@@ -120,7 +132,7 @@ impl FetchClient {
 }
 
 /// Reads a response, and fails unless it has a pack's signature and a final flush packet.
-pub(super) async fn discard_pack(mut response: Response) -> anyhow::Result<()> {
+pub(crate) async fn discard_pack(mut response: Response) -> anyhow::Result<()> {
     let (mut head, mut tail) = (Vec::new(), Vec::new());
     while let Some(chunk) = response.chunk().await? {
         head.extend_from_slice(&chunk[..chunk.len().min(HEAD_SIZE - head.len())]);

@@ -14,19 +14,20 @@ use tempfile::TempDir;
 use super::client::FetchClient;
 use crate::cpu;
 
-const NAME: &str = "bench";
+/// Name of the imported repository.
+pub(crate) const NAME: &str = "bench";
 const START_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Whether the fetch cache and admission control are enabled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Features {
+pub(crate) enum Features {
     On,
     Off,
 }
 
 /// A fleet in a temporary directory. Dropping it stops the fleet and deletes its data.
 #[derive(Debug)]
-pub(super) struct LocalFleet {
+pub(crate) struct LocalFleet {
     /// The process of the router, controller and worker. Its children are the agents.
     process: Child,
     program: PathBuf,
@@ -38,14 +39,14 @@ pub(super) struct LocalFleet {
 
 /// The resident memory of a process before a measurement.
 #[derive(Debug)]
-pub(super) struct MemoryBaseline {
+pub(crate) struct MemoryBaseline {
     pid: String,
     bytes: u64,
 }
 
 impl MemoryBaseline {
     /// Returns the bytes by which the peak has exceeded the baseline.
-    pub(super) fn peak_growth(&self) -> u64 {
+    pub(crate) fn peak_growth(&self) -> u64 {
         cpu::read_memory_bytes(&self.pid, "VmHWM:").saturating_sub(self.bytes)
     }
 }
@@ -53,11 +54,27 @@ impl MemoryBaseline {
 impl LocalFleet {
     /// Starts a fleet with a replica of `repository` on every fileserver, and waits until it is
     /// idle.
-    pub(super) async fn start(
+    pub(crate) async fn start(
         program: &Path,
         repository: &Path,
         fileservers: u8,
         features: Features,
+    ) -> anyhow::Result<Self> {
+        let settings: &[_] = match features {
+            Features::On => &[],
+            Features::Off => {
+                &[("TRUED_FETCH_CACHE__MAX_SIZE", "0"), ("TRUED_ADMISSION__MODE", "off")]
+            }
+        };
+        Self::start_with(program, repository, fileservers, settings).await
+    }
+
+    /// Like [`Self::start`], with `settings` as environment variables.
+    pub(crate) async fn start_with(
+        program: &Path,
+        repository: &Path,
+        fileservers: u8,
+        settings: &[(&str, &str)],
     ) -> anyhow::Result<Self> {
         let head =
             stdout_of(Command::new("git").arg("-C").arg(repository).args(["rev-parse", "HEAD"]))?;
@@ -65,9 +82,7 @@ impl LocalFleet {
         let log = directory.path().join("log");
         let mut up = trued(program, &directory);
         up.args(["up", "--listen", "127.0.0.1:0", "--fileservers", &count]);
-        if features == Features::Off {
-            up.env("TRUED_FETCH_CACHE__MAX_SIZE", "0").env("TRUED_ADMISSION__MODE", "off");
-        }
+        up.envs(settings.iter().copied());
         let process = up.stdout(Stdio::null()).stderr(File::create(&log)?).spawn()?;
         let (program, clone_url) = (program.to_owned(), String::new());
         let mut fleet = Self { process, program, directory, clone_url, head };
@@ -84,15 +99,14 @@ impl LocalFleet {
         }
         let import = ["repo", "import", "--name", NAME, "--replicas", &count].map(OsStr::new);
         fleet.cli(import.into_iter().chain([repository.canonicalize()?.as_os_str()]))?;
-        let shown: Value = serde_json::from_str(&fleet.cli(["repo", "show", NAME, "-o", "json"])?)?;
-        fleet.clone_url.push_str(shown["clone_url"].as_str().context("missing clone_url")?);
+        fleet.clone_url = fleet.repository_field(NAME, "/clone_url")?;
         fleet.wait_until_idle().await?;
         Ok(fleet)
     }
 
     /// Creates a user with its own Git token, which connects from `127.0.0.HOST`.
-    pub(super) async fn client(&self, user: &str, host: u8) -> anyhow::Result<FetchClient> {
-        let token = self.cli(["git-token", "create", user, "--read", NAME])?;
+    pub(crate) async fn client(&self, user: &str, host: u8) -> anyhow::Result<FetchClient> {
+        let token = self.cli(["git-token", "create", user, "--read", "**"])?;
         let client = FetchClient::new(&self.clone_url, token, &self.head, host)?;
         // Routers load new tokens periodically.
         let started = Instant::now();
@@ -103,13 +117,47 @@ impl LocalFleet {
         Ok(client)
     }
 
+    /// Returns the string at a JSON pointer in the output of `repo show`.
+    pub(crate) fn repository_field(&self, name: &str, pointer: &str) -> anyhow::Result<String> {
+        let shown: Value = serde_json::from_str(&self.cli(["repo", "show", name, "-o", "json"])?)?;
+        let field = shown.pointer(pointer).and_then(Value::as_str);
+        Ok(field.with_context(|| format!("`repo show {name}` has no {pointer}"))?.to_owned())
+    }
+
+    /// Returns the sum of the metric series that start with `prefix`, or 0 if there are none.
+    pub(crate) async fn metric(&self, prefix: &str) -> anyhow::Result<f64> {
+        let up = std::fs::read(self.directory.path().join("data/up.json"))?;
+        let up: Value = serde_json::from_slice(&up)?;
+        let url = format!("{}/metrics", up["url"].as_str().context("up.json has no url")?);
+        let response =
+            trued_runtime::http::plain_client_builder()?.build()?.get(url).send().await?;
+        let text = response.error_for_status()?.text().await?;
+        let series = text.lines().filter(|line| line.starts_with(prefix));
+        let values = series.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
+        // `sum` would return -0.0 without values.
+        Ok(values.fold(0.0, |sum, value| sum + value))
+    }
+
+    /// Returns the agent with the largest operation log.
+    pub(crate) fn busiest_agent(&self) -> anyhow::Result<Pid> {
+        let log_size = |pid: &u32| {
+            let arguments = std::fs::read_to_string(format!("/proc/{pid}/cmdline")).ok()?;
+            let root = arguments.split('\0').skip_while(|argument| *argument != "--root").nth(1)?;
+            Some(Path::new(root).join("log/operations.jsonl").metadata().ok()?.len())
+        };
+        let busiest = cpu::children(self.process.id()).into_iter().max_by_key(log_size);
+        let busiest = busiest.filter(|pid| log_size(pid) > Some(0));
+        let pid = busiest.and_then(|pid| Pid::from_raw(pid.cast_signed()));
+        pid.context("no agent has logged an operation")
+    }
+
     /// Returns the CPU time of all of the fleet's processes, running or exited.
-    pub(super) fn cpu_time(&self) -> Duration {
+    pub(crate) fn cpu_time(&self) -> Duration {
         cpu::tree_cpu_time(self.process.id())
     }
 
     /// Resets the peak memory of the router and the agents. Returns their baselines in that order.
-    pub(super) fn reset_peak_memory(&self) -> anyhow::Result<Vec<MemoryBaseline>> {
+    pub(crate) fn reset_peak_memory(&self) -> anyhow::Result<Vec<MemoryBaseline>> {
         let router = self.process.id();
         let baseline = |pid: u32| {
             let (path, pid) = (format!("/proc/{pid}/clear_refs"), pid.to_string());
@@ -132,7 +180,11 @@ impl LocalFleet {
         }
     }
 
-    fn cli(&self, arguments: impl IntoIterator<Item: AsRef<OsStr>>) -> anyhow::Result<String> {
+    /// Runs a command against the fleet and returns its stdout.
+    pub(crate) fn cli(
+        &self,
+        arguments: impl IntoIterator<Item: AsRef<OsStr>>,
+    ) -> anyhow::Result<String> {
         stdout_of(trued(&self.program, &self.directory).args(arguments))
     }
 }
@@ -155,7 +207,7 @@ fn trued(program: &Path, directory: &TempDir) -> Command {
 }
 
 /// Runs a command and returns its stdout. The error includes its stderr.
-fn stdout_of(command: &mut Command) -> anyhow::Result<String> {
+pub(crate) fn stdout_of(command: &mut Command) -> anyhow::Result<String> {
     let output = command.output().with_context(|| format!("failed to run {command:?}"))?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{command:?}: {}: {stderr}", output.status);

@@ -94,13 +94,46 @@ fn viewers_cannot_mutate_and_only_admins_manage_credentials() {
         ["/goals/check", "/repositories/{name}/compare"],
         "only these routes are read-only"
     );
-    for below in ["/tokens", "/git-tokens", "/components"] {
+    for below in ["/tokens", "/git-tokens", "/ssh-keys", "/components"] {
         let least = changing()
             .filter(|route| route.path.starts_with(below))
             .map(|route| route.required_role)
             .min();
         assert_eq!(least, Some(OperatorRole::Admin), "{below}");
     }
+}
+
+const SSH_KEY: &str =
+    "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIKYSOHp2i2Ey3KqgJJRCu7yNkhJWryk/kn0Hhj5og/xa laptop";
+const SSH_FINGERPRINT: &str = "SHA256:gJG4bxt93UoP7SFvaKKaMCxByU6nFByFIep/RXCe1jQ";
+
+#[tokio::test]
+async fn ssh_key_belongs_to_one_user_until_removed() {
+    const PATH: &str = "/api/v1/ssh-keys";
+    let fixture = fixture().await;
+    let add = |user: &str, key: &str, dry_run: bool| {
+        Some(json!({ "user": user, "public_key": key, "write": ["team/*"], "dry_run": dry_run }))
+    };
+    assert_eq!(fixture.send("POST", PATH, add("bob", SSH_KEY, true)).await.1["changed"], false);
+    assert_eq!(fixture.send("POST", PATH, add("ann", SSH_KEY, false)).await.1["changed"], true);
+    for (user, key, message) in [
+        ("bob", SSH_KEY, "already belongs to ann"),
+        ("anonymous", SSH_KEY, "reserved"),
+        ("bob", "-----BEGIN OPENSSH PRIVATE KEY-----", "this is a private key"),
+    ] {
+        let (status, response) = fixture.send("POST", PATH, add(user, key, false)).await;
+        assert!(status.is_client_error() && response.to_string().contains(message), "{response}");
+    }
+    let (_, list) = fixture.send("GET", PATH, None).await;
+    assert_eq!(list["keys"][0]["fingerprint"], SSH_FINGERPRINT);
+    assert_eq!(list["keys"][0]["write"], json!(["team/*"]));
+    for (dry_run, expected) in
+        [(true, StatusCode::OK), (false, StatusCode::OK), (false, StatusCode::NOT_FOUND)]
+    {
+        let remove = json!({ "fingerprint": SSH_FINGERPRINT, "reason": "x", "dry_run": dry_run });
+        assert_eq!(fixture.send("POST", "/api/v1/ssh-keys/remove", Some(remove)).await.0, expected);
+    }
+    fixture.scratch.close().await;
 }
 
 #[tokio::test]

@@ -10,7 +10,7 @@ use bytes::{Bytes, BytesMut};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
-use trued_db::pushes;
+use trued_db::{pushes, route_leases};
 use trued_model::checksum::RefTarget;
 use trued_model::client::Client;
 use trued_model::fleet::ObjectFormat;
@@ -80,6 +80,8 @@ async fn build_advertisement(
             }));
         }
         if let Some(advertised) = snapshot.authoritative_refs(coordinator, client).await {
+            // Git reports "Everything up-to-date" from this alone, which acknowledges the refs.
+            route_leases::wait_for_outdated(&coordinator.database, repository).await;
             return Ok(encode_advertisement(
                 &advertised.listing,
                 snapshot.repository.object_format,

@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
-use trued_db::pushes;
+use trued_db::{pushes, route_leases};
 use trued_model::client::Client;
 use trued_model::fleet::Repository;
 use trued_model::goal::GoalEvent;
@@ -514,6 +514,10 @@ impl PushTask {
                 }
             }
         };
+        // The push is closed, so this wait delays no other push.
+        if result.report.refs.iter().any(|(_, rejection)| rejection.is_none()) {
+            route_leases::wait_for_outdated(&coordinator.database, repository.id).await;
+        }
         tracing::info!(
             outcome = result.outcome,
             bytes,

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use trued_db::repositories;
+use trued_db::{repositories, route_leases};
 use trued_model::checksum::RefTarget;
 use trued_model::client::Client;
 use trued_model::id::RepositoryId;
@@ -76,6 +76,7 @@ pub async fn populate(
         commands.push(RefCommand { name, old: Some(current.head), new: Some(desired.head) });
     }
     if commands.is_empty() {
+        route_leases::wait_for_outdated(&coordinator.database, id).await;
         return Ok(());
     }
     let results = push_commands(coordinator, &snapshot, commands, true, Some(pack)).await?;

@@ -8,7 +8,7 @@
 use super::{MAX_ROUNDS, PushRecovery, endpoint_of, is_corrupt_or_missing, is_stale_epoch};
 use futures::future::join_all;
 use trued_db::pushes::{Adoption, PushReplica};
-use trued_db::{pushes, repositories};
+use trued_db::{pushes, repositories, route_leases};
 use trued_model::checksum::Checksum;
 use trued_model::fleet::ReplicaState;
 use trued_model::id::{FileserverId, RepositoryId};
@@ -91,6 +91,7 @@ pub async fn adopt(
         by: recovery.owner,
     };
     if pushes::adopt(recovery.database, &decision).await? {
+        route_leases::wait_for_outdated(recovery.database, id).await;
         return Ok(AdoptionOutcome::Done { checksum, version, in_sync: in_sync.len() });
     }
     rejected("the repository changed concurrently: check it and try again")

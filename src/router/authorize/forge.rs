@@ -4,8 +4,11 @@
 //! 2xx allows, 403 and 404 deny, 401 requests authentication, and anything else counts as
 //! unavailable. Decisions are cached for a few seconds by credentials, access level, repository ID
 //! and name, so a rename causes a new check.
+//!
+//! An SSH key is sent as a query parameter. A forge without SSH support ignores it and responds as
+//! for an anonymous client, so a response allows access only if it repeats the fingerprint.
 
-use super::{Access, AuthDecision, AuthTarget, ClientCredentials};
+use super::{Access, AuthDecision, AuthTarget, ClientCredentials, ssh_identity};
 use anyhow::Context as _;
 use parking_lot::Mutex;
 use reqwest::StatusCode;
@@ -22,6 +25,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_CACHE_ENTRIES: usize = 20_000;
 /// Optional response header that names the authorized user.
 const USER_HEADER: &str = "trued-user";
+/// Response header that repeats the fingerprint of the SSH key that the forge recognized.
+const SSH_KEY_HEADER: &str = "trued-ssh-key";
 
 /// Client for an external authorization endpoint.
 #[derive(Debug)]
@@ -60,11 +65,31 @@ impl ForgeAuthorizer {
         target: AuthTarget<'_>,
         credentials: Option<&ClientCredentials>,
     ) -> AuthDecision {
-        let key = cache_key(access, target, credentials);
+        self.decide(Some((access, target)), credentials).await
+    }
+
+    /// Looks up the user of SSH credentials, independently of any repository.
+    pub(super) async fn authenticate(&self, credentials: &ClientCredentials) -> AuthDecision {
+        self.decide(None, Some(credentials)).await
+    }
+
+    async fn decide(
+        &self,
+        operation: Option<(Access, AuthTarget<'_>)>,
+        credentials: Option<&ClientCredentials>,
+    ) -> AuthDecision {
+        let mut query = Vec::new();
+        if let Some((access, target)) = operation {
+            query.extend([("repository", target.name), ("access", access.as_str())]);
+        }
+        if let Some(identity) = ssh_identity(credentials) {
+            query.extend(identity.forge_parameters());
+        }
+        let key = cache_key(&query, operation.and_then(|(_, target)| target.id), credentials);
         if let Some(cached) = self.cached(&key, Instant::now()) {
             return cached;
         }
-        let decision = self.request_decision(access, target, credentials).await;
+        let decision = self.request_decision(&query, credentials).await;
         if decision != AuthDecision::Unavailable {
             self.cache_decision(key, &decision, Instant::now());
         }
@@ -73,19 +98,18 @@ impl ForgeAuthorizer {
 
     async fn request_decision(
         &self,
-        access: Access,
-        target: AuthTarget<'_>,
+        query: &[(&str, &str)],
         credentials: Option<&ClientCredentials>,
     ) -> AuthDecision {
-        let query = [("repository", target.name), ("access", access.as_str())];
-        let mut request = self.http.get(self.url.clone()).query(&query);
-        if let Some(credentials) = credentials {
-            request = request.header(AUTHORIZATION, &credentials.header);
+        let mut request = self.http.get(self.url.clone()).query(query);
+        if let Some(ClientCredentials::Http { header, .. }) = credentials {
+            request = request.header(AUTHORIZATION, header);
         }
         match request.send().await {
-            Ok(response) => {
-                decision_for_status(response.status(), response.headers().get(USER_HEADER))
-            }
+            Ok(response) => match ssh_identity(credentials) {
+                Some(identity) => decision_for_ssh_key(&response, identity.fingerprint()),
+                None => decision_for_status(response.status(), response.headers().get(USER_HEADER)),
+            },
             Err(error) => {
                 let error = error.without_url();
                 tracing::warn!(
@@ -114,6 +138,18 @@ impl ForgeAuthorizer {
     }
 }
 
+fn decision_for_ssh_key(response: &reqwest::Response, fingerprint: &str) -> AuthDecision {
+    let (status, headers) = (response.status(), response.headers());
+    let user = headers.get(USER_HEADER).filter(|user| !user.is_empty());
+    let confirmed =
+        user.is_some() && headers.get(SSH_KEY_HEADER).is_some_and(|key| key == fingerprint);
+    // A forge without SSH support may also reject a lookup because it names no repository.
+    if (status.is_success() && !confirmed) || status == StatusCode::BAD_REQUEST {
+        return AuthDecision::Unauthenticated;
+    }
+    decision_for_status(status, user)
+}
+
 fn decision_for_status(
     status: StatusCode,
     user: Option<&reqwest::header::HeaderValue>,
@@ -134,14 +170,18 @@ fn decision_for_status(
 }
 
 fn cache_key(
-    access: Access,
-    target: AuthTarget<'_>,
+    query: &[(&str, &str)],
+    repository_id: Option<i64>,
     credentials: Option<&ClientCredentials>,
 ) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new();
-    let id = target.id.map_or(String::new(), |id| id.to_string());
-    let header = credentials.map_or("", |credentials| credentials.header.as_str());
-    for field in [access.as_str(), id.as_str(), target.name, header] {
+    let id = repository_id.map_or(String::new(), |id| id.to_string());
+    let header = match credentials {
+        Some(ClientCredentials::Http { header, .. }) => header.as_str(),
+        Some(ClientCredentials::Ssh(_)) | None => "",
+    };
+    let parameters = query.iter().flat_map(|(name, value)| [*name, *value]);
+    for field in [id.as_str(), header].into_iter().chain(parameters) {
         hasher.update(&field.len().to_le_bytes());
         hasher.update(field.as_bytes());
     }

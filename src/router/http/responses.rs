@@ -1,52 +1,71 @@
 //! HTTP responses. Errors are short plain text, which git prints after `remote:`.
 
+use crate::service::{GitCall, GitError};
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse as _, Response};
+use futures::{StreamExt as _, TryStreamExt as _};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use trued_model::wire::read::ReadService;
-use trued_replication::push::{PushError, PushResult};
+use std::time::Duration;
+use trued_replication::push::PushError;
+use trued_runtime::body::ByteStream;
 
-/// The kind of Git response.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum GitResponseKind {
-    /// A ref advertisement, or the capabilities of protocol v2.
-    Advertisement,
-    /// The result of a service request.
-    Result(ReadService),
-}
+/// Content type of the advertisement that precedes a push.
+pub const PUSH_ADVERTISEMENT_TYPE: &str = "application/x-git-receive-pack-advertisement";
+/// Content type of the report that ends a push.
+pub const PUSH_RESULT_TYPE: &str = "application/x-git-receive-pack-result";
 
-/// Wraps git's output in a non-cacheable response.
-#[must_use]
-pub fn git(kind: GitResponseKind, body: Body) -> Response {
-    let kind = match kind {
-        GitResponseKind::Advertisement => "application/x-git-upload-pack-advertisement",
-        GitResponseKind::Result(service) => service.result_type(),
-    };
-    uncacheable(kind, body)
-}
+/// Time for git's error message to reach the client before the connection is aborted, which
+/// discards unsent data.
+const ABORT_DELAY: Duration = Duration::from_millis(200);
 
-/// Converts the advertisement that precedes a push.
-#[must_use]
-pub fn push_advertisement(result: Result<Bytes, PushError>) -> Response {
-    match result {
-        Ok(refs) => uncacheable("application/x-git-receive-pack-advertisement", refs.into()),
-        Err(error) => push_error(&error),
+/// Returns the content type of the response to `call`.
+pub(super) fn content_type(call: &GitCall) -> &'static str {
+    match call {
+        GitCall::AdvertiseFetch => "application/x-git-upload-pack-advertisement",
+        GitCall::Read { service, .. } => service.result_type(),
+        GitCall::AdvertisePush => PUSH_ADVERTISEMENT_TYPE,
+        GitCall::Push(_) => PUSH_RESULT_TYPE,
     }
 }
 
-/// Converts the result of a push. The status is 200 even if the report rejects every ref.
+/// Returns git's complete output, with `Content-Length`.
+pub(super) async fn buffered(content_type: &'static str, body: ByteStream) -> Response {
+    match body.try_collect::<Vec<Bytes>>().await {
+        Ok(mut blocks) if blocks.len() == 1 => uncacheable(content_type, blocks.remove(0).into()),
+        Ok(blocks) => uncacheable(content_type, blocks.concat().into()),
+        Err(error) => unavailable(&error.to_string(), 5),
+    }
+}
+
+/// Streams git's output. An error aborts the connection.
 #[must_use]
-pub fn push_result(result: Result<PushResult, PushError>) -> Response {
-    match result {
-        Ok(result) => {
-            uncacheable("application/x-git-receive-pack-result", Body::from_stream(result.report))
+pub fn streamed(content_type: &'static str, body: ByteStream) -> Response {
+    let body = body.then(|block| async move {
+        if block.is_err() {
+            tokio::time::sleep(ABORT_DELAY).await;
         }
-        Err(error) => push_error(&error),
+        block
+    });
+    uncacheable(content_type, Body::from_stream(body))
+}
+
+/// Converts the error of the request at `uri`.
+pub(super) fn error(error: &GitError, uri: &Uri) -> Response {
+    match error {
+        GitError::Unauthenticated => unauthorized(),
+        GitError::NotFound => not_found(),
+        GitError::Forbidden(message) => forbidden(message),
+        GitError::Renamed(name) => renamed(uri, name),
+        GitError::InvalidRequest(message) => bad_request(message),
+        GitError::Unavailable(message) => unavailable(message, 5),
+        GitError::Push(error) => push_error(error),
     }
 }
 
-fn push_error(error: &PushError) -> Response {
+/// Converts the error of a push or of its advertisement.
+#[must_use]
+pub fn push_error(error: &PushError) -> Response {
     let mut response = uncacheable("text/plain; charset=utf-8", format!("{error}\n").into());
     *response.status_mut() = match error {
         PushError::NotFound => StatusCode::NOT_FOUND,
@@ -158,11 +177,10 @@ mod tests {
             (PushError::TooLarge("reason".into()), 413, "reason\n"),
             (PushError::Unavailable("reason".into()), 503, "reason\n"),
         ] {
-            for response in [push_result(Err(error.clone())), push_advertisement(Err(error))] {
-                assert_eq!(response.status(), status);
-                assert_eq!(response.headers().contains_key(header::RETRY_AFTER), status == 503);
-                assert_eq!(axum::body::to_bytes(response.into_body(), 1024).await.unwrap(), text);
-            }
+            let response = push_error(&error);
+            assert_eq!(response.status(), status);
+            assert_eq!(response.headers().contains_key(header::RETRY_AFTER), status == 503);
+            assert_eq!(axum::body::to_bytes(response.into_body(), 1024).await.unwrap(), text);
         }
     }
 }

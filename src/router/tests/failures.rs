@@ -104,3 +104,26 @@ async fn head_on_info_refs_returns_the_headers_of_get() {
     assert_eq!(status_and_body(response).await, (StatusCode::OK, String::new()));
     fixture.close().await;
 }
+
+#[tokio::test]
+async fn invalid_body_headers_are_reported_only_after_authorization() {
+    for (access, push_status) in [(Access::Read, 401), (Access::Write, 400)] {
+        let authorizer = Authorizer::new(Some(access), None);
+        let fixture = Fixture::start(&[AgentBehaviour::Serve], authorizer, settings()).await;
+        let client = trued_runtime::testing::http_client();
+        let fetch_type = "application/x-git-upload-pack-request";
+        for (path, content_type, status) in [
+            ("team/it/git-upload-pack", "text/plain", 400),
+            ("team/it/git-upload-pack", fetch_type, 415),
+            ("team/missing/git-upload-pack", "text/plain", 404),
+            ("team/it/git-receive-pack", fetch_type, push_status),
+        ] {
+            let request = client.post(format!("{}/{path}", fixture.url));
+            let request = request.header("content-type", content_type);
+            let response = request.header("content-encoding", "br").send().await.unwrap();
+            assert_eq!(response.status(), status, "{path} as {content_type}");
+        }
+        assert!(fixture.requests(0).is_empty());
+        fixture.close().await;
+    }
+}

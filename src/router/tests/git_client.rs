@@ -3,7 +3,7 @@
 use crate::http::responses;
 use axum::Router;
 use axum::extract::{Request, State};
-use axum::response::Response;
+use axum::response::{IntoResponse as _, Response};
 use axum::routing::{get, post};
 use futures::StreamExt as _;
 use std::path::Path;
@@ -18,7 +18,10 @@ use trued_replication::push::{PushContext, PushCoordinator, advertise, receive_p
 use trued_runtime::body::ByteStream;
 
 async fn info(State(coordinator): State<Arc<PushCoordinator>>) -> Response {
-    responses::push_advertisement(advertise(&coordinator, ID, &Client::default(), 0).await)
+    match advertise(&coordinator, ID, &Client::default(), 0).await {
+        Ok(refs) => ([("content-type", responses::PUSH_ADVERTISEMENT_TYPE)], refs).into_response(),
+        Err(error) => responses::push_error(&error),
+    }
 }
 
 async fn receive(State(coordinator): State<Arc<PushCoordinator>>, request: Request) -> Response {
@@ -26,7 +29,10 @@ async fn receive(State(coordinator): State<Arc<PushCoordinator>>, request: Reque
         request.into_body().into_data_stream().map(|chunk| chunk.map_err(std::io::Error::other));
     let stream: ByteStream = stream.boxed();
     let context = PushContext { repository: ID, client: Client::new("p", [127, 0, 0, 1].into()) };
-    responses::push_result(receive_pack(&coordinator, &context, stream).await)
+    match receive_pack(&coordinator, &context, stream).await {
+        Ok(result) => responses::streamed(responses::PUSH_RESULT_TYPE, result.report),
+        Err(error) => responses::push_error(&error),
+    }
 }
 
 async fn serve(fleet: &TestFleet) -> (String, JoinSet<()>) {

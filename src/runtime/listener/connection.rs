@@ -62,6 +62,16 @@ struct Connection {
     requests: AtomicUsize,
 }
 
+/// Prepares an accepted socket. It is closed if the client reads nothing for `send_timeout`.
+pub fn configure_socket(stream: &TcpStream, send_timeout: Option<Duration>) {
+    let _ = stream.set_nodelay(true);
+    let _ = sockopt::set_socket_send_buffer_size(stream, SEND_BUFFER);
+    if let Some(timeout) = send_timeout {
+        let millis = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
+        let _ = sockopt::set_tcp_user_timeout(stream, millis);
+    }
+}
+
 /// Serves a connection until it closes or is displaced.
 pub(super) async fn serve(
     server: Arc<Server>,
@@ -69,12 +79,7 @@ pub(super) async fn serve(
     peer: SocketAddr,
     slot: Slot,
 ) {
-    let _ = stream.set_nodelay(true);
-    let _ = sockopt::set_socket_send_buffer_size(&stream, SEND_BUFFER);
-    if let Some(timeout) = server.settings.send_timeout {
-        let millis = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
-        let _ = sockopt::set_tcp_user_timeout(&stream, millis);
-    }
+    configure_socket(&stream, server.settings.send_timeout);
     let connection = Arc::new(Connection { server, peer, slot, requests: AtomicUsize::new(0) });
     let result = tokio::select! {
         biased;

@@ -3,6 +3,7 @@
 //! One party may hold every connection. At the limit, each new connection displaces one of the
 //! party that holds the most. Every operation takes logarithmic time, so a flood is cheap.
 
+use super::ClientAddress;
 use parking_lot::Mutex;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
@@ -35,7 +36,7 @@ impl std::fmt::Display for Party {
 
 /// What a connection is doing, in order of displacement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Phase {
+pub enum Phase {
     /// Waiting for the handshake or for a request's headers.
     Waiting,
     /// Serving a request.
@@ -161,15 +162,22 @@ impl Table {
 
 /// Admits connections up to a capacity.
 #[derive(Debug)]
-pub(super) struct Shares(Arc<Mutex<Table>>);
+pub struct Shares(Arc<Mutex<Table>>);
 
 impl Shares {
-    pub(super) fn new(capacity: usize) -> Self {
+    /// Creates an empty table for `capacity` connections.
+    #[must_use]
+    pub fn new(capacity: usize) -> Self {
         Self(Arc::new(Mutex::new(Table { capacity, ..Table::default() })))
     }
 
     /// Admits a new connection, displacing another if necessary. Returns `None` if it is refused.
-    pub(super) fn admit(&self, party: Party) -> Option<Slot> {
+    #[must_use]
+    pub fn admit_address(&self, address: IpAddr) -> Option<Slot> {
+        self.admit(Party::Address(ClientAddress(address).network()))
+    }
+
+    fn admit(&self, party: Party) -> Option<Slot> {
         let mut table = self.0.lock();
         if table.is_full() {
             let victim = table.choose_victim(party)?;
@@ -189,7 +197,7 @@ impl Shares {
 
 /// A connection's share of the capacity. Released on drop.
 #[derive(Debug)]
-pub(super) struct Slot {
+pub struct Slot {
     table: Arc<Mutex<Table>>,
     position: Mutex<Position>,
     displaced: CancellationToken,
@@ -197,7 +205,7 @@ pub(super) struct Slot {
 
 impl Slot {
     /// Completes when the connection must close because another one took its slot.
-    pub(super) async fn displaced(&self) {
+    pub async fn displaced(&self) {
         self.displaced.cancelled().await;
     }
 
@@ -210,7 +218,8 @@ impl Slot {
         matches!(self.position.lock().party, Party::Key(_))
     }
 
-    pub(super) fn set_phase(&self, phase: Phase) {
+    /// Records what the connection is doing.
+    pub fn set_phase(&self, phase: Phase) {
         let party = self.position.lock().party;
         self.move_to(party, phase);
     }

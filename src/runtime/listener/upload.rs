@@ -29,7 +29,7 @@ impl Default for UploadLimit {
 
 impl UploadLimit {
     /// Makes a body fail with [`io::ErrorKind::TimedOut`] when its allowance is used up.
-    pub(super) fn apply(self, body: Body) -> Body {
+    pub fn apply(self, body: Body) -> Body {
         if body.is_end_stream() {
             return body;
         }

@@ -7,6 +7,7 @@
 pub mod classic;
 pub mod loops;
 pub mod router;
+pub mod ssh;
 pub mod traffic;
 
 use std::sync::atomic::AtomicU64;

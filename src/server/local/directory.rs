@@ -37,6 +37,9 @@ pub struct UpFile {
     pub url: String,
     /// Process ID of `trued up`.
     pub pid: u32,
+    /// Base URL of the SSH server, unless it is disabled.
+    #[serde(default)]
+    pub ssh_url: Option<String>,
 }
 
 impl UpFile {
@@ -371,7 +374,8 @@ mod tests {
         let error = DataDirectory::acquire(&path).unwrap_err();
         assert_eq!(kind_of(&error), ErrorKind::Invalid);
         assert!(error.to_string().starts_with("another `trued up` is running in "), "{error}");
-        first.write_up_file(&UpFile { url: "http://127.0.0.1:1".to_owned(), pid: 1 }).unwrap();
+        let up = UpFile { url: "http://127.0.0.1:1".to_owned(), pid: 1, ssh_url: None };
+        first.write_up_file(&up).unwrap();
         drop(first);
         let next = DataDirectory::acquire(&path).unwrap();
         assert!(!UpFile::path(next.path()).exists(), "the stale URL must be removed");

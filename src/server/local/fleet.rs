@@ -12,6 +12,8 @@ use trued_model::grant::{Component, Credentials, Role};
 
 /// Name of the router, and its key in the ports file.
 const ROUTER: &str = "router";
+/// Key of the router's SSH server in the ports file.
+const SSH: &str = "ssh";
 
 /// A local fileserver.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,6 +39,8 @@ pub struct LocalFleet {
     pub router: Credentials,
     /// The router's loopback port.
     pub router_port: u16,
+    /// The router's loopback port for SSH.
+    pub ssh_port: u16,
     /// The fileservers.
     pub agents: Vec<LocalFileserver>,
 }
@@ -87,13 +91,13 @@ pub async fn prepare(
     components::add(db, &controller.component).await?;
     components::add(db, &worker.component).await?;
     components::add(db, &router.component).await?;
-    let (members, router_port) = assign_ports(db, data, &agents, bound_port).await?;
+    let (members, router_port, ssh_port) = assign_ports(db, data, &agents, bound_port).await?;
     // All components now exist, so give each the full list of trusted keys.
     let known = components::list(db).await?;
     for component in agents.iter_mut().chain([&mut controller, &mut worker, &mut router]) {
         update_trusted_keys(data, component, &known)?;
     }
-    Ok(LocalFleet { controller, worker, router, router_port, agents: members })
+    Ok(LocalFleet { controller, worker, router, router_port, ssh_port, agents: members })
 }
 
 /// Returns the first of `first`, `first-2`, … that is not revoked. Revoked names are never reused.
@@ -139,13 +143,13 @@ fn load_or_create_credentials(
 }
 
 /// Assigns ports to the agents and the router, reusing previous ports if they are free, and
-/// registers the fileservers.
+/// registers the fileservers. Returns them with the router's HTTP and SSH ports.
 async fn assign_ports(
     db: &Database,
     data: &DataDirectory,
     agents: &[Credentials],
     bound_port: Option<u16>,
-) -> anyhow::Result<(Vec<LocalFileserver>, u16)> {
+) -> anyhow::Result<(Vec<LocalFileserver>, u16, u16)> {
     let saved_ports: BTreeMap<String, u16> = std::fs::read_to_string(data.ports_path())
         .ok()
         .and_then(|text| serde_json::from_str(&text).ok())
@@ -170,6 +174,8 @@ async fn assign_ports(
             port,
         });
     }
+    let ssh_listener = bind_free_port(saved_ports.get(SSH).copied().unwrap_or(0))?;
+    let ssh = ssh_listener.local_addr()?.port();
     // A port given for one start does not replace the saved port.
     let before = saved_ports.get(ROUTER).copied();
     let router = match bound_port {
@@ -177,9 +183,9 @@ async fn assign_ports(
         None => bind_free_port(before.unwrap_or(0))?.local_addr()?.port(),
     };
     let agents = members.iter().map(|member| (member.name.as_str(), member.port));
-    let ports: BTreeMap<_, _> = agents.chain([(ROUTER, router)]).collect();
+    let ports: BTreeMap<_, _> = agents.chain([(ROUTER, router), (SSH, ssh)]).collect();
     write_atomically(&data.ports_path(), &serde_json::to_string_pretty(&ports)?)?;
-    Ok((members, router))
+    Ok((members, router, ssh))
 }
 
 /// Binds `port` if it is free, or else a port below the ephemeral range. An outgoing connection

@@ -14,9 +14,9 @@ use super::{StepContext, StepResult, is_corrupt_or_missing};
 use crate::completion::StepOutcome;
 use crate::snapshot::RepositorySnapshot;
 use futures::future::join_all;
-use trued_db::inventory;
 use trued_db::removals::{self, QuarantineRecord, RemovalDecision};
 use trued_db::replicas::WriteOutcome;
+use trued_db::{inventory, route_leases};
 use trued_model::fleet::{Health, Replica, ReplicaState};
 use trued_model::grant::Endpoint;
 use trued_model::id::FileserverId;
@@ -223,6 +223,8 @@ async fn fenced_checksum(
 /// Quarantines a replica in state `removing` and records the result. Idempotent.
 async fn quarantine(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot) -> StepResult {
     ctx.resume_pushes().await;
+    // A route in the routing map may list no other replica.
+    route_leases::wait_for_outdated(&ctx.worker.database, ctx.repository()).await;
     let fileserver_id = ctx.destination_id();
     let reason = format!("{}: enough other replicas were healthy", ctx.attempt.repair);
     let request =

@@ -117,6 +117,10 @@ async fn change_repositories(checker: &mut AuditChecker) {
     let payload = json!({ "changes": [new], "reason": REASON });
     checker.change("POST", "/repositories/{name}/refs", "b", payload).await;
     let (_, details) = checker.fixture.send("GET", "/api/v1/repositories/b", None).await;
+    let fileserver = &details["replicas"][0]["fileserver"];
+    let payload =
+        json!({ "repository": "b", "fileserver": fileserver, "for_ms": 1_000, "reason": REASON });
+    checker.change("POST", "/routing/overrides", "", payload).await;
     let payload = json!({ "from": details["replicas"][0]["fileserver"], "reason": REASON });
     checker.change("POST", "/repositories/{name}/adopt", "b", payload).await;
     for route in ["/repositories/{name}/remove", "/repositories/{name}/undelete"] {
@@ -192,6 +196,12 @@ async fn change_goals(checker: &mut AuditChecker) {
     (payload["percent"], payload["for_ms"]) = (json!(5), json!(600_000));
     checker.change("POST", "/quotas/set", "", payload).await;
     checker.change("POST", "/quotas/unset", "", account).await;
+    let payload = json!({ "rules": "/read => /any", "reason": REASON });
+    checker.change("PUT", "/routing/rules", "", payload).await;
+    let definition = json!({ "action": "log", "percent": 1 });
+    let payload = json!({ "definition": definition, "for_ms": 600_000, "reason": REASON });
+    checker.change("POST", "/debug-rules/add", "", payload).await;
+    checker.change("POST", "/debug-rules/remove", "", json!({ "id": 1, "reason": REASON })).await;
 }
 
 async fn change_backlog(checker: &mut AuditChecker) {
@@ -239,6 +249,11 @@ async fn change_components_and_tokens(checker: &mut AuditChecker) {
     let payload = json!({ "name": "ci", "read": ["**"], "reason": REASON });
     checker.change("POST", "/git-tokens", "", payload).await;
     checker.change("POST", "/git-tokens/{name}/revoke", "ci", json!({ "reason": REASON })).await;
+    let key = super::SSH_KEY;
+    let payload = json!({ "user": "ann", "public_key": key, "read": ["**"], "reason": REASON });
+    checker.change("POST", "/ssh-keys", "", payload).await;
+    let payload = json!({ "fingerprint": super::SSH_FINGERPRINT, "reason": REASON });
+    checker.change("POST", "/ssh-keys/remove", "", payload).await;
 }
 
 #[tokio::test]

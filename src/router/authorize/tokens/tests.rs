@@ -33,38 +33,38 @@ pub(crate) async fn create_token(
     secret
 }
 
-pub(crate) fn new_cache(db: &Database) -> TokenCache {
+pub(crate) fn new_cache(db: &Database) -> CredentialCache {
     let metrics = Arc::new(Metrics::with_router().1);
     let routes = RouteCache::new(db.clone(), &crate::tests::settings(), metrics);
-    TokenCache::new(db.clone(), Arc::new(routes), MAX_STALE)
+    CredentialCache::new(db.clone(), Arc::new(routes), MAX_STALE)
 }
 
-fn age_entries(cache: &TokenCache, by: Duration) {
+pub(crate) fn age_entries(cache: &CredentialCache, by: Duration) {
     for entry in cache.entries.lock().values_mut() {
         entry.verified_at -= by;
     }
 }
 
-async fn can_read(cache: &TokenCache, secret: &str) -> bool {
-    matches!(cache.verify(secret, Access::Read, ADDRESS).await, TokenStatus::Valid(_))
+async fn can_read(cache: &CredentialCache, secret: &str) -> bool {
+    matches!(cache.verify(secret, Access::Read, ADDRESS).await, CredentialStatus::Valid(_))
 }
 
 on_each_engine! {
     async fn new_token_works_at_once_and_revoked_token_until_the_ttl(scratch) {
         let (db, secret) = (scratch.database(), git_token::encode(&[1; 32]));
         let cache = new_cache(db);
-        assert_eq!(cache.verify(&secret, Access::Read, ADDRESS).await, TokenStatus::Invalid);
+        assert_eq!(cache.verify(&secret, Access::Read, ADDRESS).await, CredentialStatus::Invalid);
         assert!(cache.entries.lock().is_empty(), "invalid tokens must not use the cache");
         create_token(db, 1, Access::Write, "**", Some(3_600_000)).await;
         assert!(can_read(&cache, &secret).await);
         git_tokens::revoke(db, "t1").await.unwrap();
         assert!(can_read(&cache, &secret).await);
         age_entries(&cache, CACHE_TTL);
-        assert_eq!(cache.verify(&secret, Access::Read, ADDRESS).await, TokenStatus::Invalid);
+        assert_eq!(cache.verify(&secret, Access::Read, ADDRESS).await, CredentialStatus::Invalid);
         assert!(cache.entries.lock().is_empty(), "an outage must not restore the token");
 
         let expired = create_token(db, 2, Access::Write, "**", Some(-1)).await;
-        assert_eq!(cache.verify(&expired, Access::Read, ADDRESS).await, TokenStatus::Invalid);
+        assert_eq!(cache.verify(&expired, Access::Read, ADDRESS).await, CredentialStatus::Invalid);
 
         let unused = create_token(db, 3, Access::Write, "**", None).await;
         let hash = git_token::hash(&unused).unwrap();
@@ -88,11 +88,14 @@ async fn outage_allows_only_reads_with_recent_unexpired_tokens() {
     db.close().await;
     age_entries(&cache, CACHE_TTL);
     assert!(can_read(&cache, &lasting).await && can_read(&cache, &expiring).await);
-    assert_eq!(cache.verify(&lasting, Access::Write, ADDRESS).await, TokenStatus::Unverifiable);
+    assert_eq!(
+        cache.verify(&lasting, Access::Write, ADDRESS).await,
+        CredentialStatus::Unverifiable
+    );
     age_entries(&cache, Duration::from_secs(25));
     assert!(can_read(&cache, &lasting).await && !can_read(&cache, &expiring).await);
     age_entries(&cache, Duration::from_secs(35));
-    assert_eq!(cache.verify(&lasting, Access::Read, ADDRESS).await, TokenStatus::Unverifiable);
+    assert_eq!(cache.verify(&lasting, Access::Read, ADDRESS).await, CredentialStatus::Unverifiable);
 
     let authorizer = Authorizer::new(None, None).with_tokens(cache);
     for (secret, expected) in [
@@ -120,7 +123,7 @@ async fn flood_of_unknown_tokens_queues_and_does_not_delay_revocation() {
     age_entries(&cache, CACHE_TTL);
     let _flood =
         cache.uncached_lookups.try_acquire_many(&Client::default(), MAX_UNCACHED_LOOKUPS).unwrap();
-    assert_eq!(cache.verify(&secret, Access::Read, ADDRESS).await, TokenStatus::Invalid);
+    assert_eq!(cache.verify(&secret, Access::Read, ADDRESS).await, CredentialStatus::Invalid);
     // The token is no longer cached, so it waits for a permit.
     assert!(timeout(Duration::from_millis(50), can_read(&cache, &secret)).await.is_err());
     scratch.close().await;

@@ -2,7 +2,9 @@
 //! a repository or client.
 
 use super::PushMetrics;
+use super::ssh::SshMetrics;
 use super::{Metrics, OutcomeLabels, register};
+use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -15,18 +17,27 @@ use std::time::Duration;
 const FIRST_BYTE_BUCKETS: [f64; 11] =
     [0.002, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 2.5, 5.0, 15.0];
 
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct SourceLabels {
+    source: String,
+}
+
 /// Metrics of a router.
 #[derive(Debug)]
 pub struct RouterMetrics {
     reads: Family<OutcomeLabels, Counter>,
     attempts: Family<OutcomeLabels, Counter>,
     failovers: Counter,
+    hedges: Family<OutcomeLabels, Counter>,
+    demotions: Counter,
     bytes: Counter,
     first_byte: Histogram,
     running: Gauge,
     offline: Gauge,
     database_down: Gauge,
+    route_lookups: Family<SourceLabels, Counter>,
     pushes: PushMetrics,
+    ssh: SshMetrics,
 }
 
 impl RouterMetrics {
@@ -42,6 +53,18 @@ impl RouterMetrics {
             failovers: register(
                 "router_read_failovers",
                 "Reads served by another replica after the first one failed",
+                registry,
+                <_>::default(),
+            ),
+            hedges: register(
+                "router_read_hedges",
+                "Backup requests for slow ref listings by outcome",
+                registry,
+                <_>::default(),
+            ),
+            demotions: register(
+                "router_fileserver_demotions",
+                "Times that a fileserver was demoted for losing to backup requests",
                 registry,
                 <_>::default(),
             ),
@@ -75,7 +98,14 @@ impl RouterMetrics {
                 registry,
                 <_>::default(),
             ),
+            route_lookups: register(
+                "router_route_lookups",
+                "Lookups of a repository's route by source",
+                registry,
+                <_>::default(),
+            ),
             pushes: PushMetrics::new(registry),
+            ssh: SshMetrics::new(registry),
         }
     }
 
@@ -83,6 +113,12 @@ impl RouterMetrics {
     #[must_use]
     pub fn pushes(&self) -> PushMetrics {
         self.pushes.clone()
+    }
+
+    /// Returns the SSH metrics.
+    #[must_use]
+    pub fn ssh(&self) -> SshMetrics {
+        self.ssh.clone()
     }
 
     /// Counts a completed read.
@@ -98,6 +134,16 @@ impl RouterMetrics {
     /// Counts a read that failed over to another replica.
     pub fn count_failover(&self) {
         self.failovers.inc();
+    }
+
+    /// Counts a backup request for a ref listing.
+    pub fn count_hedge(&self, outcome: &'static str) {
+        self.hedges.get_or_create(&OutcomeLabels { outcome: outcome.into() }).inc();
+    }
+
+    /// Counts the demotion of a fileserver that lost to backup requests.
+    pub fn count_demotion(&self) {
+        self.demotions.inc();
     }
 
     /// Counts bytes sent to clients.
@@ -118,6 +164,11 @@ impl RouterMetrics {
     /// Sets the number of fileservers that this router considers offline.
     pub fn set_offline_count(&self, count: usize) {
         self.offline.set(i64::try_from(count).unwrap_or(i64::MAX));
+    }
+
+    /// Counts a route lookup in `memory`, `redis` or `sql`.
+    pub fn count_route_lookup(&self, source: &'static str) {
+        self.route_lookups.get_or_create(&SourceLabels { source: source.into() }).inc();
     }
 
     /// Sets whether reads are served without the database.

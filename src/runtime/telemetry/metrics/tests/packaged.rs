@@ -43,6 +43,7 @@ fn exposed() -> String {
     loops.dispatched(second);
     loops.succeeded("resync", 1, second);
     router.count_read("served");
+    router.count_route_lookup("sql");
     router.count_read_attempt("started");
     router.count_read_attempt("failed");
     router.observe_first_byte(second);

@@ -1,75 +1,16 @@
-//! The HTTP layer of a push: decodes the request body and holds the concurrency permit.
+//! Decompresses the body of a push.
 
-use super::responses;
-use axum::body::Body;
-use axum::extract::Request;
-use axum::http::header;
-use axum::response::Response;
 use bytes::Bytes;
 use flate2::write::GzDecoder;
 use futures::{StreamExt as _, stream};
 use std::io::{self, Write as _};
-use std::sync::Arc;
-use trued_replication::push::{self, PushContext, PushCoordinator, PushError, PushResult};
-use trued_runtime::body::{ByteStream, into_stream};
-use trued_runtime::fair_share::FairPermit;
+use trued_runtime::body::ByteStream;
 
 /// Compressed bytes to inflate at a time. They expand by a factor of about 1,000 at most.
 const INFLATE_CHUNK_SIZE: usize = 4 * 1024;
 
-/// Handles an authorized push, or reports why pushes are unavailable. Holds the concurrency permit
-/// until the response ends.
-pub(super) async fn receive(
-    coordinator: &Arc<PushCoordinator>,
-    context: Result<PushContext, String>,
-    request: Request,
-    permit: FairPermit,
-) -> Response {
-    let run = |body| async move {
-        match context {
-            Ok(context) => push::receive_pack(coordinator, &context, body).await,
-            Err(reason) => push::reject_unavailable(coordinator, &reason, body).await,
-        }
-    };
-    receive_with(request, permit, run).await
-}
-
-/// Decodes the body of a push and passes it to `run`.
-pub(super) async fn receive_with<F: Future<Output = Result<PushResult, PushError>>>(
-    request: Request,
-    permit: FairPermit,
-    run: impl FnOnce(ByteStream) -> F,
-) -> Response {
-    let (parts, body) = request.into_parts();
-    let header_value =
-        |name| parts.headers.get(name).map(|value| value.to_str().unwrap_or("unreadable"));
-    if header_value(header::CONTENT_TYPE) != Some("application/x-git-receive-pack-request") {
-        return responses::bad_request("invalid Content-Type for a Git request");
-    }
-    let decoded = into_stream(body);
-    let decoded = match header_value(header::CONTENT_ENCODING) {
-        None | Some("identity") => decoded,
-        Some("gzip" | "x-gzip") => decompress_gzip(decoded),
-        Some(_) => {
-            return responses::unsupported("unsupported Content-Encoding; only gzip is supported");
-        }
-    };
-    let result = run(decoded).await;
-    hold_permit(responses::push_result(result), permit)
-}
-
-/// Holds the concurrency permit until the response body is dropped.
-pub(super) fn hold_permit(response: Response, permit: FairPermit) -> Response {
-    response.map(|body| {
-        Body::from_stream(body.into_data_stream().map(move |block| {
-            let _permit = &permit;
-            block
-        }))
-    })
-}
-
 /// Decompresses a gzip body incrementally, with bounded memory.
-fn decompress_gzip(compressed: ByteStream) -> ByteStream {
+pub(super) fn decompress(compressed: ByteStream) -> ByteStream {
     let compressed = compressed.flat_map(|block| {
         let chunks: Vec<io::Result<Bytes>> = match block {
             Ok(block) => {
@@ -116,7 +57,7 @@ mod tests {
         let blocks: Vec<_> =
             compressed.chunks(block).map(|bytes| Ok(Bytes::copy_from_slice(bytes))).collect();
         let mut all = Vec::new();
-        let mut text = decompress_gzip(stream::iter(blocks).boxed());
+        let mut text = decompress(stream::iter(blocks).boxed());
         while let Some(chunk) = text.next().await {
             all.extend_from_slice(&chunk?);
         }

@@ -1,0 +1,56 @@
+//! Random keys that all routers of a fleet share. Goals and dashboards cannot read them.
+
+use super::{Database, DatabaseError, Result, SqlContext, on, on_writer};
+
+/// The purpose of a key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Secret {
+    /// Seed of the Ed25519 SSH host key.
+    SshHostKey,
+    /// Authenticates entries in Redis.
+    RouteMap,
+    /// Signs routing overrides.
+    RouteOverride,
+}
+
+impl Secret {
+    const fn name(self) -> &'static str {
+        match self {
+            Self::SshHostKey => "ssh-host-key",
+            Self::RouteMap => "route-map",
+            Self::RouteOverride => "route-override",
+        }
+    }
+}
+
+/// Returns the key, storing `new` if the fleet has none. `new` must be cryptographically random.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn ensure(db: &Database, secret: Secret, new: [u8; 32]) -> Result<[u8; 32]> {
+    if let Some(key) = find(db, secret).await? {
+        return Ok(key);
+    }
+    on_writer!(db, p => sqlx::query(
+        "/* secrets::ensure */ INSERT INTO secrets (name, value) VALUES ($1, $2) \
+         ON CONFLICT (name) DO NOTHING",
+    )
+    .bind(secret.name()).bind(new.to_vec()).execute(p).await.map(drop))
+    .sql_context("storing a shared key")?;
+    let missing = || DatabaseError::InvalidData(format!("the key {} is missing", secret.name()));
+    find(db, secret).await?.ok_or_else(missing)
+}
+
+/// Returns the key, if it exists.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn find(db: &Database, secret: Secret) -> Result<Option<[u8; 32]>> {
+    let value: Option<Vec<u8>> = on!(db, p => sqlx::query_scalar(
+        "/* secrets::find */ SELECT value FROM secrets WHERE name = $1",
+    )
+    .bind(secret.name()).fetch_optional(p).await)
+    .sql_context("reading a shared key")?;
+    let invalid = |_| DatabaseError::InvalidData(format!("{} is not 32 bytes long", secret.name()));
+    value.map(|value| value.try_into().map_err(invalid)).transpose()
+}

@@ -1,0 +1,152 @@
+//! Public keys of SSH clients, by fingerprint.
+
+use super::git_tokens::ValidCredential;
+use super::tokens::USAGE_UPDATE_INTERVAL_MS;
+use super::transaction::{Tx, within};
+use super::{Database, DatabaseError, Result, SqlContext, on, on_writer};
+use sqlx::types::Json;
+use trued_model::permissions::Permissions;
+use trued_model::ssh_key::SshPublicKey;
+use trued_model::{DurationMs, Timestamp};
+
+/// Maximum number of keys, including expired ones.
+const MAX_KEYS: i64 = 100_000;
+
+/// A stored key.
+#[derive(Debug, Clone, PartialEq, Eq, sqlx::FromRow)]
+pub struct SshKeyRow {
+    /// SHA-256 fingerprint.
+    pub fingerprint: String,
+    /// Key type.
+    pub algorithm: String,
+    /// Comment in the public key file.
+    pub comment: String,
+    /// The user recorded for pushes.
+    pub user_name: String,
+    /// The access that the key grants.
+    pub permissions: Json<Permissions>,
+    /// Creation time.
+    pub created_at: Timestamp,
+    /// The operator who added it.
+    pub created_by: String,
+    /// Expiry time, if any.
+    pub expires_at: Option<Timestamp>,
+    /// Time of last use, accurate to ten minutes.
+    pub used_at: Option<Timestamp>,
+}
+
+/// Parameters for adding a key.
+#[derive(Debug, Clone, Copy)]
+pub struct NewSshKey<'a> {
+    /// The public key.
+    pub key: &'a SshPublicKey,
+    /// The user recorded for pushes.
+    pub user: &'a str,
+    /// The access that the key grants.
+    pub permissions: &'a Permissions,
+    /// The operator who adds it.
+    pub created_by: &'a str,
+    /// Lifetime, or `None` if it is valid until removed.
+    pub ttl: Option<DurationMs>,
+}
+
+/// Adds a key.
+///
+/// # Errors
+/// Fails if the key exists or the key limit is reached, or on a database error.
+pub async fn add(db: &Database, new: &NewSshKey<'_>) -> Result<()> {
+    let SshPublicKey { fingerprint, algorithm, comment } = new.key;
+    let mut tx = Tx::begin(db).await?;
+    let added = within!(&mut tx, c => sqlx::query(
+        "/* ssh_keys::add */ INSERT INTO ssh_keys (fingerprint, algorithm, comment, user_name, \
+         permissions, created_at, created_by, expires_at) \
+         SELECT $1, $2, $3, $4, $5, now, $6, now + $7 FROM clock \
+         WHERE (SELECT count(*) FROM ssh_keys) < $8 ON CONFLICT (fingerprint) DO NOTHING",
+    )
+    .bind(fingerprint).bind(algorithm).bind(comment).bind(new.user).bind(Json(new.permissions))
+    .bind(new.created_by).bind(new.ttl).bind(MAX_KEYS)
+    .execute(c).await.map(|result| result.rows_affected()))
+    .sql_context("adding an SSH key")?;
+    if added > 0 {
+        tx.commit().await?;
+        return Ok(());
+    }
+    drop(tx);
+    Err(DatabaseError::Rejected(if by_fingerprint(db, fingerprint).await?.is_some() {
+        format!("SSH key {fingerprint} already exists")
+    } else {
+        format!("the limit of {MAX_KEYS} SSH keys is reached; remove unused keys")
+    }))
+}
+
+/// Returns a page of keys with fingerprints after `after`, ordered by fingerprint.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn page(db: &Database, after: &str, limit: i64) -> Result<Vec<SshKeyRow>> {
+    on!(db, p => sqlx::query_as(
+        "/* ssh_keys::page */ SELECT fingerprint, algorithm, comment, user_name, permissions, \
+         created_at, created_by, expires_at, used_at FROM ssh_keys WHERE fingerprint > $1 \
+         ORDER BY fingerprint LIMIT $2",
+    )
+    .bind(after).bind(limit).fetch_all(p).await)
+    .sql_context("listing SSH keys")
+}
+
+/// Returns the key with this fingerprint, even if it has expired.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn by_fingerprint(db: &Database, fingerprint: &str) -> Result<Option<SshKeyRow>> {
+    on!(db, p => sqlx::query_as(
+        "/* ssh_keys::by_fingerprint */ SELECT fingerprint, algorithm, comment, user_name, \
+         permissions, created_at, created_by, expires_at, used_at FROM ssh_keys \
+         WHERE fingerprint = $1",
+    )
+    .bind(fingerprint).fetch_optional(p).await)
+    .sql_context("reading an SSH key")
+}
+
+/// Removes a key. Returns `false` if it is unknown.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn remove(db: &Database, fingerprint: &str) -> Result<bool> {
+    let mut tx = Tx::begin(db).await?;
+    let removed = within!(&mut tx, c => sqlx::query(
+        "/* ssh_keys::remove */ DELETE FROM ssh_keys WHERE fingerprint = $1",
+    )
+    .bind(fingerprint).execute(c).await.map(|result| result.rows_affected()))
+    .sql_context("removing an SSH key")?;
+    tx.commit().await?;
+    Ok(removed > 0)
+}
+
+/// Returns the key with this fingerprint, if it is valid.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn authenticate(db: &Database, fingerprint: &str) -> Result<Option<ValidCredential>> {
+    on!(db, p => sqlx::query_as(
+        "/* ssh_keys::authenticate */ SELECT k.user_name, k.permissions, \
+         k.expires_at - c.now AS remaining, \
+         (k.used_at IS NULL OR c.now - k.used_at >= $2) AS usage_outdated \
+         FROM ssh_keys k, clock c WHERE k.fingerprint = $1 \
+         AND (k.expires_at IS NULL OR k.expires_at > c.now)",
+    )
+    .bind(fingerprint).bind(USAGE_UPDATE_INTERVAL_MS).fetch_optional(p).await)
+    .sql_context("authenticating an SSH key")
+}
+
+/// Records that the key with this fingerprint is in use.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn record_use(db: &Database, fingerprint: &str) -> Result<()> {
+    on_writer!(db, p => sqlx::query(
+        "/* ssh_keys::record_use */ UPDATE ssh_keys SET used_at = (SELECT now FROM clock) \
+         WHERE fingerprint = $1",
+    )
+    .bind(fingerprint).execute(p).await.map(drop))
+    .sql_context("recording SSH key use")
+}

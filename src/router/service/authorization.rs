@@ -1,0 +1,88 @@
+//! The authorization layer: resolves the repository name and checks the client's access.
+
+use std::sync::Arc;
+
+use tower::ServiceExt as _;
+use trued_db::routing::Route;
+use trued_model::client::Client;
+
+use super::{ConcurrencyLimits, GitCall, GitError, GitRequest, GitResponse, Next, Rejection};
+use crate::authorize::{Access, AuthDecision, AuthTarget, Authorizer};
+use crate::route_cache::{DatabaseDown, GitRequestTarget, RouteCache};
+
+/// A request whose client has the access that it requires.
+pub(super) struct AuthorizedRequest {
+    pub(super) context: RequestContext,
+    /// The result of the lookup. `None` if the repository does not exist.
+    pub(super) route: Result<Option<Arc<Route>>, DatabaseDown>,
+    pub(super) call: GitCall,
+}
+
+/// The client of an authorized request, and its parameters.
+pub(super) struct RequestContext {
+    pub(super) target: GitRequestTarget,
+    pub(super) client: Client,
+    pub(super) protocol: Option<&'static str>,
+    pub(super) route_override: Option<String>,
+}
+
+/// Turns a [`GitRequest`] into an [`AuthorizedRequest`].
+pub(super) struct Authorization {
+    pub(super) authorizer: Arc<Authorizer>,
+    pub(super) route_cache: Arc<RouteCache>,
+    pub(super) limits: Arc<ConcurrencyLimits>,
+}
+
+impl Authorization {
+    pub(super) async fn authorize(
+        self: Arc<Self>,
+        request: GitRequest,
+        next: Next<AuthorizedRequest>,
+    ) -> Result<GitResponse, Rejection> {
+        let authorized = self.check(request).await?;
+        next.oneshot(authorized).await
+    }
+
+    async fn check(&self, request: GitRequest) -> Result<AuthorizedRequest, Rejection> {
+        let GitRequest { name, credentials, address, protocol, route_override, call } = request;
+        let (access, credentials) = (call.access(), credentials.as_ref());
+        let target = GitRequestTarget::new(name, call.endpoint())
+            .ok_or(Rejection::refused(GitError::NotFound))?;
+        // Git always tries without credentials first, so do not count that as a rejection.
+        let challenge = match credentials {
+            Some(_) => Rejection::refused(GitError::Unauthenticated),
+            None => Rejection::uncounted(GitError::Unauthenticated),
+        };
+        let _permit = self.limits.begin_authorization(address)?;
+        if self.authorizer.rejects_for_any_repository(access, credentials, address).await {
+            return Err(challenge);
+        }
+        // Access depends on the repository's current name, which only the route has.
+        let route = match access {
+            Access::Read => self.route_cache.resolve_for_read(&target).await,
+            Access::Write => self.route_cache.resolve(&target).await,
+        };
+        let found = route.as_ref().ok().and_then(Option::as_ref);
+        let auth_target = AuthTarget {
+            name: found.map_or(target.bare_name(), |route| route.name.as_str()),
+            id: found.map(|route| route.id.0),
+        };
+        let decision = self.authorizer.authorize(access, auth_target, credentials, address).await;
+        match decision {
+            AuthDecision::Allowed(user) => {
+                let client = Client::new(&user, address);
+                let context = RequestContext { target, client, protocol, route_override };
+                Ok(AuthorizedRequest { context, route, call })
+            }
+            AuthDecision::Hidden => Err(Rejection::refused(GitError::NotFound)),
+            AuthDecision::Unauthenticated => Err(challenge),
+            AuthDecision::ReadOnly => Err(Rejection::refused(GitError::Forbidden(
+                "you have read access to this repository, but not push access".to_owned(),
+            ))),
+            // Do not drain the body of an unauthenticated request.
+            AuthDecision::Unavailable => {
+                Err(Rejection::unavailable("the authorization service is unavailable"))
+            }
+        }
+    }
+}

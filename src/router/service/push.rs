@@ -1,0 +1,89 @@
+//! Serves pushes and their advertisements, including the first push to a new name.
+
+use trued_model::id::RepositoryId;
+use trued_replication::push::{
+    CreationFailure, PushContext, advertise, advertise_empty, receive_first_push, receive_pack,
+    reject_unavailable,
+};
+use trued_runtime::body::ByteStream;
+
+use super::authorization::RequestContext;
+use super::{Dispatcher, GitError, GitResponse, Rejection};
+use crate::create::RepositoryCreator;
+
+/// Error for pushes while reads are served from the route cache.
+const READ_ONLY_MESSAGE: &str = "the database is down: reads continue, but pushes are unavailable";
+
+impl Dispatcher {
+    pub(super) async fn advertise_push(
+        &self,
+        context: &RequestContext,
+        repository: RepositoryId,
+    ) -> Result<GitResponse, Rejection> {
+        if self.route_cache.is_database_down() {
+            return Err(Rejection::unavailable(READ_ONLY_MESSAGE));
+        }
+        let version = protocol_version(context);
+        let refs = advertise(&self.push_coordinator, repository, &context.client, version).await?;
+        Ok(GitResponse::buffered(refs))
+    }
+
+    pub(super) async fn push(
+        &self,
+        context: RequestContext,
+        repository: RepositoryId,
+        body: ByteStream,
+    ) -> Result<GitResponse, Rejection> {
+        if self.route_cache.is_database_down() {
+            return self.reject_push(READ_ONLY_MESSAGE, body).await;
+        }
+        let context = PushContext { repository, client: context.client };
+        let result = receive_pack(&self.push_coordinator, &context, body).await?;
+        Ok(GitResponse::streaming(result.report))
+    }
+
+    /// Drains a push and reports that pushes are unavailable.
+    pub(super) async fn reject_push(
+        &self,
+        reason: &str,
+        body: ByteStream,
+    ) -> Result<GitResponse, Rejection> {
+        let result = reject_unavailable(&self.push_coordinator, reason, body).await?;
+        Ok(GitResponse::streaming(result.report))
+    }
+
+    /// Receives a push to a missing repository, which is created when the pack arrives.
+    pub(super) async fn first_push(
+        &self,
+        context: &RequestContext,
+        body: ByteStream,
+    ) -> Result<GitResponse, Rejection> {
+        let RequestContext { target, client, .. } = context;
+        let create = Box::pin(async {
+            self.creator
+                .create(target.bare_name(), &client.user)
+                .await
+                .map_err(CreationFailure::from)?;
+            match self.route_cache.resolve(target).await {
+                Ok(Some(route)) => Ok(route.id),
+                _ => Err(CreationFailure::Unavailable(
+                    "cannot look up the repository: try again".to_owned(),
+                )),
+            }
+        });
+        let result = receive_first_push(&self.push_coordinator, client, body, create).await?;
+        Ok(GitResponse::streaming(result.report))
+    }
+}
+
+/// Advertises a missing repository as empty.
+pub(super) fn advertise_first_push(context: &RequestContext) -> Result<GitResponse, Rejection> {
+    RepositoryCreator::validate_name(context.target.bare_name())
+        .map_err(|error| Rejection::uncounted(GitError::InvalidRequest(error.to_string())))?;
+    Ok(GitResponse::buffered(advertise_empty(protocol_version(context))))
+}
+
+/// Returns the protocol version for a push. Version 2 has no push, so it falls back to 0.
+fn protocol_version(context: &RequestContext) -> u8 {
+    u8::from(context.protocol == Some("version=1"))
+}

@@ -1,0 +1,105 @@
+//! The SSH front end. It authenticates clients and passes Git's three commands to the bridge, which
+//! turns each into requests to the Git service.
+
+pub(crate) mod bridge;
+mod channel;
+mod command;
+mod connection;
+mod handler;
+mod host_keys;
+#[cfg(test)]
+mod tests;
+
+pub use host_keys::{HostKeyError, HostKeys};
+
+use crate::RouterSettings;
+use crate::authorize::Authorizer;
+use crate::service::GitService;
+use russh::server::Config;
+use russh::{MethodKind, MethodSet, SshId};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::TcpListener;
+use trued_runtime::listener::{self, Shares};
+use trued_runtime::shutdown::Shutdown;
+use trued_runtime::telemetry::metrics::ssh::SshMetrics;
+
+/// Connections allowed per request slot. The surplus is for logins and idle connections.
+const CONNECTIONS_PER_REQUEST: usize = 2;
+/// Maximum number of connections that have not authenticated yet.
+const MAX_LOGINS: usize = 512;
+/// Maximum number of rejected keys per connection. An agent offers all of its keys.
+const MAX_AUTH_ATTEMPTS: usize = 20;
+/// Maximum number of channels per connection.
+const MAX_CHANNELS: usize = 8;
+/// Bytes that a client may send ahead on a channel, until it has proved that it may push.
+const INITIAL_WINDOW: u32 = 128 * 1024;
+/// Unread messages per channel. Consecutive data counts as one message.
+const CHANNEL_MESSAGES: usize = 32;
+/// Silence after which a client is probed. The connection closes after three unanswered probes.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
+
+/// The socket and identity of an SSH server.
+#[derive(Debug)]
+pub struct SshListener {
+    /// The bound socket.
+    pub listener: TcpListener,
+    /// The keys with which the server proves its identity.
+    pub host_keys: HostKeys,
+}
+
+/// State shared by all connections.
+struct Server {
+    config: Arc<Config>,
+    settings: Arc<RouterSettings>,
+    /// Maximum uncompressed size of a pushed pack in bytes; 0 means no limit.
+    max_inflated_size: u64,
+    service: GitService,
+    authorizer: Arc<Authorizer>,
+    metrics: SshMetrics,
+    /// Connections that have not authenticated yet.
+    logins: Shares,
+    tasks: Shutdown,
+}
+
+/// Accepts connections until shutdown. Running commands then finish in `tasks`.
+pub(crate) async fn serve(
+    SshListener { listener, host_keys }: SshListener,
+    settings: Arc<RouterSettings>,
+    max_inflated_size: u64,
+    service: GitService,
+    authorizer: Arc<Authorizer>,
+    metrics: SshMetrics,
+    tasks: Shutdown,
+) {
+    let connections = settings.max_concurrent_requests * CONNECTIONS_PER_REQUEST;
+    let server = Arc::new(Server {
+        config: Arc::new(config(host_keys)),
+        settings,
+        max_inflated_size,
+        service,
+        authorizer,
+        metrics,
+        logins: Shares::new(MAX_LOGINS),
+        tasks: tasks.clone(),
+    });
+    listener::serve_connections(listener, connections, tasks, move |stream, peer, slot| {
+        connection::serve(Arc::clone(&server), stream, peer, slot)
+    })
+    .await;
+}
+
+fn config(host_keys: HostKeys) -> Config {
+    let mut config = Config::default();
+    config.server_id = SshId::Standard("SSH-2.0-trued".into());
+    config.keys = host_keys.into_keys();
+    config.methods = MethodSet::from(&[MethodKind::PublicKey, MethodKind::KeyboardInteractive][..]);
+    // Keys cannot be guessed, and a delay would apply to every key that a client tries first.
+    config.auth_rejection_time = Duration::ZERO;
+    config.max_auth_attempts = MAX_AUTH_ATTEMPTS;
+    config.max_channels = MAX_CHANNELS;
+    config.window_size = INITIAL_WINDOW;
+    config.channel_buffer_size = CHANNEL_MESSAGES;
+    config.keepalive_interval = Some(KEEPALIVE_INTERVAL);
+    config
+}

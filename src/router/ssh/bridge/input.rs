@@ -1,0 +1,137 @@
+//! Reads the client's side of a session, with a limit on the time spent waiting for it.
+
+use std::io;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use futures::{StreamExt as _, stream};
+use tokio::io::AsyncRead;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+use tokio_util::io::ReaderStream;
+use trued_replication::push::pktline::{self, Packet};
+use trued_runtime::body::ByteStream;
+
+use super::SessionError;
+
+/// Total time that a session waits for its client, except during the upload of a pack. Git runs the
+/// pre-push hook and compresses objects after the advertisement.
+pub(super) const MAX_WAIT: Duration = Duration::from_mins(10);
+/// Maximum bytes per read. This also limits the work of one call to the push scanner.
+const READ_SIZE: usize = 64 * 1024;
+/// Size from which a part of a request is passed on.
+const BLOCK_SIZE: usize = 32 * 1024;
+/// The packet that separates the sections of a protocol 2 command.
+const DELIMITER: &[u8] = b"0001";
+
+/// The unread input of a session.
+pub(super) struct Input {
+    blocks: ByteStream,
+    buffer: BytesMut,
+    /// The unused part of [`MAX_WAIT`].
+    allowance: Duration,
+}
+
+impl Input {
+    pub(super) fn new(reader: impl AsyncRead + Send + 'static) -> Self {
+        let blocks = ReaderStream::with_capacity(reader, READ_SIZE).fuse().boxed();
+        Self { blocks, buffer: BytesMut::new(), allowance: MAX_WAIT }
+    }
+
+    /// Reads more input into the buffer.
+    async fn fill(&mut self) -> Result<(), SessionError> {
+        let started = Instant::now();
+        let next = tokio::time::timeout(self.allowance, self.blocks.next()).await;
+        self.allowance = self.allowance.saturating_sub(started.elapsed());
+        let Some(Ok(block)) = next.map_err(|_| SessionError::Idle)? else {
+            return Err(SessionError::Disconnected);
+        };
+        self.buffer.extend_from_slice(&block);
+        Ok(())
+    }
+
+    /// Waits for the next request. Returns whether the client ended the session instead, with a
+    /// flush packet or by closing its side.
+    pub(super) async fn is_finished(&mut self) -> Result<bool, SessionError> {
+        while self.buffer.len() < 4 {
+            match self.fill().await {
+                Err(SessionError::Disconnected) if self.buffer.is_empty() => return Ok(true),
+                result => result?,
+            }
+        }
+        Ok(self.buffer.starts_with(b"0000"))
+    }
+
+    /// Returns the next bytes, regardless of packet boundaries.
+    pub(super) async fn bytes(&mut self) -> Result<Bytes, SessionError> {
+        if self.buffer.is_empty() {
+            self.fill().await?;
+        }
+        Ok(self.buffer.split().freeze())
+    }
+
+    pub(super) async fn packet(&mut self) -> Result<Packet, SessionError> {
+        loop {
+            match pktline::decode(&mut self.buffer) {
+                Ok(Some(packet)) => return Ok(packet),
+                Ok(None) => self.fill().await?,
+                Err(error) => return Err(SessionError::InvalidRequest(error.to_string())),
+            }
+        }
+    }
+
+    /// Returns the next packets of a request, and whether they include its final flush packet.
+    async fn request_block(&mut self) -> Result<(Bytes, bool), SessionError> {
+        let mut block = BytesMut::new();
+        while block.len() < BLOCK_SIZE {
+            while self.buffer.len() < DELIMITER.len() {
+                self.fill().await?;
+            }
+            if self.buffer.starts_with(DELIMITER) {
+                block.extend_from_slice(&self.buffer.split_to(DELIMITER.len()));
+            } else if let Packet::Data(line) = self.packet().await? {
+                pktline::encode(&mut block, &line);
+            } else {
+                pktline::flush(&mut block);
+                return Ok((block.freeze(), true));
+            }
+        }
+        Ok((block.freeze(), false))
+    }
+
+    /// Returns the request that ends with the next flush packet, and a channel that has the rest of
+    /// the input once the request was read. A large request is streamed, so the service's limits on
+    /// request bodies apply.
+    pub(super) async fn split_request(
+        mut self,
+    ) -> Result<(ByteStream, oneshot::Receiver<Self>), SessionError> {
+        let first = self.request_block().await?;
+        let (sender, receiver) = oneshot::channel();
+        Ok((self.request_stream(first, sender), receiver))
+    }
+
+    fn request_stream(self, first: (Bytes, bool), rest: oneshot::Sender<Self>) -> ByteStream {
+        stream::unfold(Some((self, Some(first), rest)), |state| async move {
+            let (mut input, first, rest) = state?;
+            let next = match first {
+                Some(first) => Ok(first),
+                None => input.request_block().await,
+            };
+            Some(match next {
+                Ok((block, false)) => (Ok(block), Some((input, None, rest))),
+                Ok((block, true)) => {
+                    let _ = rest.send(input);
+                    (Ok(block), None)
+                }
+                Err(error) => (Err(io::Error::other(error)), None),
+            })
+        })
+        .fuse()
+        .boxed()
+    }
+
+    /// Returns the unread input, without a time limit.
+    pub(super) fn rest(self) -> ByteStream {
+        stream::iter([Ok(self.buffer.freeze())]).chain(self.blocks).boxed()
+    }
+}

@@ -1,0 +1,106 @@
+//! Parses the command that a Git client sends. No shell is involved.
+
+use super::bridge::Program;
+
+/// Maximum length of a command in bytes.
+const MAX_COMMAND_BYTES: usize = 4_096;
+
+/// Why a session runs no command. The `Display` form is meant for the user.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Refusal {
+    #[error("this server provides Git access only, and no shell")]
+    Shell,
+    #[error("this server provides Git access only, and no subsystem such as SFTP")]
+    Subsystem,
+    #[error(
+        "unsupported command; this server runs only git-upload-pack, git-receive-pack and \
+         git-upload-archive"
+    )]
+    Command,
+    #[error("Git LFS is not supported by this server; set lfs.url to a separate LFS server")]
+    Lfs,
+    #[error("the command must have exactly one argument, the repository name")]
+    Arguments,
+    #[error("the router is shutting down; try again")]
+    ShuttingDown,
+}
+
+/// Returns the program and the repository name, without surrounding slashes.
+pub(super) fn parse(command: &[u8]) -> Result<(Program, String), Refusal> {
+    let command = str::from_utf8(command).ok().filter(|text| text.len() <= MAX_COMMAND_BYTES);
+    let command = command.and_then(|text| text.strip_prefix("git")?.strip_prefix(['-', ' ']));
+    let command = command.ok_or(Refusal::Command)?;
+    let (program, argument) = command.split_once(' ').unwrap_or((command, ""));
+    let program = match program {
+        "upload-pack" => Program::UploadPack,
+        "receive-pack" => Program::ReceivePack,
+        "upload-archive" => Program::UploadArchive,
+        "lfs-authenticate" | "lfs-transfer" => return Err(Refusal::Lfs),
+        _ => return Err(Refusal::Command),
+    };
+    let path = unquote(argument.trim_matches(' ')).ok_or(Refusal::Arguments)?;
+    match path.trim_matches('/') {
+        "" => Err(Refusal::Arguments),
+        name => Ok((program, name.to_owned())),
+    }
+}
+
+/// Decodes one shell word. Git uses single quotes, and escapes `'` and `!` outside them. Returns
+/// `None` for anything that a shell would split or expand.
+fn unquote(word: &str) -> Option<String> {
+    let (mut text, mut quoted) = (String::new(), false);
+    let mut characters = word.chars();
+    while let Some(character) = characters.next() {
+        match character {
+            '\'' => quoted = !quoted,
+            '\\' if !quoted => text.push(characters.next()?),
+            _ if quoted || character.is_alphanumeric() || "/._-+@".contains(character) => {
+                text.push(character);
+            }
+            _ => return None,
+        }
+    }
+    (!quoted && !text.contains(char::is_control)).then_some(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn accepts_the_forms_that_clients_send() {
+        for (command, expected) in [
+            ("git-upload-pack '/team/it.git'", "team/it.git"),
+            ("git-upload-pack 'team/it/'", "team/it"),
+            ("git upload-pack team/it.git", "team/it.git"),
+            (r"git-upload-pack 'it'\''s a b'\!''", "it's a b!"),
+        ] {
+            let (program, name) = parse(command.as_bytes()).unwrap();
+            assert!(matches!(program, Program::UploadPack), "{command}");
+            assert_eq!(name, expected);
+        }
+        assert!(matches!(parse(b"git-receive-pack 'a'"), Ok((Program::ReceivePack, _))));
+        assert!(matches!(parse(b"git-upload-archive 'a'"), Ok((Program::UploadArchive, _))));
+    }
+
+    #[test]
+    fn refuses_everything_else() {
+        let long = format!("git-upload-pack '{}'", "a".repeat(MAX_COMMAND_BYTES));
+        for (command, expected) in [
+            ("", Refusal::Command),
+            ("ls", Refusal::Command),
+            ("git-upload-packs 'a'", Refusal::Command),
+            ("git -c a=b upload-pack 'a'", Refusal::Command),
+            (long.as_str(), Refusal::Command),
+            ("git-lfs-authenticate a download", Refusal::Lfs),
+            ("git-upload-pack", Refusal::Arguments),
+            ("git-upload-pack '/'", Refusal::Arguments),
+            ("git-upload-pack 'a", Refusal::Arguments),
+            ("git-upload-pack 'a';id", Refusal::Arguments),
+            ("git-upload-pack --strict 'a'", Refusal::Arguments),
+            ("git-upload-pack 'a\nb'", Refusal::Arguments),
+        ] {
+            assert_eq!(parse(command.as_bytes()).err(), Some(expected), "{command}");
+        }
+    }
+}

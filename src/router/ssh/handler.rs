@@ -1,0 +1,266 @@
+//! Answers a client's SSH requests: authentication, channels and forwarding.
+//!
+//! A client tries its keys one at a time, and SSH cannot attach a reason to a rejection. After its
+//! last key, OpenSSH falls back to the `keyboard-interactive` method. The router uses that step,
+//! without any prompt, to admit the client anonymously or to explain the rejections.
+
+use super::channel::{self, Login};
+use super::connection::Connection;
+use crate::authorize::{ClientCredentials, SshAuthError};
+use russh::keys::{Certificate, HashAlg, PublicKey};
+use russh::server::{
+    Auth, ChannelOpenHandle, Handler, Msg, PublicKeyOffer, Response, Session, VerifiedPublicKey,
+};
+use russh::{Channel, ChannelId, ChannelOpenFailure, Error, MethodKind, MethodSet, Pty};
+use std::collections::HashMap;
+use std::fmt::Write as _;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use tokio_util::task::AbortOnDropHandle;
+use trued_model::git_token::ANONYMOUS_USER;
+
+/// Bytes that a client may send ahead during a large push. OpenSSH uses the same window.
+const UPLOAD_WINDOW: u32 = 2 * 1024 * 1024;
+/// No more reasons are listed beyond this length, because OpenSSH truncates a message at 1 KiB.
+const MAX_REJECTION_BYTES: usize = 600;
+
+/// The protocol state of one connection. Dropping it cancels the connection's commands.
+pub(super) struct ClientHandler {
+    connection: Arc<Connection>,
+    login: Login,
+    channels: HashMap<ChannelId, AbortOnDropHandle<()>>,
+}
+
+impl ClientHandler {
+    pub(super) fn new(connection: Arc<Connection>) -> Self {
+        Self { connection, login: Login::default(), channels: HashMap::new() }
+    }
+
+    fn allows_anonymous(&self) -> bool {
+        self.connection.server.settings.allows_anonymous
+    }
+
+    /// Sets the client's identity. The client must have proved that it has the private key.
+    fn accept(&mut self, method: &'static str, credentials: Option<ClientCredentials>) -> Auth {
+        self.login.credentials = credentials;
+        self.connection.server.metrics.count_login(method);
+        self.connection.authenticated.cancel();
+        Auth::Accept
+    }
+
+    fn reject(&mut self, key: &PublicKey, error: &SshAuthError) -> Auth {
+        let fingerprint = key.fingerprint(HashAlg::Sha256);
+        let client = self.connection.address;
+        tracing::debug!(%client, %fingerprint, %error, "SSH key rejected");
+        if self.login.rejections.len() < MAX_REJECTION_BYTES {
+            let _ = match error {
+                SshAuthError::UnknownKey(_) => writeln!(self.login.rejections, "trued: {error}"),
+                _ => writeln!(self.login.rejections, "trued: {fingerprint}: {error}"),
+            };
+        }
+        Auth::reject()
+    }
+}
+
+async fn refuse_forwarding(reply: ChannelOpenHandle) -> Result<(), Error> {
+    let code = ChannelOpenFailure::AdministrativelyProhibited.code();
+    let reason = "this server provides Git access only, and no forwarding".to_owned();
+    reply.reject(ChannelOpenFailure::Other { code, reason }).await;
+    Ok(())
+}
+
+// By default, russh refuses passwords, remote and agent forwarding, and all other channel types.
+impl Handler for ClientHandler {
+    type Error = Error;
+
+    /// Every client starts with this method, so accepting it for any user would hide all keys.
+    async fn auth_none(&mut self, user: &str) -> Result<Auth, Error> {
+        if user == ANONYMOUS_USER && self.allows_anonymous() {
+            return Ok(self.accept("anonymous", None));
+        }
+        Ok(Auth::reject())
+    }
+
+    /// Spares the user a passphrase prompt for a useless key. An offer proves nothing, so the
+    /// credentials are discarded.
+    async fn auth_publickey_offered(
+        &mut self,
+        _user: &str,
+        offer: PublicKeyOffer<'_>,
+    ) -> Result<Auth, Error> {
+        let Connection { server, address, .. } = &*self.connection;
+        // russh passes only the key of a certificate, so any offer might be a valid certificate.
+        if server.authorizer.accepts_ssh_certificates().await {
+            return Ok(Auth::Accept);
+        }
+        let result = server.authorizer.authenticate_ssh_key(offer.public_key, *address).await;
+        Ok(result.map_or_else(|error| self.reject(offer.public_key, &error), |_| Auth::Accept))
+    }
+
+    async fn auth_publickey(
+        &mut self,
+        _user: &str,
+        key: VerifiedPublicKey<'_>,
+    ) -> Result<Auth, Error> {
+        let Connection { server, address, .. } = &*self.connection;
+        let result = server.authorizer.authenticate_ssh_key(key.public_key, *address).await;
+        Ok(match result {
+            Ok(credentials) => self.accept("key", Some(credentials)),
+            Err(error) => self.reject(key.public_key, &error),
+        })
+    }
+
+    async fn auth_openssh_certificate(
+        &mut self,
+        _user: &str,
+        certificate: &Certificate,
+    ) -> Result<Auth, Error> {
+        let Connection { server, address, .. } = &*self.connection;
+        let result = server.authorizer.authenticate_ssh_certificate(certificate, *address).await;
+        Ok(match result {
+            Ok(credentials) => self.accept("certificate", Some(credentials)),
+            Err(error) => self.reject(&certificate.public_key().clone().into(), &error),
+        })
+    }
+
+    async fn auth_keyboard_interactive<'a>(
+        &'a mut self,
+        _user: &str,
+        _submethods: &str,
+        response: Option<Response<'a>>,
+    ) -> Result<Auth, Error> {
+        if self.allows_anonymous() {
+            return Ok(self.accept("anonymous", None));
+        }
+        if response.is_some() {
+            // Withdraw this method, or the client would print the explanation three times.
+            let methods = MethodSet::from(&[MethodKind::PublicKey][..]);
+            return Ok(Auth::Reject {
+                proceed_with_methods: Some(methods),
+                partial_success: false,
+            });
+        }
+        let instructions = self.login.explain_rejections().into();
+        Ok(Auth::Partial { name: "".into(), instructions, prompts: Vec::new().into() })
+    }
+
+    async fn channel_open_session(
+        &mut self,
+        channel: Channel<Msg>,
+        reply: ChannelOpenHandle,
+        _session: &mut Session,
+    ) -> Result<(), Error> {
+        reply.accept().await;
+        // russh does not report the end of a channel that the router closed first.
+        self.channels.retain(|_, task| !task.is_finished());
+        let id = channel.id();
+        let serve = channel::serve(Arc::clone(&self.connection), self.login.clone(), channel);
+        let task = self.connection.server.tasks.tasks().spawn(Box::pin(serve));
+        self.channels.insert(id, AbortOnDropHandle::new(task));
+        Ok(())
+    }
+
+    async fn channel_close(&mut self, id: ChannelId, _session: &mut Session) -> Result<(), Error> {
+        self.channels.remove(&id);
+        Ok(())
+    }
+
+    fn adjust_window(&mut self, _id: ChannelId, current: u32) -> u32 {
+        if self.connection.is_uploading.load(Ordering::Relaxed) { UPLOAD_WINDOW } else { current }
+    }
+
+    /// Clients have no use for this stream, and it would let them inflate russh's buffers.
+    async fn extended_data(
+        &mut self,
+        _id: ChannelId,
+        _code: u32,
+        _data: &[u8],
+        _session: &mut Session,
+    ) -> Result<(), Error> {
+        Err(Error::Inconsistent)
+    }
+
+    // The channel's task handles the next four requests. They succeed even if it refuses them,
+    // because a client shows the message on stderr only after a success.
+
+    async fn env_request(
+        &mut self,
+        id: ChannelId,
+        _name: &str,
+        _value: &str,
+        session: &mut Session,
+    ) -> Result<(), Error> {
+        session.channel_success(id)
+    }
+
+    async fn exec_request(
+        &mut self,
+        id: ChannelId,
+        _command: &[u8],
+        session: &mut Session,
+    ) -> Result<(), Error> {
+        session.channel_success(id)
+    }
+
+    async fn shell_request(&mut self, id: ChannelId, session: &mut Session) -> Result<(), Error> {
+        session.channel_success(id)
+    }
+
+    async fn subsystem_request(
+        &mut self,
+        id: ChannelId,
+        _name: &str,
+        session: &mut Session,
+    ) -> Result<(), Error> {
+        session.channel_success(id)
+    }
+
+    async fn pty_request(
+        &mut self,
+        id: ChannelId,
+        _terminal: &str,
+        _columns: u32,
+        _rows: u32,
+        _width: u32,
+        _height: u32,
+        _modes: &[(Pty, u32)],
+        session: &mut Session,
+    ) -> Result<(), Error> {
+        session.channel_failure(id)
+    }
+
+    async fn x11_request(
+        &mut self,
+        id: ChannelId,
+        _single_connection: bool,
+        _protocol: &str,
+        _cookie: &str,
+        _screen: u32,
+        session: &mut Session,
+    ) -> Result<(), Error> {
+        session.channel_failure(id)
+    }
+
+    async fn channel_open_direct_tcpip(
+        &mut self,
+        _channel: Channel<Msg>,
+        _host: &str,
+        _port: u32,
+        _origin: &str,
+        _origin_port: u32,
+        reply: ChannelOpenHandle,
+        _session: &mut Session,
+    ) -> Result<(), Error> {
+        refuse_forwarding(reply).await
+    }
+
+    async fn channel_open_direct_streamlocal(
+        &mut self,
+        _channel: Channel<Msg>,
+        _path: &str,
+        reply: ChannelOpenHandle,
+        _session: &mut Session,
+    ) -> Result<(), Error> {
+        refuse_forwarding(reply).await
+    }
+}

@@ -1,0 +1,77 @@
+//! The keys with which routers prove their identity to SSH clients.
+
+use russh::keys::ssh_key::private::Ed25519Keypair;
+use russh::keys::{HashAlg, PrivateKey, PublicKey, load_secret_key};
+use std::path::{Path, PathBuf};
+
+/// A host key file that cannot be used.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "cannot load the SSH host key {}: {reason}; it must be a private key without a passphrase",
+    path.display()
+)]
+pub struct HostKeyError {
+    path: PathBuf,
+    reason: String,
+}
+
+/// A server's private keys. Each client chooses one by its algorithm.
+#[derive(Debug, Clone)]
+pub struct HostKeys(Vec<PrivateKey>);
+
+impl HostKeys {
+    /// Derives an Ed25519 key from a secret.
+    #[must_use]
+    pub fn from_seed(seed: &[u8; 32]) -> Self {
+        Self(vec![Ed25519Keypair::from_seed(seed).into()])
+    }
+
+    /// Reads private key files, such as those of OpenSSH's `sshd`.
+    ///
+    /// # Errors
+    /// Fails if a file is unreadable, encrypted or not a private key.
+    pub fn load(paths: &[impl AsRef<Path>]) -> Result<Self, HostKeyError> {
+        let keys = paths.iter().map(|path| {
+            load_secret_key(path, None).map_err(|error| HostKeyError {
+                path: path.as_ref().to_owned(),
+                reason: error.to_string(),
+            })
+        });
+        keys.collect::<Result<_, _>>().map(Self)
+    }
+
+    /// Returns each public key as `ALGORITHM BASE64`, which follows the host in `known_hosts`.
+    #[must_use]
+    pub fn public_keys(&self) -> Vec<String> {
+        let without_comment =
+            |key: &PrivateKey| PublicKey::from(key.public_key().key_data().clone());
+        self.0.iter().filter_map(|key| without_comment(key).to_openssh().ok()).collect()
+    }
+
+    /// Returns each key's fingerprint as OpenSSH prints it: `SHA256:BASE64`.
+    #[must_use]
+    pub fn fingerprints(&self) -> Vec<String> {
+        self.0.iter().map(|key| key.fingerprint(HashAlg::Sha256).to_string()).collect()
+    }
+
+    pub(super) fn into_keys(self) -> Vec<PrivateKey> {
+        self.0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use russh::keys::ssh_key::LineEnding;
+
+    #[test]
+    fn imports_private_keys_and_rejects_public_keys() {
+        let directory = tempfile::tempdir().unwrap();
+        let (path, keys) = (directory.path().join("key"), HostKeys::from_seed(&[1; 32]));
+        std::fs::write(&path, keys.0[0].to_openssh(LineEnding::LF).unwrap().as_bytes()).unwrap();
+        assert_eq!(HostKeys::load(&[&path]).unwrap().fingerprints(), keys.fingerprints());
+        std::fs::write(&path, &keys.public_keys()[0]).unwrap();
+        let error = HostKeys::load(&[&path]).unwrap_err().to_string();
+        assert!(error.contains(path.to_str().unwrap()), "{error}");
+    }
+}

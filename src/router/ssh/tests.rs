@@ -1,0 +1,268 @@
+//! Tests the SSH server with russh's client, in front of a Git service that the test controls.
+
+use super::*;
+use crate::authorize::ClientCredentials;
+use crate::authorize::tokens::tests::new_cache;
+use crate::service::{GitError, GitRequest, GitResponse};
+use russh::client::{self, Handle, KeyboardInteractiveAuthResponse as Interactive, Msg};
+use russh::keys::agent::AgentIdentity;
+use russh::keys::signature::Signer as _;
+use russh::keys::ssh_key::Signature;
+use russh::keys::ssh_key::private::Ed25519Keypair;
+use russh::keys::{HashAlg, PrivateKey, PrivateKeyWithHashAlg, PublicKeyOrCertificate};
+use russh::{Channel, ChannelMsg};
+use std::net::SocketAddr;
+use tokio::sync::{mpsc, oneshot};
+use trued_db::scratch::ScratchDatabase;
+use trued_db::ssh_keys::{self, NewSshKey};
+use trued_model::permissions::Permissions;
+use trued_runtime::telemetry::metrics::Metrics;
+
+const ANN: u8 = 1;
+const BOB: u8 = 2;
+const STRANGER: u8 = 3;
+
+fn key(seed: u8) -> PrivateKey {
+    Ed25519Keypair::from_seed(&[seed; 32]).into()
+}
+
+fn fingerprint(seed: u8) -> String {
+    key(seed).fingerprint(HashAlg::Sha256).to_string()
+}
+
+struct Client;
+
+impl client::Handler for Client {
+    type Error = russh::Error;
+
+    async fn check_server_key(
+        &mut self,
+        key: &PublicKeyOrCertificate,
+    ) -> Result<bool, Self::Error> {
+        Ok(key.public_key().fingerprint(HashAlg::Sha256).to_string() == fingerprint(0))
+    }
+}
+
+/// A request to the service, and the sender of the error with which it ends.
+type Call = (GitRequest, oneshot::Sender<GitError>);
+
+struct Fixture {
+    address: SocketAddr,
+    calls: mpsc::UnboundedReceiver<Call>,
+    shutdown: Shutdown,
+    _scratch: ScratchDatabase,
+}
+
+impl Fixture {
+    /// Starts a server that knows the keys [`ANN`] and [`BOB`].
+    async fn start(allows_anonymous: bool) -> Self {
+        let scratch = ScratchDatabase::sqlite().await.unwrap();
+        for (seed, user) in [(ANN, "ann"), (BOB, "bob")] {
+            let new = NewSshKey {
+                key: &key(seed).public_key().to_openssh().unwrap().parse().unwrap(),
+                user,
+                permissions: &Permissions { read: vec!["**".into()], write: Vec::new() },
+                created_by: "test",
+                ttl: None,
+            };
+            ssh_keys::add(scratch.database(), &new).await.unwrap();
+        }
+        let (sender, calls) = mpsc::unbounded_channel();
+        let service = GitService::new(tower::service_fn(move |request: GitRequest| {
+            let (reply, error) = oneshot::channel();
+            assert!(sender.send((request, reply)).is_ok());
+            async move { Err::<GitResponse, _>(error.await.unwrap_or(GitError::NotFound)) }
+        }));
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (address, shutdown) = (listener.local_addr().unwrap(), Shutdown::new());
+        shutdown.spawn_once(serve(
+            SshListener { listener, host_keys: HostKeys::from_seed(&[0; 32]) },
+            Arc::new(RouterSettings { allows_anonymous, ..crate::tests::settings() }),
+            0,
+            service,
+            Arc::new(Authorizer::new(None, None).with_tokens(new_cache(scratch.database()))),
+            Metrics::with_router().1.ssh(),
+            shutdown.clone(),
+        ));
+        Self { address, calls, shutdown, _scratch: scratch }
+    }
+
+    async fn connect(&self) -> Handle<Client> {
+        Box::pin(client::connect(Arc::default(), self.address, Client)).await.unwrap()
+    }
+
+    async fn log_in(&self, seed: u8) -> Handle<Client> {
+        let mut client = self.connect().await;
+        assert!(try_key(&mut client, seed).await);
+        client
+    }
+
+    /// Starts a fetch and waits for its first request.
+    async fn fetch(&mut self, client: &Handle<Client>) -> (Channel<Msg>, Call) {
+        let channel = client.channel_open_session().await.unwrap();
+        for (name, value) in [("GIT_PROTOCOL", "a:version=2"), ("TRUED_ROUTE", "r"), ("X", "y")] {
+            channel.set_env(false, name, value).await.unwrap();
+        }
+        channel.exec(true, "git-upload-pack '/team/it.git'").await.unwrap();
+        (channel, self.calls.recv().await.unwrap())
+    }
+
+    /// Returns the fingerprint with which the client's requests reach the service.
+    async fn identity(&mut self, client: &Handle<Client>) -> Option<String> {
+        let (_channel, (request, _)) = self.fetch(client).await;
+        let ClientCredentials::Ssh(identity) = request.credentials? else { panic!("not SSH") };
+        Some(identity.fingerprint().to_owned())
+    }
+}
+
+async fn try_key(client: &mut Handle<Client>, seed: u8) -> bool {
+    let key = PrivateKeyWithHashAlg::new(Arc::new(key(seed)), None);
+    client.authenticate_publickey("git", key).await.unwrap().success()
+}
+
+async fn fall_back(client: &mut Handle<Client>) -> Interactive {
+    client.authenticate_keyboard_interactive_start("git", None::<String>).await.unwrap()
+}
+
+/// Reads a channel until it closes. Returns the exit status and the standard error.
+async fn finish(mut channel: Channel<Msg>) -> (Option<u32>, String) {
+    let (mut status, mut stderr) = (None, String::new());
+    while let Some(message) = channel.wait().await {
+        match message {
+            ChannelMsg::ExtendedData { data, .. } => {
+                stderr.push_str(str::from_utf8(&data).unwrap());
+            }
+            ChannelMsg::ExitStatus { exit_status } => status = Some(exit_status),
+            ChannelMsg::Close => break,
+            _ => {}
+        }
+    }
+    (status, stderr)
+}
+
+/// Continues an accepted offer with a request that names one key and is signed by another.
+struct KeySwitcher {
+    named: u8,
+    signing: u8,
+}
+
+impl russh::Signer for KeySwitcher {
+    type Error = russh::AgentAuthError;
+
+    async fn auth_sign(
+        &mut self,
+        _key: &AgentIdentity,
+        _hash: Option<HashAlg>,
+        mut request: Vec<u8>,
+    ) -> Result<Vec<u8>, Self::Error> {
+        let string =
+            |bytes: &[u8]| [&u32::try_from(bytes.len()).unwrap().to_be_bytes()[..], bytes].concat();
+        // The request ends with the public key.
+        let named = key(self.named).public_key().to_bytes().unwrap();
+        request.truncate(request.len() - named.len());
+        request.extend(named);
+        let signature: Signature = key(self.signing).try_sign(&request).unwrap();
+        request.extend(string(&[string(b"ssh-ed25519"), string(signature.as_bytes())].concat()));
+        Ok(request)
+    }
+}
+
+#[tokio::test]
+async fn identity_comes_from_the_signature_and_not_the_offer() {
+    let mut fixture = Fixture::start(true).await;
+    for (named, signing, expected) in
+        [(BOB, BOB, Some(BOB)), (ANN, BOB, None), (STRANGER, STRANGER, None)]
+    {
+        let (mut client, mut signer) = (fixture.connect().await, KeySwitcher { named, signing });
+        let offer = key(ANN).public_key().clone();
+        let result = client.authenticate_publickey_with("git", offer, None, &mut signer).await;
+        assert_eq!(result.unwrap().success(), expected.is_some());
+        if expected.is_none() {
+            assert!(matches!(fall_back(&mut client).await, Interactive::Success));
+        }
+        assert_eq!(fixture.identity(&client).await, expected.map(fingerprint));
+    }
+}
+
+#[tokio::test]
+async fn unknown_key_is_explained_and_later_keys_are_tried() {
+    let mut fixture = Fixture::start(false).await;
+    let mut client = fixture.connect().await;
+    assert!(!client.authenticate_none("anonymous").await.unwrap().success());
+    assert!(!try_key(&mut client, STRANGER).await);
+    let Interactive::InfoRequest { instructions, prompts, .. } = fall_back(&mut client).await
+    else {
+        panic!("no explanation");
+    };
+    assert!(prompts.is_empty() && instructions.contains(&fingerprint(STRANGER)), "{instructions}");
+    let last = client.authenticate_keyboard_interactive_respond(Vec::new()).await.unwrap();
+    assert!(matches!(last, Interactive::Failure { .. }));
+    assert!(try_key(&mut client, ANN).await);
+    assert_eq!(fixture.identity(&client).await, Some(fingerprint(ANN)));
+}
+
+#[tokio::test]
+async fn only_the_anonymous_user_skips_keys() {
+    let mut fixture = Fixture::start(true).await;
+    assert!(!fixture.connect().await.authenticate_none("git").await.unwrap().success());
+    let mut client = fixture.connect().await;
+    assert!(client.authenticate_none("anonymous").await.unwrap().success());
+    assert_eq!(fixture.identity(&client).await, None);
+}
+
+#[tokio::test]
+async fn refuses_everything_but_git() {
+    let fixture = Fixture::start(false).await;
+    let client = fixture.log_in(ANN).await;
+    for expected in ["no shell", "no subsystem", "unsupported command"] {
+        let mut channel = client.channel_open_session().await.unwrap();
+        channel.request_pty(true, "xterm", 80, 24, 0, 0, &[]).await.unwrap();
+        assert!(matches!(channel.wait().await, Some(ChannelMsg::Failure)));
+        channel.request_x11(true, false, "protocol", "cookie", 0).await.unwrap();
+        assert!(matches!(channel.wait().await, Some(ChannelMsg::Failure)));
+        channel.agent_forward(true).await.unwrap();
+        assert!(matches!(channel.wait().await, Some(ChannelMsg::Failure)));
+        match expected {
+            "no shell" => channel.request_shell(true).await.unwrap(),
+            "no subsystem" => channel.request_subsystem(true, "sftp").await.unwrap(),
+            _ => channel.exec(true, "id").await.unwrap(),
+        }
+        let (status, stderr) = finish(channel).await;
+        assert!(status == Some(1) && stderr.contains(expected), "{status:?} {stderr}");
+    }
+    assert!(client.channel_open_direct_tcpip("localhost", 22, "localhost", 1).await.is_err());
+    assert!(client.channel_open_direct_streamlocal("/socket").await.is_err());
+    assert!(client.tcpip_forward("localhost", 0).await.is_err());
+    assert!(fixture.calls.is_empty());
+}
+
+#[tokio::test]
+async fn closing_the_channel_or_connection_cancels_the_request() {
+    let mut fixture = Fixture::start(false).await;
+    let client = fixture.log_in(ANN).await;
+    let (channel, (request, mut reply)) = fixture.fetch(&client).await;
+    assert_eq!(request.name, "team/it.git");
+    assert_eq!(request.protocol, Some("version=2"));
+    assert_eq!(request.route_override.as_deref(), Some("r"));
+    channel.close().await.unwrap();
+    reply.closed().await;
+    let (_channel, (_, mut reply)) = fixture.fetch(&client).await;
+    client.disconnect(russh::Disconnect::ByApplication, "", "").await.unwrap();
+    reply.closed().await;
+}
+
+#[tokio::test]
+async fn shutdown_lets_running_commands_finish() {
+    let mut fixture = Fixture::start(false).await;
+    let client = fixture.log_in(ANN).await;
+    let (running, (_, reply)) = fixture.fetch(&client).await;
+    fixture.shutdown.begin();
+    let late = client.channel_open_session().await.unwrap();
+    late.exec(true, "git-upload-pack 'a'").await.unwrap();
+    assert!(finish(late).await.1.contains("shutting down"));
+    reply.send(GitError::Forbidden("the last words".into())).unwrap();
+    let (status, stderr) = finish(running).await;
+    assert!(status == Some(128) && stderr.contains("the last words"), "{status:?} {stderr}");
+    client.disconnect(russh::Disconnect::ByApplication, "", "").await.unwrap();
+    assert!(fixture.shutdown.finish(Duration::from_secs(30)).await);
+}

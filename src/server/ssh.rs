@@ -1,0 +1,48 @@
+//! Prepares a router's SSH server.
+
+use crate::{ServerError, credentials};
+use tokio::net::TcpListener;
+use trued_config::{Config, ConfigLayers};
+use trued_db::Database;
+use trued_db::secrets::{self, Secret};
+use trued_router::ssh::{HostKeys, SshListener};
+
+/// Binds `ssh.listen`, unless it is empty.
+pub(crate) async fn bind(
+    layers: &ConfigLayers,
+    config: &Config,
+) -> anyhow::Result<Option<TcpListener>> {
+    let Some(address) = config.ssh.listen else { return Ok(None) };
+    let source = layers.describe_source("ssh.listen", None);
+    Ok(Some(trued_api::bind_anywhere(address, &source).await?))
+}
+
+/// Adds the keys in `ssh.host_keys` to a socket, or else the fleet's key. The first router creates
+/// that key.
+pub(crate) async fn with_host_keys(
+    listener: Option<TcpListener>,
+    config: &Config,
+    db: &Database,
+) -> anyhow::Result<Option<SshListener>> {
+    let Some(listener) = listener else { return Ok(None) };
+    let host_keys = if config.ssh.host_keys.is_empty() {
+        let new = credentials::random_secret()?;
+        HostKeys::from_seed(&secrets::ensure(db, Secret::SshHostKey, new).await?)
+    } else {
+        HostKeys::load(&config.ssh.host_keys)
+            .map_err(|error| ServerError::invalid(format!("ssh.host_keys: {error}")))?
+    };
+    Ok(Some(SshListener { listener, host_keys }))
+}
+
+/// Logs the server's address and host keys, for publication to users.
+pub(crate) fn log_host_keys(ssh: &SshListener) -> std::io::Result<()> {
+    let address = ssh.listener.local_addr()?;
+    for (key, fingerprint) in ssh.host_keys.public_keys().iter().zip(ssh.host_keys.fingerprints()) {
+        tracing::info!(
+            target: trued_runtime::telemetry::EVENT,
+            "serving SSH at {address} with the host key {key} ({fingerprint})"
+        );
+    }
+    Ok(())
+}
