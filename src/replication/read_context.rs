@@ -1,4 +1,4 @@
-//! What rules know about one read.
+//! The properties of one read that rules can match.
 
 use trued_db::routing::Route;
 use trued_model::client::Client;

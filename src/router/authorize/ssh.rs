@@ -58,7 +58,9 @@ pub enum SshAuthError {
     #[error("the certificate is not valid from the address {0}")]
     SourceAddress(IpAddr),
     /// The CA has no patterns, and no forge accepts the certificate.
-    #[error("the certificate grants no access: its CA has no patterns and no authorizer knows it")]
+    #[error(
+        "the certificate grants no access: its CA has no patterns and no authorizer accepts it"
+    )]
     UnknownPrincipal,
 }
 
