@@ -141,10 +141,15 @@ fn crash_at(fleet: &mut TestFleet, name: &str, point: &str, victim: Victim) {
         stat.is_ok_and(|stat| stat.rsplit(") ").next().is_some_and(|rest| rest.starts_with('T')))
     };
     let mut agent_number = (1..=4).find(is_stopped);
-    // If the lease has expired meanwhile, a new attempt starts shortly.
-    wait_until(&format!("the attempt is listed, {label}"), secs(30), || {
-        agent_number = agent_number.or_else(|| removal_target(fleet, name));
-        agent_number.map(drop).ok_or_else(|| fleet.logs())
+    // The stopped worker's lease may expire first. A replica that is already marked then has no
+    // attempt until the next evaluation, but its state identifies it.
+    let marked = || {
+        let shown = replicas(&fleet.json(&["repo", "show", name]));
+        shown.iter().find(|replica| replica.state == "removing").map(ReplicaInfo::fileserver_number)
+    };
+    wait_until(&format!("the removal's target is known, {label}"), secs(30), || {
+        agent_number = agent_number.or_else(marked).or_else(|| removal_target(fleet, name));
+        agent_number.map(drop).ok_or_else(|| format!("{:?}\n{}", evaluate(fleet), fleet.logs()))
     });
     let agent_number = agent_number.expect("no attempt found");
     // The surviving process resumes from where it stopped.
