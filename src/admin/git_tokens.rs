@@ -23,9 +23,7 @@ use trued_model::permissions::Permissions;
 pub async fn list(admin: &Admin, query: TokenQuery) -> Result<GitTokenList, AdminError> {
     let limit = query.limit();
     let mut rows = git_tokens::page(&admin.db, &query.after, limit + 1).await?;
-    let more = i64::try_from(rows.len()).is_ok_and(|count| count > limit);
-    rows.truncate(usize::try_from(limit).unwrap_or(usize::MAX));
-    let next = rows.last().filter(|_| more).map(|row| row.name.clone());
+    let next = query.end_page(&mut rows, |row| &row.name);
     Ok(GitTokenList {
         now: admin.db.now().await?,
         tokens: rows.into_iter().map(token_details).collect(),

@@ -20,9 +20,7 @@ use trued_model::ssh_key::SshPublicKey;
 pub async fn list(admin: &Admin, query: TokenQuery) -> Result<SshKeyList, AdminError> {
     let limit = query.limit();
     let mut rows = ssh_keys::page(&admin.db, &query.after, limit + 1).await?;
-    let more = i64::try_from(rows.len()).is_ok_and(|count| count > limit);
-    rows.truncate(usize::try_from(limit).unwrap_or(usize::MAX));
-    let next = rows.last().filter(|_| more).map(|row| row.fingerprint.clone());
+    let next = query.end_page(&mut rows, |row| &row.fingerprint);
     let keys = rows.into_iter().map(key_details).collect();
     Ok(SshKeyList { now: admin.db.now().await?, keys, next })
 }

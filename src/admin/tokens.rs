@@ -36,6 +36,14 @@ impl TokenQuery {
     pub(crate) fn limit(&self) -> i64 {
         self.limit.unwrap_or(DEFAULT_PAGE_SIZE).clamp(1, MAX_PAGE_SIZE)
     }
+
+    /// Truncates `rows` to the page size. Returns the cursor of the next page if any were removed.
+    pub(crate) fn end_page<T>(&self, rows: &mut Vec<T>, key: fn(&T) -> &String) -> Option<String> {
+        let limit = usize::try_from(self.limit()).unwrap_or(usize::MAX);
+        let more = rows.len() > limit;
+        rows.truncate(limit);
+        rows.last().filter(|_| more).map(|row| key(row).clone())
+    }
 }
 
 /// Validates the lifetime of a new token or SSH key.
@@ -55,9 +63,7 @@ pub(crate) fn check_lifetime(ttl_ms: Option<DurationMs>) -> Result<(), AdminErro
 pub async fn list(admin: &Admin, query: TokenQuery) -> Result<TokenList, AdminError> {
     let limit = query.limit();
     let mut rows = tokens::page(&admin.db, &query.after, limit + 1).await?;
-    let more = i64::try_from(rows.len()).is_ok_and(|count| count > limit);
-    rows.truncate(usize::try_from(limit).unwrap_or(usize::MAX));
-    let next = rows.last().filter(|_| more).map(|row| row.name.clone());
+    let next = query.end_page(&mut rows, |row| &row.name);
     Ok(TokenList {
         now: admin.db.now().await?,
         tokens: rows.into_iter().map(token_details).collect(),

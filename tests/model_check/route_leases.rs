@@ -1,10 +1,12 @@
 //! Model-checks the routing map: no usable entry lists a replica that lacks an acknowledged push.
 //!
-//! The model has two replicas, a push, a second push or a client that is told it is up to date, and
-//! a router that refills the map. Any step may be delayed forever, which covers crashes. Replicas
-//! leave and rejoin the readable set at any time. Redis may return any entry that it ever stored.
-//! Writers never consult the map's setting, so they may disagree with the router about it. Time is
-//! one ideal clock, represented by countdowns.
+//! The model has two replicas, two writers and a router that refills the map. The first writer
+//! pushes. The second either pushes or acknowledges the current refs with "Everything up-to-date".
+//!
+//! Any step may be delayed forever, which covers crashes. Replicas leave and rejoin the readable
+//! set at any time. Redis may return any entry that it ever stored. Writers never read the map's
+//! setting, so their configuration may differ from the router's. Time is one ideal clock,
+//! represented by countdowns.
 
 use std::collections::HashSet;
 
@@ -29,7 +31,7 @@ enum Rule {
     RecordAfterRead,
     /// Cache replicas that became readable after the lease was recorded.
     CacheUnrecordedReplicas,
-    /// Tell a client that it is up to date without waiting.
+    /// Acknowledge an up-to-date push without waiting for outdated leases.
     UpToDateDoesNotWait,
 }
 

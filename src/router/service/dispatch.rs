@@ -34,7 +34,7 @@ impl Dispatcher {
     ) -> Result<GitResponse, Rejection> {
         let AuthorizedRequest { context, route, call } = request;
         match (route, call) {
-            // Access was checked against the current name, so the client may learn it. Git follows
+            // The client is authorized for the current name, so it can be disclosed. Git follows
             // redirects only on its first request; later requests to a former name are served.
             (Ok(Some(route)), GitCall::AdvertiseFetch | GitCall::AdvertisePush)
                 if context.target.uses_former_name(&route) =>

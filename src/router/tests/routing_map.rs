@@ -178,7 +178,7 @@ async fn lease(fleet: &TestFleet, name: &str) {
 }
 
 on_each_engine! {
-    // The coordinator knows nothing about the map, like a router that has it turned off.
+    // The coordinator does not use the map, like a router on which the map is disabled.
     async fn reads_see_acknowledged_pushes_whatever_redis_contains(scratch) {
         let Some(redis) = Redis::start().await else { return };
         let fleet = fleet(scratch, 3).await;
