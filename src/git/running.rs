@@ -325,12 +325,18 @@ impl RunningGit {
     /// Terminates the process group and waits for it to exit. Termination continues if this future
     /// is dropped.
     pub async fn terminate(mut self) {
-        self.stdin = None;
-        self.stdout = None;
-        if let Some(git_process) = self.git_process.take() {
+        if let Some(git_process) = self.take_for_termination() {
             let reaper = git_process.shared.reaper.clone();
             let _ = reaper.spawn(git_process.terminate()).await;
         }
+    }
+
+    /// Takes the last sample, and only then closes the pipes, which can make the process exit.
+    fn take_for_termination(&mut self) -> Option<GitProcess> {
+        let mut git_process = self.git_process.take()?;
+        git_process.sample();
+        (self.stdin, self.stdout) = (None, None);
+        Some(git_process)
     }
 
     /// Samples a metered process until dropped. Never returns.
@@ -353,7 +359,7 @@ impl RunningGit {
 
 impl Drop for RunningGit {
     fn drop(&mut self) {
-        let Some(git_process) = self.git_process.take() else { return };
+        let Some(git_process) = self.take_for_termination() else { return };
         let reaper = git_process.shared.reaper.clone();
         match tokio::runtime::Handle::try_current() {
             Ok(runtime) => drop(reaper.spawn_on(git_process.terminate(), &runtime)),
@@ -378,7 +384,6 @@ impl GitProcess {
     }
 
     async fn terminate(mut self) {
-        self.sample();
         self.signal(Signal::TERM);
         // A stopped process does not handle SIGTERM until it is resumed.
         self.signal(Signal::CONT);

@@ -249,10 +249,22 @@ async fn meter_adds_up_only_the_processes_in_its_scope() {
 #[tokio::test]
 async fn meter_samples_a_process_before_terminating_it() {
     let (_root, git) = git();
-    let meter = Arc::new(UsageMeter::default());
-    let command = git.command(None, args(&["hash-object", "--stdin"]));
-    let running = meter.scope(async { command.spawn() }).await.unwrap();
-    assert!(eventually(async || running.usage().memory > 64 * 1024).await);
-    running.terminate().await;
-    assert!(meter.total().memory > 0);
+    for is_dropped in [false, true] {
+        let meter = Arc::new(UsageMeter::default());
+        let command = git.command(None, args(&["hash-object", "--stdin"]));
+        let mut running = meter.scope(async { command.spawn() }).await.unwrap();
+        // Git keeps its input in memory until the pipe closes. The amount is far above the pipe's
+        // capacity and the error of the kernel's memory counters.
+        let stdin = running.stdin.as_mut().unwrap();
+        tokio::io::AsyncWriteExt::write_all(stdin, &vec![1; 8 << 20]).await.unwrap();
+        if is_dropped {
+            drop(running);
+        } else {
+            let _ = running.terminate().now_or_never();
+        }
+        // The pipes are closed, so any later sample would race with git's exit. No other task has
+        // run yet on this single-threaded runtime.
+        assert!(meter.total().memory > 1 << 20, "{:?}", meter.total());
+        git.wait_for_reaper().await;
+    }
 }
