@@ -10,12 +10,10 @@
 -- param:      loose = 2000
 -- param:      size = 64MiB
 -- param:      interval = 10m
--- param:      max_packs = 100
--- param:      min_interval = 30s
 --
 -- A busy repository exceeds :packs again within minutes, so it is repacked at most once per
--- :interval. Above :max_packs, it waits only :min_interval plus four times the last repack's
--- duration. Values of :packs, :loose and :size below the defaults make the query scan all replicas.
+-- :interval. Its agent merges small packs meanwhile. Values of :packs, :loose and :size below the
+-- defaults make the query scan all replicas.
 SELECT repository_id, fileserver_id, 30 AS priority, bytes, packs, loose,
        CASE WHEN packs > :packs THEN 'in ' || packs || ' packs'
             WHEN loose > :loose THEN 'with ' || loose || ' loose objects'
@@ -24,5 +22,4 @@ SELECT repository_id, fileserver_id, 30 AS priority, bytes, packs, loose,
  WHERE (packs > :packs OR loose > :loose OR (bytes > :size AND NOT indexed))
    AND in_sync AND state = 'live' AND online
    AND (loose > :loose OR (bytes > :size AND NOT indexed)
-        OR COALESCE(repacked_at, 0) <= :now - :interval
-        OR (packs > :max_packs AND repacked_at + 4 * repack_duration <= :now - :min_interval));
+        OR COALESCE(repacked_at, 0) <= :now - :interval);

@@ -123,6 +123,12 @@ pub(crate) fn tree_cpu_time(pid: u32) -> Duration {
     sum_ticks(&fields, 11) + sum_ticks(&fields, 13) + running
 }
 
+/// CPU time of this process and of the children that it has reaped.
+pub(crate) fn own_and_reaped_cpu_time() -> Duration {
+    let fields = read_stat("self", "").unwrap_or_default();
+    sum_ticks(&fields, 11) + sum_ticks(&fields, 13)
+}
+
 /// CPU time of the server's exited and running processes.
 fn server_cpu_time(pid: i32) -> Option<Duration> {
     let exited = sum_ticks(&read_stat(&pid.to_string(), "postgres")?, 13);

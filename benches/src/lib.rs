@@ -1,8 +1,8 @@
 //! Benchmarks of trued itself, run against synthetic fleets.
 //!
 //! The `trued-bench` binary ([`cli`]) runs them and prints their results. Benchmarks write only to
-//! synthetic fleets and reject a database that contains anything else. [`herd`] and [`routing`]
-//! instead start real processes in a temporary directory.
+//! synthetic fleets and reject a database that contains anything else. [`herd`], [`pushes`] and
+//! [`routing`] instead start real processes in a temporary directory.
 
 pub mod agents;
 pub mod attempts;
@@ -18,6 +18,7 @@ pub mod loss;
 pub mod merge;
 pub mod meter;
 pub mod push_cost;
+pub mod pushes;
 pub mod responses;
 pub mod routing;
 

@@ -7,7 +7,7 @@ use super::{median, ms};
 use anyhow::Context as _;
 use serde::Serialize;
 use std::time::{Duration, Instant};
-use trued_db::pushes::{self, OpenOutcome, OpenPushRequest, PushHandle};
+use trued_db::pushes::{self, OpenOutcome, OpenPushRequest, PushEntry, PushHandle};
 use trued_db::repositories;
 use trued_db::scratch::ScratchDatabase;
 use trued_db::synthetic_fleet::{self, SyntheticFleet};
@@ -109,7 +109,8 @@ pub(super) async fn push(
         repository,
         router: "bench",
         base_version: row.version,
-        commands: &[],
+        push: PushEntry { pusher: "", commands: &[] },
+        batched: &[],
         new,
         ready: &ready,
         lease_ms: 60_000,

@@ -300,7 +300,7 @@ CREATE TABLE repositories (
         CHECK (voter_count BETWEEN 1 AND 64),
     replica_count       BIGINT NOT NULL DEFAULT 0,        -- rows in replicas, maintained by triggers
     rack_count          BIGINT NOT NULL DEFAULT 0,        -- distinct racks of those rows, maintained by triggers
-    version             BIGINT NOT NULL DEFAULT 0,        -- incremented by each committed push
+    version             BIGINT NOT NULL DEFAULT 0,        -- incremented by each committed batch of pushes
     checksum            BLOB,                             -- authoritative checksum, 32 bytes
     checksum_key        BIGINT,                           -- ID of the checksum's key
     push_epoch          BIGINT NOT NULL DEFAULT 0,        -- highest epoch issued to a push
@@ -318,6 +318,8 @@ CREATE TABLE repositories (
     write_lock_attempt  BIGINT,                           -- attempt that holds the write lock
     head_pinned         BOOLEAN NOT NULL DEFAULT FALSE,   -- an operator chose HEAD, so the first push must not move it
     write_barrier_until BIGINT,                           -- new pushes wait for a repair's last step until this time
+    next_router         TEXT,                             -- router that has reserved the next push
+    next_router_until   BIGINT,                           -- end of that reservation
     CHECK ((checksum IS NULL) = (checksum_key IS NULL))
 );
 CREATE INDEX repositories_miscounted ON repositories (id) WHERE miscounted;
@@ -473,14 +475,15 @@ CREATE TABLE adoptions (
     requested_at  BIGINT NOT NULL      -- request time
 );
 
--- Open and recently closed pushes.
+-- Open and recently closed pushes. The pushes of one batch have the same base_version.
 CREATE TABLE pushes (
     id            INTEGER PRIMARY KEY AUTOINCREMENT,  -- push ID
     repository_id BIGINT NOT NULL REFERENCES repositories (id),  -- repository
-    state         TEXT NOT NULL CHECK (state IN ('open', 'committed', 'aborted')),  -- outcome
+    state         TEXT NOT NULL CHECK (state IN ('open', 'batched', 'committed', 'aborted')),  -- outcome; a batched push will share that of the open one
     base_version  BIGINT NOT NULL,                  -- repository version before the push
     epoch         BIGINT NOT NULL,                  -- push epoch, raised by recovery
     router        TEXT NOT NULL,                    -- coordinating router
+    pusher        TEXT NOT NULL DEFAULT '',         -- user who pushed; empty for an update by the server
     commands      TEXT NOT NULL,                    -- ref updates, with old and new values
     new_checksum  BLOB,                             -- expected checksum after the push
     voters        TEXT NOT NULL,                    -- IDs of the voting fileservers
@@ -492,6 +495,7 @@ CREATE TABLE pushes (
     undecided     TEXT                              -- why recovery needs an operator
 );
 CREATE UNIQUE INDEX pushes_one_open ON pushes (repository_id) WHERE state = 'open';
+CREATE INDEX pushes_batched ON pushes (repository_id) WHERE state = 'batched';
 CREATE INDEX pushes_by_repository ON pushes (repository_id);
 CREATE INDEX pushes_by_closed ON pushes (closed_at) WHERE closed_at IS NOT NULL;
 
@@ -896,11 +900,7 @@ CREATE VIEW replica_details AS
          (SELECT h.finished_at FROM attempt_history h
            WHERE h.repository_id = r.repository_id AND h.destination_id = r.fileserver_id
              AND h.step = 'repack' AND h.outcome = 'succeeded'
-           ORDER BY h.finished_at + 0 DESC LIMIT 1) AS repacked_at,
-         (SELECT COALESCE(h.finished_at - h.started_at, 0) FROM attempt_history h
-           WHERE h.repository_id = r.repository_id AND h.destination_id = r.fileserver_id
-             AND h.step = 'repack' AND h.outcome = 'succeeded'
-           ORDER BY h.finished_at + 0 DESC LIMIT 1) AS repack_duration
+           ORDER BY h.finished_at + 0 DESC LIMIT 1) AS repacked_at
     FROM replicas r
     LEFT JOIN repositories p ON p.id = r.repository_id AND p.removed_at IS NULL;
 

@@ -3,8 +3,11 @@
 
 use std::fs::{DirBuilder, File, remove_file, rename};
 use std::io::{self, Write as _};
-use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _};
 use std::path::Path;
+
+/// Bytes that a disk writes atomically.
+const SECTOR_SIZE: usize = 512;
 
 /// Whether a write must survive a power failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,6 +32,21 @@ pub(super) fn write(path: &Path, bytes: &[u8], durability: Durability) -> io::Re
         return Err(error);
     }
     if durability == Durability::Durable { sync_directory(directory) } else { Ok(()) }
+}
+
+/// Like [`write`], for JSON that is never read concurrently. If it fits into an existing file of
+/// one sector, overwrites that file and pads it with spaces. This is equally atomic, creates no
+/// file and needs one sync less.
+pub(super) fn write_json(path: &Path, json: &[u8], durability: Durability) -> io::Result<()> {
+    let existing = File::options().write(true).open(path).ok().and_then(|file| {
+        let size = usize::try_from(file.metadata().ok()?.len()).ok()?;
+        (json.len()..=SECTOR_SIZE).contains(&size).then_some((file, size))
+    });
+    let Some((file, size)) = existing else { return write(path, json, durability) };
+    let mut padded = json.to_vec();
+    padded.resize(size, b' ');
+    file.write_all_at(&padded, 0)?;
+    if durability == Durability::Durable { file.sync_data() } else { Ok(()) }
 }
 
 fn write_contents(path: &Path, bytes: &[u8], durability: Durability) -> io::Result<()> {
@@ -90,6 +108,27 @@ mod tests {
         write(&path, b"two", Durability::Durable).unwrap();
         assert_eq!(std::fs::read(&path).unwrap(), b"two");
         assert_eq!(std::fs::read_dir(path.parent().unwrap()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn write_json_overwrites_only_within_one_sector() {
+        use std::os::unix::fs::MetadataExt as _;
+        let root = tempfile::tempdir().unwrap();
+        let path = root.path().join("a/b.json");
+        let inode = || std::fs::metadata(&path).ok().map(|metadata| metadata.ino());
+        let large = "7".repeat(SECTOR_SIZE + 1);
+        for (json, stored, in_place) in [
+            ("123", "123", false),
+            ("4", "4  ", true),
+            ("567", "567", true),
+            (large.as_str(), large.as_str(), false),
+            ("8", "8", false),
+        ] {
+            let before = inode();
+            write_json(&path, json.as_bytes(), Durability::Durable).unwrap();
+            assert_eq!(std::fs::read_to_string(&path).unwrap(), stored);
+            assert_eq!(inode() == before, in_place, "{json}");
+        }
     }
 
     #[test]

@@ -105,6 +105,8 @@ struct RepairHolder {
     epoch: Option<i64>,
     /// Whether pushes may run concurrently.
     allows_pushes: bool,
+    /// Whether any other writer cancels this one.
+    is_background: bool,
     cancel: CancellationToken,
 }
 
@@ -250,6 +252,42 @@ impl EpochRegistry {
         })
     }
 
+    /// Like [`EpochRegistry::write_concurrent`], for the agent's own maintenance. Returns `None` if
+    /// a repair is running or waiting, and any later one cancels the work.
+    pub(super) fn try_write_background(
+        self: &Arc<Self>,
+        id: RepositoryId,
+        parent: &CancellationToken,
+    ) -> Option<WriteGuard> {
+        let (mut handle, cancel) = (self.handle(id), parent.child_token());
+        let slot = Arc::clone(&handle.slot);
+        let holder_id = self.next_holder_id.fetch_add(1, Ordering::Relaxed);
+        let gate = {
+            let mut holder = slot.holder.lock();
+            if holder.is_some() {
+                return None;
+            }
+            let gate = Arc::clone(&slot.gate).try_lock_owned().ok()?;
+            *holder = Some(RepairHolder {
+                holder_id,
+                epoch: None,
+                allows_pushes: true,
+                is_background: true,
+                cancel: cancel.clone(),
+            });
+            gate
+        };
+        handle.holder_id = Some(holder_id);
+        let lock = lock_shared(&slot, &self.layout.lock(id), None).ok()??;
+        Some(WriteGuard {
+            cancel,
+            _lock: lock,
+            _ref_lock: None,
+            _gate: Some(gate),
+            _handle: handle,
+        })
+    }
+
     /// Validates a repair epoch without acquiring write access.
     pub(super) async fn check(
         self: &Arc<Self>,
@@ -280,13 +318,15 @@ impl EpochRegistry {
         }
         let mut holder = slot.holder.lock();
         if let Some(previous) = &*holder {
-            if epoch <= previous.epoch {
+            if epoch <= previous.epoch && !previous.is_background {
                 return Err(busy("the same operation is already running"));
             }
             previous.cancel.cancel();
         }
         let holder_id = self.next_holder_id.fetch_add(1, Ordering::Relaxed);
-        *holder = Some(RepairHolder { holder_id, epoch, allows_pushes, cancel: cancel.clone() });
+        let cancel = cancel.clone();
+        *holder =
+            Some(RepairHolder { holder_id, epoch, allows_pushes, is_background: false, cancel });
         handle.holder_id = Some(holder_id);
         Ok(())
     }
@@ -546,9 +586,9 @@ impl SpareFile {
         Self { path, in_use: Mutex::default() }
     }
 
-    /// Like [`durable::write`], but also works on a full disk.
+    /// Like [`durable::write_json`], but also works on a full disk.
     fn write(&self, path: &Path, bytes: &[u8], durability: Durability) -> io::Result<()> {
-        match durable::write(path, bytes, durability) {
+        match durable::write_json(path, bytes, durability) {
             Ok(()) => {
                 self.ensure_exists();
                 Ok(())

@@ -3,22 +3,25 @@
 //! Each repository has an expected fingerprint, persisted after every write by the agent, and the
 //! fingerprint last observed by the scan. If they differ, the entry is marked `changed` until it is
 //! verified. This also detects corruption that occurred while the agent was down. Repositories that
-//! are being written are skipped. File contents are never read.
+//! a repair is writing are skipped. File contents are never read.
 
+mod change;
 mod failures;
 pub(super) mod fingerprint;
-mod push_tracking;
 pub(super) mod scan;
+
+pub(super) use change::{ChangedFiles, TrackedChange};
 
 use super::durable::{self, Durability};
 use super::fetch_cache::{FetchCache, Scope};
 use super::layout::RootLayout;
+use super::ref_cache::RefCache;
 use super::storage::identity;
 use failures::FailureTracker;
 use fingerprint::{DiskSnapshot, MetadataDigest};
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
 use std::ops::Bound;
 use std::sync::Arc;
@@ -33,6 +36,10 @@ pub(super) const MAX_PAGE_SIZE: usize = 5_000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fingerprint {
     digest: Option<MetadataDigest>,
+    /// The expected digest at the same time. Its later changes are the agent's own.
+    expected: Option<MetadataDigest>,
+    /// Whether the repository was already flagged.
+    was_flagged: bool,
     /// The inventory generation at the time of the snapshot.
     generation: i64,
 }
@@ -42,6 +49,8 @@ pub struct Fingerprint {
 pub(super) struct Inventory {
     layout: RootLayout,
     inner: Mutex<InventoryState>,
+    /// Notified when a repository leaves `InventoryState::locked`.
+    unlocked: Condvar,
 }
 
 /// The mutable state of the [`Inventory`]. Every update of an entry increments `generation`.
@@ -57,6 +66,9 @@ struct InventoryState {
     locks_removed: u64,
     failed: FailureTracker,
     cache: Option<Arc<FetchCache>>,
+    refs: Arc<RefCache>,
+    /// Repositories with a running inspection or tracked change.
+    locked: HashSet<RepositoryId>,
 }
 
 /// One replica's observed and expected fingerprints and its size.
@@ -75,7 +87,7 @@ struct Entry {
     last_scan: u32,
 }
 
-/// The agent's current activity in a repository. A push may write during a verification or repack.
+/// The repairs that are running in a repository. Pushes use [`TrackedChange`] instead.
 #[derive(Debug, Clone, Copy, Default)]
 struct Activity {
     writing: u32,
@@ -102,7 +114,7 @@ struct PersistedEntry {
 
 impl Inventory {
     pub(super) fn new(layout: RootLayout) -> Arc<Self> {
-        Arc::new(Self { layout, inner: Mutex::default() })
+        Arc::new(Self { layout, inner: Mutex::default(), unlocked: Condvar::new() })
     }
 
     /// Makes every flag and external change remove the repository's cached responses.
@@ -110,9 +122,17 @@ impl Inventory {
         self.inner.lock().cache = Some(cache);
     }
 
-    /// Marks the start of a write. The scan skips the repository until the guard is dropped.
+    /// Returns the ref cache, whose entries expire at every flag, external change and repair.
+    pub(super) fn ref_cache(&self) -> Arc<RefCache> {
+        Arc::clone(&self.inner.lock().refs)
+    }
+
+    /// Marks the start of a repair's write. The scan skips the repository until the guard is
+    /// dropped.
     pub(super) fn mark_writing(self: &Arc<Self>, id: RepositoryId) -> ActivityGuard {
-        self.inner.lock().activity.entry(id).or_default().writing += 1;
+        let mut inner = self.inner.lock();
+        inner.activity.entry(id).or_default().writing += 1;
+        inner.refs.expire(id);
         ActivityGuard { inventory: Arc::clone(self), id, writes: true }
     }
 
@@ -129,11 +149,23 @@ impl Inventory {
     }
 
     /// Computes the current fingerprint.
-    pub(super) fn fingerprint(&self, id: RepositoryId) -> io::Result<Fingerprint> {
+    pub(super) fn fingerprint(self: &Arc<Self>, id: RepositoryId) -> io::Result<Fingerprint> {
+        let _lock = self.lock_files(id);
+        self.load_if_unknown(id)?;
         let generation = self.inner.lock().generation;
+        let (expected, was_flagged) = (self.expected(id), self.is_flagged(id));
         let digest =
             fingerprint::inspect(&self.layout.repository(id))?.map(|snapshot| snapshot.digest);
-        Ok(Fingerprint { digest, generation })
+        Ok(Fingerprint { digest, expected, was_flagged, generation })
+    }
+
+    fn expected(&self, id: RepositoryId) -> Option<MetadataDigest> {
+        self.inner.lock().entries.get(&id).and_then(|entry| entry.expected)
+    }
+
+    /// Whether the repository awaits verification.
+    pub(super) fn is_flagged(&self, id: RepositoryId) -> bool {
+        self.inner.lock().entries.get(&id).is_some_and(|entry| entry.changed)
     }
 
     /// Records that the agent modified or verified this repository. See
@@ -151,22 +183,26 @@ impl Inventory {
 
     /// Accepts `fingerprint` as the expected state. Returns the generation up to which the
     /// `changed` flag is resolved. A change detected after the fingerprint was taken stays flagged.
-    pub(super) fn accept(&self, id: RepositoryId, fingerprint: Fingerprint) -> io::Result<i64> {
+    pub(super) fn accept(
+        self: &Arc<Self>,
+        id: RepositoryId,
+        fingerprint: Fingerprint,
+    ) -> io::Result<i64> {
+        let _lock = self.lock_files(id);
         let snapshot = fingerprint::inspect(&self.layout.repository(id))?;
         let current = snapshot.as_ref().map(|snapshot| snapshot.digest);
-        // Changes made by a push during the verification are expected.
-        let is_own_change = self
-            .inner
-            .lock()
-            .entries
-            .get(&id)
-            .is_some_and(|entry| !entry.changed && entry.expected == current);
-        if current == fingerprint.digest || is_own_change {
-            return self.record_expected(id, snapshot.as_ref(), fingerprint.generation);
+        // Changes made by pushes during the verification are expected.
+        let pushed = fingerprint.expected.zip(self.expected(id));
+        let pushed = pushed.map_or([0; 16], |(before, now)| fingerprint::xor(before, now));
+        let verified = fingerprint.digest.map(|digest| fingerprint::xor(digest, pushed));
+        if current == verified {
+            // Pushes raise the generation too, which must not keep a busy replica flagged.
+            let covered = if fingerprint.was_flagged { i64::MAX } else { fingerprint.generation };
+            return self.record_expected(id, snapshot.as_ref(), covered);
         }
         let mut inner = self.inner.lock();
         inner.update_entry(id, |entry| {
-            entry.expected = fingerprint.digest;
+            entry.expected = verified;
             entry.observed = current;
             entry.changed = true;
         });
@@ -338,7 +374,7 @@ impl Inventory {
             rest: entry.non_pack_bytes,
             version: entry.version,
         })?;
-        durable::write(&path, &text, Durability::Atomic)
+        durable::write_json(&path, &text, Durability::Atomic)
     }
 
     /// Returns the last committed version from the identity file, or 0 if the file is unreadable.
@@ -368,6 +404,7 @@ impl InventoryState {
     }
 
     fn invalidate_cache(&self, id: RepositoryId) {
+        self.refs.expire(id);
         if let Some(cache) = &self.cache {
             cache.invalidate(id, Scope::Objects);
         }

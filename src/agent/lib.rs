@@ -19,6 +19,7 @@ mod operation_log;
 mod peer_connector;
 mod pins;
 mod push;
+mod ref_cache;
 mod root;
 mod server;
 mod space;

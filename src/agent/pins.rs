@@ -38,6 +38,7 @@ struct ReaderCounts {
     generation: u64,
     current_readers: usize,
     earlier_readers: usize,
+    /// Number of deletions that dropped objects.
     deletions: u64,
 }
 
@@ -54,7 +55,7 @@ pub(super) struct PackPin {
 #[derive(Debug)]
 pub(super) struct DeletionGuard {
     _gate: OwnedRwLockWriteGuard<()>,
-    _slot: Arc<PinSlot>,
+    slot: Arc<PinSlot>,
 }
 
 impl PackPins {
@@ -88,8 +89,7 @@ impl PackPins {
         }
         let gate =
             tokio::time::timeout(GATE_TIMEOUT, Arc::clone(&slot.gate).write_owned()).await.ok()?;
-        slot.counts.lock().deletions += 1;
-        Some(DeletionGuard { _gate: gate, _slot: slot })
+        Some(DeletionGuard { _gate: gate, slot })
     }
 
     fn slot(self: &Arc<Self>, id: RepositoryId) -> Arc<PinSlot> {
@@ -107,13 +107,23 @@ impl PackPins {
     }
 }
 
+impl DeletionGuard {
+    /// Records that the deleted packs may hold the last copy of unreachable objects.
+    pub(super) fn drops_objects(&self) {
+        self.slot.counts.lock().deletions += 1;
+    }
+}
+
 impl PackPin {
-    /// Prevents all deletion until this pin is dropped. Returns whether a deletion has run since
-    /// the pin was created, in which case unreachable objects may be gone.
-    pub(super) async fn block_deletion(&mut self) -> bool {
+    /// Prevents all deletion until this pin is dropped.
+    pub(super) async fn block_deletion(&mut self) {
         if self.gate.is_none() {
             self.gate = Some(Arc::clone(&self.slot.gate).read_owned().await);
         }
+    }
+
+    /// Whether unreachable objects may have been deleted since the pin was created.
+    pub(super) fn objects_were_dropped(&self) -> bool {
         self.slot.counts.lock().deletions != self.deletions
     }
 }
@@ -169,8 +179,18 @@ mod tests {
         assert!(pins.read(ID).now_or_never().is_none());
         assert!(push.block_deletion().now_or_never().is_none());
         drop(deletion);
-        assert!(push.block_deletion().await, "the push must recheck its objects");
+        push.block_deletion().await;
         assert!(pins.delete(ID).await.is_none());
-        assert!(!pins.read(ID).await.block_deletion().await);
+    }
+
+    #[tokio::test]
+    async fn only_earlier_pins_report_dropped_objects() {
+        let pins = Arc::new(PackPins::default());
+        let push = pins.read(ID).await;
+        drop(pins.delete(ID).await.unwrap());
+        assert!(!push.objects_were_dropped(), "a merge keeps every object");
+        pins.delete(ID).await.unwrap().drops_objects();
+        assert!(push.objects_were_dropped(), "the push must recheck its objects");
+        assert!(!pins.read(ID).await.objects_were_dropped());
     }
 }

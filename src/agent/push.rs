@@ -29,7 +29,8 @@ use trued_model::wire::{RpcError, RpcErrorCode};
 use super::fencing::PushPurpose;
 use super::server::AgentState;
 use super::storage::{self, PreparedPush};
-use sessions::PreparingPush;
+use super::store::OperationContext;
+use sessions::ActiveBatch;
 
 pub(super) use record::PushRecord;
 pub(super) use sessions::{FinishTarget, PushDecision, PushSessions};
@@ -60,7 +61,7 @@ pub struct PushSettings {
     pub prepare_timeout: (Duration, Duration),
     /// Loose ref threshold and idle time. Above the threshold, refs are packed after a push once
     /// the repository has been idle for that time, because a new push would cancel the packing.
-    /// Default: 20,000 refs, which take half a second to read, and ten seconds.
+    /// Default: 2,000 refs, which take 50 ms to read, and ten seconds.
     pub pack_refs_after: (usize, Duration),
 }
 
@@ -73,12 +74,13 @@ impl Default for PushSettings {
             ready_timeout: Duration::from_mins(10),
             pin_timeout: Duration::from_secs(30),
             prepare_timeout: (Duration::from_secs(10), Duration::from_millis(1)),
-            pack_refs_after: (20_000, Duration::from_secs(10)),
+            pack_refs_after: (2_000, Duration::from_secs(10)),
         }
     }
 }
 
-/// Prepares a push and returns the vote. A disconnect before the vote aborts the push.
+/// Prepares a push with the rest of its batch and returns the vote. A disconnect before the vote
+/// aborts the push.
 ///
 /// # Errors
 /// See [`storage::prepare`]. Also returns `StaleEpoch` if the epoch is fenced, or `NotFound` if no
@@ -90,14 +92,15 @@ pub(super) async fn prepare(
     epoch: i64,
     request: PrepareRequest,
 ) -> Result<Vote, RpcError> {
-    let preparing = agent.pushes.take(id, name)?;
+    let batch = agent.pushes.take(id, name, &request.batched)?;
     let cancel = agent.tasks.token().child_token();
     let (vote_sender, vote_receiver) = oneshot::channel();
     let cancel_on_drop = cancel.clone().drop_guard();
-    let meter = Arc::clone(&preparing.record.meter);
+    // The first push is charged for the ref transaction.
+    let meter = batch.records.first().map(|record| Arc::clone(&record.meter)).unwrap_or_default();
     agent.tasks.spawn_once(
         meter
-            .scope(run_push(Arc::clone(agent), preparing, epoch, request, cancel, vote_sender))
+            .scope(run_push(Arc::clone(agent), batch, epoch, request, cancel, vote_sender))
             .in_current_span(),
     );
     let vote = vote_receiver.await.unwrap_or_else(|_| Err(no_result_error()));
@@ -128,33 +131,34 @@ pub(super) async fn finish(
     replied.await.unwrap_or_else(|_| Err(aborted_error()))
 }
 
-/// Drives one push from prepare to commit or abort.
+/// Drives one batch from prepare to commit or abort.
 async fn run_push(
     agent: Arc<AgentState>,
-    mut preparing: PreparingPush,
+    mut batch: ActiveBatch,
     epoch: i64,
     request: PrepareRequest,
     cancel: CancellationToken,
     vote_sender: oneshot::Sender<Result<Vote, RpcError>>,
 ) {
-    let (store, id) = (Arc::clone(&agent.store), preparing.id());
-    let record = Arc::clone(&preparing.record);
-    let writer = agent.epochs.push(id, epoch, PushPurpose::Prepare, &cancel).await;
-    let writer = match writer.inspect_err(|error| record.set_error(error)) {
-        Ok(writer) => writer,
-        Err(error) => return drop(vote_sender.send(Err(error))),
-    };
-    let write_mark = store.inventory.mark_writing(id);
+    let (store, id) = (Arc::clone(&agent.store), batch.id);
     let prepared = async {
-        storage::prepare(&store, id, preparing.ingested()?, epoch, &request, &writer.cancel).await
+        let writer = agent.epochs.push(id, epoch, PushPurpose::Prepare, &cancel).await?;
+        let (prepared, vote) =
+            storage::prepare(&store, id, &mut batch.staged, epoch, &request, &writer.cancel)
+                .await?;
+        Ok((prepared.map(|prepared| (prepared, writer)), vote))
     };
-    let (prepared, vote) = match prepared.await.inspect_err(|error| record.set_error(error)) {
-        Ok((Some(prepared), vote)) => (prepared, vote),
-        Ok((None, vote)) => return drop(vote_sender.send(Ok(vote))),
-        Err(error) => return drop(vote_sender.send(Err(error))),
+    let prepared = prepared.await;
+    let (prepared, writer, vote) = match prepared.inspect_err(|error| batch.set_error(error)) {
+        Ok((Some((prepared, writer)), vote)) => (prepared, writer, vote),
+        result => {
+            // The router may prepare these pushes again as soon as it has the response.
+            drop(batch);
+            return drop(vote_sender.send(result.map(|(_, vote)| vote)));
+        }
     };
     let (decision_sender, decision_receiver) = mpsc::channel(1);
-    let session = preparing.prepared(epoch, decision_sender);
+    batch.prepared(epoch, decision_sender);
     let vote_delivered = vote_sender.send(Ok(vote)).is_ok();
     let decision = if vote_delivered {
         wait_for_decision(&agent, &prepared, decision_receiver, &writer.cancel).await
@@ -165,23 +169,39 @@ async fn run_push(
         decision.map_or((false, None), |decision| (decision.commit, Some(decision.reply)));
     let result = if commit { prepared.commit(&store).await } else { prepared.abort(&store).await };
     let committed = matches!(&result, Ok(response) if response.committed);
-    record.set_outcome(match &result {
+    let outcome = match &result {
         Ok(_) if committed => OperationOutcome::Ok,
         Ok(_) => OperationOutcome::Abandoned,
-        Err(_) => OperationOutcome::Failed,
-    });
-    match &result {
-        Ok(response) => session.complete(reply.is_some().then(|| response.clone())),
         Err(error) => {
             tracing::warn!(repository.id = id.0, push.epoch = epoch, %error, "failed to finish push");
+            OperationOutcome::Failed
         }
-    }
+    };
+    batch.records.iter().for_each(|record| record.set_outcome(outcome));
+    batch.complete(result.as_ref().ok().filter(|_| reply.is_some()).cloned());
+    drop(writer);
     if let Some(reply) = reply {
         let _ = reply.send(result);
     }
-    drop((write_mark, writer, record));
     if committed {
+        merge_small_packs(&agent, id, &cancel).await;
         pack_refs_when_idle(&agent, id, epoch, &cancel).await;
+    }
+}
+
+/// Merges the packs of recent pushes, unless a repair or another merge is running or a verification
+/// is due.
+async fn merge_small_packs(agent: &AgentState, id: RepositoryId, cancel: &CancellationToken) {
+    let store = &agent.store;
+    if store.inventory.is_flagged(id) || storage::has_too_many_packs(store, id).await != Ok(true) {
+        return;
+    }
+    let Some(writer) = agent.epochs.try_write_background(id, cancel) else { return };
+    let work = OperationContext { cancel: writer.cancel.clone(), progress: Arc::new(drop) };
+    if let Err(error) = storage::merge_small_packs(store, id, &work).await
+        && error.code != RpcErrorCode::Cancelled
+    {
+        tracing::warn!(repository.id = id.0, %error, "failed to merge small packs");
     }
 }
 
@@ -194,8 +214,7 @@ async fn pack_refs_when_idle(
     cancel: &CancellationToken,
 ) {
     let (max_loose, idle_time) = agent.pushes.settings().pack_refs_after;
-    let is_due =
-        storage::has_too_many_loose_refs(&agent.store, id, max_loose).await.unwrap_or(false);
+    let is_due = agent.store.refs.loose_count(id) > max_loose;
     if !is_due || tokio::time::timeout(idle_time, cancel.cancelled()).await.is_ok() {
         return;
     }
@@ -203,7 +222,6 @@ async fn pack_refs_when_idle(
     let Ok(writer) = agent.epochs.push(id, epoch, PushPurpose::Prepare, cancel).await else {
         return;
     };
-    let _marked = agent.store.inventory.mark_writing(id);
     if let Err(error) = storage::pack_loose_refs(&agent.store, id, &writer.cancel).await
         && error.code != RpcErrorCode::Cancelled
     {

@@ -193,7 +193,7 @@ fn routes(agent: &Arc<AgentState>) -> Router {
         .route("/v1/inventory", get(metadata::inventory))
         .route("/v1/traffic", get(metadata::traffic))
         .route("/v1/quarantine", get(repairs::list_quarantine))
-        .route("/v1/repositories/{id}/refs", get(objects::list_refs))
+        .route("/v1/repositories/{id}/refs", get(objects::list_refs).post(objects::select_refs))
         .route("/v1/repositories/{id}/pins", post(objects::pin))
         .route("/v1/repositories/{id}/pins/{pin}", delete(objects::release))
         .layer(middleware::from_fn(call_timeout));

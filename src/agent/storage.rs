@@ -29,17 +29,20 @@ mod verify;
 
 pub use self::manifest::PinOwner;
 pub use self::push::{
-    PreparedPush, SeverityError, StagedObjects, has_too_many_loose_refs, ingest,
-    interrupted_pushes, pack_loose_refs, prepare, recover_push, severities,
+    PreparedPush, SeverityError, StagedObjects, ingest, interrupted_pushes, pack_loose_refs,
+    prepare, recover_push, severities,
 };
+pub use self::repack::geometric::{has_too_many_packs, merge_small_packs};
 
 use super::store::{OperationContext, ReplicaStore, SourceReplica};
 use std::path::PathBuf;
+use std::sync::Arc;
 use tokio::io::AsyncRead;
 use trued_git::refs::RefSnapshot;
 use trued_model::Timestamp;
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::RepositoryId;
+use trued_model::wire::push::RefSelection;
 use trued_model::wire::{
     ChecksumResponse, CopyResponse, ImportRequest, ImportResponse, Manifest, PackResponse,
     PurgeRequest, PurgeResponse, QuarantinePage, QuarantineRequest, QuarantineResponse,
@@ -65,6 +68,7 @@ pub async fn checksum(
     .await?;
     // The caller may declare these refs authoritative, even if this agent did not write them.
     store.cache.invalidate(id, crate::fetch_cache::Scope::Tags);
+    store.refs.expire(id);
     let checksum = refs.checksum(&store.key, format);
     Ok(ChecksumResponse { checksum, refs: refs.count(), journal_version })
 }
@@ -276,6 +280,27 @@ pub async fn highest_repository_id(store: &ReplicaStore) -> Result<RepositoryId,
 pub async fn list_refs(store: &ReplicaStore, id: RepositoryId) -> Result<Vec<u8>, RpcError> {
     let replica = replica_dir::open(store, id).await?;
     disk::blocking(move || Ok(RefSnapshot::read(&replica.path, replica.format)?.to_text())).await
+}
+
+/// Returns the response to a [`RefSelection`].
+///
+/// # Errors
+/// Returns `NotFound`, `Corrupt` or `Busy`.
+pub async fn select_refs(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    selection: RefSelection,
+) -> Result<Vec<u8>, RpcError> {
+    let source = replica_dir::open(store, id).await?.ref_source(store, id);
+    let cache = Arc::clone(&store.refs);
+    disk::blocking(move || {
+        let (checksum, refs) = cache.select(&source, &selection)?;
+        let checksum = serde_json::to_vec(&checksum).map_err(|error| {
+            RpcError::new(RpcErrorCode::Failed, format!("cannot encode a checksum: {error}"))
+        })?;
+        Ok([checksum, b"\n".to_vec(), refs.to_text()].concat())
+    })
+    .await
 }
 
 /// Lists the files of an initial transfer and pins them against deletion.

@@ -5,10 +5,11 @@ use super::inventory::Fingerprint;
 pub use super::space::Reservation;
 
 use super::fetch_cache::{FetchCache, Scope};
-use super::inventory::Inventory;
+use super::inventory::{ChangedFiles, Inventory, TrackedChange};
 use super::layout::RootLayout;
 use super::peer_connector::PeerConnector;
 use super::pins::PackPins;
+use super::ref_cache::RefCache;
 use super::space::SpaceTracker;
 use super::storage::pack_verifier::CheckQueue;
 use std::io;
@@ -16,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use trued_git::Git;
+use trued_git::io_error::is_transient;
 use trued_model::checksum::ChecksumKey;
 use trued_model::grant::{Credentials, Endpoint};
 use trued_model::id::RepositoryId;
@@ -41,6 +43,8 @@ pub struct ReplicaStore {
     pub(super) inventory: Arc<Inventory>,
     /// Cached responses. Every write to a replica must invalidate them.
     pub(super) cache: Arc<FetchCache>,
+    /// The ref checksums of recently pushed replicas.
+    pub(super) refs: Arc<RefCache>,
     pub(super) space: Arc<SpaceTracker>,
     /// Pack pins of current readers.
     pub(super) pins: Arc<PackPins>,
@@ -83,6 +87,7 @@ impl ReplicaStore {
             fileserver,
             signer,
             peers,
+            refs: inventory.ref_cache(),
             inventory,
             cache,
             space,
@@ -111,10 +116,27 @@ impl ReplicaStore {
         self.update_inventory(id, move || inventory.record_write(id)).await
     }
 
-    /// Records the changes made by a repack as expected. External changes stay flagged.
+    /// Records the replica's size after a repack. External changes stay flagged.
     pub async fn record_repack(&self, id: RepositoryId) {
         let inventory = Arc::clone(&self.inventory);
-        self.update_inventory(id, move || inventory.record_repack(id).map(|()| 0)).await;
+        self.update_inventory(id, move || inventory.record_size(id).map(|()| 0)).await;
+    }
+
+    /// Starts a change to these files, which becomes expected when the result is dropped.
+    ///
+    /// # Errors
+    /// Returns `Busy` or `Failed` if the files cannot be inspected.
+    pub(super) async fn begin_change(
+        &self,
+        id: RepositoryId,
+        files: ChangedFiles,
+    ) -> Result<TrackedChange, RpcError> {
+        let inventory = Arc::clone(&self.inventory);
+        let change = tokio::task::spawn_blocking(move || inventory.begin_change(id, files)).await;
+        change.map_err(io::Error::other).flatten().map_err(|error| {
+            let code = if is_transient(&error) { RpcErrorCode::Busy } else { RpcErrorCode::Failed };
+            RpcError::new(code, format!("cannot inspect repository {id}: {error}"))
+        })
     }
 
     /// Computes a repository's fingerprint, to be accepted after verification.
@@ -150,6 +172,7 @@ impl ReplicaStore {
         update: impl FnOnce() -> io::Result<i64> + Send + 'static,
     ) -> i64 {
         self.cache.invalidate(id, Scope::Objects);
+        self.refs.expire(id);
         match tokio::task::spawn_blocking(update).await.map_err(io::Error::other).flatten() {
             Ok(generation) => generation,
             Err(error) => {

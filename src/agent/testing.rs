@@ -107,6 +107,31 @@ pub(crate) fn create_repository(path: &std::path::Path) {
     git(&[&git_dir, "update-ref", "refs/heads/loose", "main"]);
 }
 
+/// Uses the system git to add packs to a repository, each with one unreachable blob.
+pub(crate) fn add_small_packs(path: &std::path::Path, count: usize) {
+    use std::io::Write as _;
+    let blobs: Vec<_> =
+        (0..count).map(|n| format!("blob\ndata <<END\nblob {n}\nEND\ncheckpoint\n")).collect();
+    let mut git = std::process::Command::new("git")
+        .env("GIT_DIR", path)
+        .env("GIT_CONFIG_GLOBAL", "/dev/null")
+        .args(["-c", "fastimport.unpackLimit=0", "-c", "core.fsync=none", "fast-import", "--quiet"])
+        .stdin(std::process::Stdio::piped())
+        .spawn()
+        .unwrap();
+    git.stdin.take().unwrap().write_all(blobs.concat().as_bytes()).unwrap();
+    assert!(git.wait().unwrap().success());
+}
+
+/// Returns the sorted paths of a repository's files in `objects/pack` with this extension.
+pub(crate) fn pack_files(path: &std::path::Path, extension: &str) -> Vec<std::path::PathBuf> {
+    let entries = std::fs::read_dir(path.join("objects/pack")).unwrap();
+    let mut files: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
+    files.retain(|file| file.extension().is_some_and(|found| found == extension));
+    files.sort();
+    files
+}
+
 /// Makes the next atomic write of this file fail with a full disk.
 pub(super) fn fill_disk_for(path: &std::path::Path) {
     let mut temp_path = path.as_os_str().to_owned();

@@ -240,7 +240,7 @@ pub struct RepositorySummary {
     pub healthy: u32,
     /// Number of voters in a push.
     pub voter_count: u32,
-    /// Number of committed pushes.
+    /// Incremented by each committed batch of pushes.
     pub version: i64,
     /// Size of one replica.
     pub bytes: i64,
@@ -270,7 +270,7 @@ pub struct RepositoryDetails {
     pub replication_factor: u32,
     /// Number of voters in a push.
     pub voter_count: u32,
-    /// Number of committed pushes.
+    /// Incremented by each committed batch of pushes.
     pub version: i64,
     /// The authoritative checksum, in display form.
     pub checksum: Option<String>,

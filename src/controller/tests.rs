@@ -4,7 +4,7 @@ use super::testing::{ControllerFixture, fast_settings, setup};
 use super::{ControllerSettings, HeartbeatConfig, Retention};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use trued_db::pushes::{self, OpenOutcome, OpenPushRequest, PushHandle};
+use trued_db::pushes::{self, OpenOutcome, OpenPushRequest, PushEntry, PushHandle};
 use trued_db::scratch::ScratchDatabase;
 use trued_db::{attempts, fileservers, findings, goal_overrides, goals, pauses, repositories};
 use trued_goals::overrides::GoalOverride;
@@ -271,7 +271,8 @@ on_each_engine! {
                 repository: id,
                 router: "r",
                 base_version,
-                commands,
+                push: PushEntry { pusher: "", commands },
+                batched: &[],
                 new,
                 ready,
                 lease_ms: 60_000,

@@ -9,6 +9,9 @@
 //! opening transaction.
 //!
 //! A router commits or aborts its own push in one transaction, conditional on the push's epoch.
+//!
+//! In a batch, the first push is the open one and stands for all. The others have rows in state
+//! `batched`, which only record their user and ref updates, and which close together with it.
 
 use sqlx::types::Json;
 use trued_model::checksum::Checksum;
@@ -36,6 +39,7 @@ mod adopt;
 pub mod barrier;
 mod history;
 mod recovery;
+pub mod turn;
 
 /// Epochs that agents report at or above this value are ignored as invalid.
 const MAX_EPOCH: i64 = 1 << 62;
@@ -171,17 +175,21 @@ pub struct WriteLock {
     pub remaining_ms: DurationMs,
 }
 
-/// Remaining lifetimes of a repository's write lock and write barrier; zero or negative if unset.
+/// Remaining lifetimes of a repository's write lock, write barrier and reservation; zero or
+/// negative if unset.
 #[derive(Default, sqlx::FromRow)]
 struct WriteGates {
     reason: String,
     lock_ms: DurationMs,
     barrier_ms: DurationMs,
+    next_router: Option<String>,
+    turn_ms: DurationMs,
 }
 
 const WRITE_GATES: &str = "/* pushes::write_gates */ SELECT COALESCE(write_lock_reason, '') AS reason, \
         COALESCE(write_lock_until - (SELECT now FROM clock), 0) AS lock_ms, \
-        COALESCE(write_barrier_until - (SELECT now FROM clock), 0) AS barrier_ms \
+        COALESCE(write_barrier_until - (SELECT now FROM clock), 0) AS barrier_ms, next_router, \
+        COALESCE(next_router_until - (SELECT now FROM clock), 0) AS turn_ms \
    FROM repositories WHERE id = $1";
 
 impl WriteGates {
@@ -223,6 +231,8 @@ pub struct PushBlockers {
     pub paused: bool,
     /// The open push, if any.
     pub open_push: Option<BlockingPush>,
+    /// The router that has reserved the next push, if any. See [`turn`].
+    pub next_router: Option<String>,
 }
 
 /// Returns the conditions that would block a new push.
@@ -245,6 +255,7 @@ pub async fn blockers(db: &Database, repository: RepositoryId) -> Result<PushBlo
         lock: gates.lock(),
         paused: gates.is_paused(),
         open_push: open_push.map(BlockingPush::expire_if_implausible),
+        next_router: gates.next_router.filter(|_| (1..=turn::LIFETIME_MS).contains(&gates.turn_ms)),
     })
 }
 
@@ -263,6 +274,15 @@ pub async fn closed_epoch(db: &Database, repository: RepositoryId) -> Result<Opt
     .sql_context("reading the last closed push")
 }
 
+/// One push of a batch, as recorded in the push log.
+#[derive(Debug, Clone, Copy, serde::Serialize)]
+pub struct PushEntry<'a> {
+    /// The user who pushed, or an empty string for the server.
+    pub pusher: &'a str,
+    /// The accepted ref updates.
+    pub commands: &'a [RefCommand],
+}
+
 /// Parameters for opening a push.
 #[derive(Debug, Clone)]
 pub struct OpenPushRequest<'a> {
@@ -272,9 +292,11 @@ pub struct OpenPushRequest<'a> {
     pub router: &'a str,
     /// The version against which the commands were validated.
     pub base_version: i64,
-    /// The accepted ref updates.
-    pub commands: &'a [RefCommand],
-    /// The checksum after the push.
+    /// The first push of the batch.
+    pub push: PushEntry<'a>,
+    /// The other pushes of the batch.
+    pub batched: &'a [PushEntry<'a>],
+    /// The checksum after all of them.
     pub new: Checksum,
     /// Fileservers that have staged the push's objects.
     pub ready: &'a [FileserverId],
@@ -352,6 +374,9 @@ async fn try_open(db: &Database, request: &OpenPushRequest<'_>) -> Result<OpenOu
     };
     let epoch = next_epoch(&mut tx, row.id, request.min_epoch).await?;
     let id = insert(&mut tx, request, epoch, &participants.voters).await?;
+    if !request.batched.is_empty() {
+        insert_batched(&mut tx, id, request.batched).await?;
+    }
     tx.commit().await?;
     let (base_version, new, voter_count) = (request.base_version, request.new, row.voter_count);
     Ok(OpenOutcome::Open(OpenPush {
@@ -396,8 +421,8 @@ async fn check_blockers(
 async fn next_epoch(tx: &mut Tx, repository: RepositoryId, min_epoch: i64) -> Result<i64> {
     within!(tx, c => sqlx::query_scalar(
         "/* pushes::next_epoch */ UPDATE repositories \
-         SET push_epoch = 1 + CASE WHEN push_epoch < $2 AND $2 < $3 THEN $2 ELSE push_epoch END \
-         WHERE id = $1 RETURNING push_epoch",
+         SET push_epoch = 1 + CASE WHEN push_epoch < $2 AND $2 < $3 THEN $2 ELSE push_epoch END, \
+         next_router_until = NULL WHERE id = $1 RETURNING push_epoch",
     )
     .bind(repository).bind(min_epoch).bind(MAX_EPOCH).fetch_one(c).await)
     .sql_context("allocating a push epoch")
@@ -411,13 +436,30 @@ async fn insert(
 ) -> Result<i64> {
     within!(tx, c => sqlx::query_scalar(
         "/* pushes::open */ INSERT INTO pushes (repository_id, state, base_version, epoch, \
-         router, commands, new_checksum, checksum_key, voters, opened_at, lease_until) \
-         SELECT $1, 'open', $2, $3, $4, $5, $6, $7, $8, now, now + $9 FROM clock RETURNING id",
+         router, commands, new_checksum, checksum_key, voters, opened_at, lease_until, pusher) \
+         SELECT $1, 'open', $2, $3, $4, $5, $6, $7, $8, now, now + $9, $10 FROM clock RETURNING id",
     )
-    .bind(request.repository).bind(request.base_version).bind(epoch).bind(request.router).bind(Json(request.commands))
+    .bind(request.repository).bind(request.base_version).bind(epoch).bind(request.router).bind(Json(request.push.commands))
     .bind(request.new.sum.to_vec()).bind(request.new.key).bind(Json(voters)).bind(request.lease_ms)
-    .fetch_one(c).await)
+    .bind(request.push.pusher).fetch_one(c).await)
     .sql_context("opening a push")
+}
+
+async fn insert_batched(tx: &mut Tx, open: i64, batched: &[PushEntry<'_>]) -> Result<()> {
+    let sql = tx.engine().sql(
+        "/* pushes::insert_batched, sqlite */ INSERT INTO pushes (repository_id, state, \
+         base_version, epoch, router, voters, opened_at, lease_until, pusher, commands) \
+         SELECT u.repository_id, 'batched', u.base_version, u.epoch, u.router, u.voters, \
+         u.opened_at, u.lease_until, e.value->>'pusher', e.value->'commands' \
+         FROM pushes u, json_each($2) e WHERE u.id = $1",
+        "/* pushes::insert_batched, postgres */ INSERT INTO pushes (repository_id, state, \
+         base_version, epoch, router, voters, opened_at, lease_until, pusher, commands) \
+         SELECT u.repository_id, 'batched', u.base_version, u.epoch, u.router, u.voters, \
+         u.opened_at, u.lease_until, e.value->>'pusher', e.value->'commands' \
+         FROM pushes u, jsonb_array_elements($2) e (value) WHERE u.id = $1",
+    );
+    within!(tx, c => sqlx::query(sql).bind(open).bind(Json(batched)).execute(c).await.map(drop))
+        .sql_context("opening a push")
 }
 
 /// Renews a push's lease. Returns `false` if the push was closed or taken over.
@@ -505,8 +547,9 @@ async fn try_commit(
 }
 
 /// Aborts a push that no replica was instructed to commit, leaving the version unchanged.
-/// `diverged` lists the replicas whose votes contradicted the database. Returns `false` without
-/// writing if the push was taken over.
+/// `diverged` lists the replicas whose votes contradicted the database. The other pushes of its
+/// batch lose their rows, because they are retried. Returns `false` without writing if the push was
+/// taken over.
 ///
 /// # Errors
 /// Fails on a database error.
@@ -517,9 +560,17 @@ pub async fn abort(db: &Database, push: PushHandle, diverged: &[FileserverId]) -
 
 async fn try_abort(db: &Database, push: PushHandle, diverged: &Ids) -> Result<bool> {
     let mut tx = Tx::begin(db).await?;
-    if lock(&mut tx, push.repository).await?.is_none()
-        || !close(&mut tx, push, "aborted", None).await?
-    {
+    if lock(&mut tx, push.repository).await?.is_none() {
+        return Ok(false);
+    }
+    within!(&mut tx, c => sqlx::query(
+        "/* pushes::delete_batched */ DELETE FROM pushes WHERE repository_id = $1 \
+         AND state = 'batched'",
+    )
+    .bind(push.repository).execute(c).await.map(drop))
+    .sql_context("closing a push")?;
+    // Returning early rolls the deletion back.
+    if !close(&mut tx, push, "aborted", None).await? {
         return Ok(false);
     }
     let sql = tx.engine().sql(
@@ -548,7 +599,7 @@ async fn close(
     state: &str,
     recovered_by: Option<&str>,
 ) -> Result<bool> {
-    let closed = within!(tx, c => sqlx::query(
+    let closed = within!(&mut *tx, c => sqlx::query(
         "/* pushes::close */ UPDATE pushes SET state = $4, closed_at = (SELECT now \
          FROM clock), recovered_by = $5, undecided = NULL WHERE id = $1 AND repository_id = $2 \
          AND epoch = $3 AND state = 'open'",
@@ -556,7 +607,25 @@ async fn close(
     .bind(push.id).bind(push.repository).bind(push.epoch).bind(state).bind(recovered_by)
     .execute(c).await.map(|result| result.rows_affected()))
     .sql_context("closing a push")?;
+    if closed == 1 {
+        close_batched(tx, push.repository, state, recovered_by).await?;
+    }
     Ok(closed == 1)
+}
+
+/// Gives the other pushes of a batch the outcome of the open push.
+async fn close_batched(
+    tx: &mut Tx,
+    repository: RepositoryId,
+    state: &str,
+    recovered_by: Option<&str>,
+) -> Result<()> {
+    within!(tx, c => sqlx::query(
+        "/* pushes::close_batched */ UPDATE pushes SET state = $2, closed_at = (SELECT now \
+         FROM clock), recovered_by = $3 WHERE repository_id = $1 AND state = 'batched'",
+    )
+    .bind(repository).bind(state).bind(recovered_by).execute(c).await.map(drop))
+    .sql_context("closing a push")
 }
 
 /// Advances the repository to the next version with `checksum`. In-sync replicas in `matching`

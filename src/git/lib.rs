@@ -72,6 +72,9 @@ struct GitState {
     version: String,
     empty_dir: PathBuf,
     path: OsString,
+    /// Absolute path of git. Given a bare name and a custom `PATH`, the standard library would
+    /// `fork` the whole process instead of using the much cheaper `posix_spawn`.
+    program: PathBuf,
     running: AtomicI64,
     reaper: TaskTracker,
 }
@@ -120,7 +123,9 @@ impl Git {
         let empty_dir = create_empty_directory(root)?;
         let path =
             std::env::var_os("PATH").unwrap_or_else(|| "/usr/local/bin:/usr/bin:/bin".into());
-        let version = query_version(&path)?;
+        let program =
+            find_program(&path).context("cannot run git: is it installed and on the PATH?")?;
+        let version = query_version(&program, &path)?;
         let parsed = parse_version(&version)
             .with_context(|| format!("cannot parse git version {version:?}"))?;
         if parsed < MIN_VERSION {
@@ -134,6 +139,7 @@ impl Git {
             version,
             empty_dir,
             path,
+            program,
             running: AtomicI64::new(0),
             reaper: TaskTracker::new(),
         };
@@ -179,7 +185,8 @@ impl Git {
 
     /// Builds a `git` command with a cleared environment and the fixed settings.
     fn base_command(&self) -> std::process::Command {
-        let mut process = std::process::Command::new("git");
+        let mut process = std::process::Command::new(&self.shared.program);
+        std::os::unix::process::CommandExt::arg0(&mut process, "git");
         process.env_clear();
         process.env("PATH", &self.shared.path);
         process.env("HOME", &self.shared.empty_dir);
@@ -349,14 +356,23 @@ fn create_empty_directory(root: &Path) -> anyhow::Result<PathBuf> {
     Ok(empty_dir)
 }
 
+/// Returns the first executable named `git` in the directories of `path`.
+fn find_program(path: &std::ffi::OsStr) -> Option<PathBuf> {
+    std::env::split_paths(path)
+        .filter_map(|directory| std::path::absolute(directory.join("git")).ok())
+        .find(|file| {
+            file.is_file() && rustix::fs::access(file, rustix::fs::Access::EXEC_OK).is_ok()
+        })
+}
+
 /// Runs `git version` with `path` as `PATH` and returns the version number.
-fn query_version(path: &std::ffi::OsStr) -> anyhow::Result<String> {
-    let output = std::process::Command::new("git")
+fn query_version(program: &Path, path: &std::ffi::OsStr) -> anyhow::Result<String> {
+    let output = std::process::Command::new(program)
         .arg("version")
         .env_clear()
         .env("PATH", path)
         .output()
-        .context("cannot run git: is it installed and on the PATH?")?;
+        .with_context(|| format!("cannot run {}", program.display()))?;
     let text = String::from_utf8_lossy(&output.stdout);
     let version = text.trim().strip_prefix("git version ").unwrap_or_default();
     Ok(version.split_whitespace().next().unwrap_or_default().to_owned())

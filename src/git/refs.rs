@@ -4,6 +4,11 @@
 //! skips broken refs with a warning, but both must be detected here. A broken ref is reported as
 //! corruption.
 
+mod packed;
+mod view;
+
+pub use view::{FileStamp, RefView};
+
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fs;
 use std::io::{self, Read as _};
@@ -16,6 +21,7 @@ use trued_model::refname;
 use trued_model::wire::{RpcError, RpcErrorCode};
 
 use crate::io_error::read_error;
+use packed::PackedRefs;
 
 /// A ref's name and target.
 pub type RefEntry = (Vec<u8>, RefTarget);
@@ -193,8 +199,6 @@ fn append_line(text: &mut Vec<u8>, name: Option<&[u8]>, target: &RefTarget) {
 
 /// Maximum bytes read from a loose ref or HEAD.
 const MAX_LOOSE_SIZE: u64 = 8 * 1024;
-/// Maximum size of `packed-refs`: about twelve million refs.
-const MAX_PACKED_SIZE: u64 = 1024 * 1024 * 1024;
 
 type RefMap = BTreeMap<Vec<u8>, RefTarget>;
 
@@ -205,16 +209,9 @@ impl RefSnapshot {
     /// # Errors
     /// Returns `Corrupt`, naming the unreadable file or ref, or `Busy` for a transient error.
     pub fn read(repository: &Path, format: ObjectFormat) -> Result<Self, RpcError> {
-        let head = read_target(&repository.join("HEAD"), "HEAD", format)?
-            .ok_or_else(|| corrupt_error("HEAD is missing".to_owned()))?;
-        if let RefTarget::Symbolic(to) = &head
-            && !refname::is_valid_ref(to.as_bytes())
-        {
-            return Err(corrupt_error(format!("HEAD points to invalid ref name {to:?}")));
-        }
-        let mut loose = RefMap::new();
-        read_loose_refs(&repository.join("refs"), &mut b"refs/".to_vec(), &mut loose, format)?;
-        let packed = read_packed(&repository.join("packed-refs"), format)?;
+        let head = read_head(repository, format)?;
+        let mut loose = read_loose(repository, format)?;
+        let packed = PackedRefs::open(repository, format)?.read_all()?;
         let list = if loose.is_empty() {
             packed
         } else {
@@ -224,6 +221,23 @@ impl RefSnapshot {
         };
         Ok(Self { head, list })
     }
+}
+
+fn read_head(repository: &Path, format: ObjectFormat) -> Result<RefTarget, RpcError> {
+    let head = read_target(&repository.join("HEAD"), "HEAD", format)?
+        .ok_or_else(|| corrupt_error("HEAD is missing".to_owned()))?;
+    if let RefTarget::Symbolic(to) = &head
+        && !refname::is_valid_ref(to.as_bytes())
+    {
+        return Err(corrupt_error(format!("HEAD points to invalid ref name {to:?}")));
+    }
+    Ok(head)
+}
+
+fn read_loose(repository: &Path, format: ObjectFormat) -> Result<RefMap, RpcError> {
+    let mut loose = RefMap::new();
+    read_loose_refs(&repository.join("refs"), &mut b"refs/".to_vec(), &mut loose, format)?;
+    Ok(loose)
 }
 
 fn corrupt_error(message: String) -> RpcError {
@@ -323,60 +337,6 @@ fn parse_loose(content: &[u8], format: ObjectFormat) -> Option<RefTarget> {
             .map(|to| RefTarget::Symbolic(to.to_owned()));
     }
     parse_oid(content, format).map(RefTarget::Object)
-}
-
-fn read_packed(path: &Path, format: ObjectFormat) -> Result<Vec<RefEntry>, RpcError> {
-    let metadata = match fs::symlink_metadata(path) {
-        Ok(metadata) => metadata,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(unreadable_error(path, &error)),
-    };
-    if !metadata.is_file() || metadata.len() > MAX_PACKED_SIZE {
-        return Err(corrupt_error("packed-refs is too large or not a regular file".to_owned()));
-    }
-    let content = fs::read(path).map_err(|error| unreadable_error(path, &error))?;
-    parse_packed(&content, format)
-        .map_err(|message| corrupt_error(format!("packed-refs is corrupt: {message}")))
-}
-
-fn parse_packed(content: &[u8], format: ObjectFormat) -> Result<Vec<RefEntry>, String> {
-    if content.is_empty() {
-        return Ok(Vec::new());
-    }
-    let body = content.strip_suffix(b"\n").ok_or("it ends in the middle of a line")?;
-    let mut list: Vec<RefEntry> = Vec::new();
-    for line in body.split(|byte| *byte == b'\n') {
-        match line.first() {
-            Some(b'#') if list.is_empty() => {}
-            // A peeled value is not a ref, but must be well-formed.
-            Some(b'^') if !list.is_empty() && parse_oid(&line[1..], format).is_some() => {}
-            _ => list.push(parse_packed_line(line, format)?),
-        }
-    }
-    // Git trusts a `sorted` header and would miss misplaced refs. Without the header, it sorts the
-    // file first.
-    if !has_sorted_header(body) {
-        list.sort_by(|previous, next| previous.0.cmp(&next.0));
-    }
-    if !list.is_sorted_by(|previous, next| previous.0 < next.0) {
-        return Err("a name is duplicated or out of order".to_owned());
-    }
-    Ok(list)
-}
-
-fn has_sorted_header(packed: &[u8]) -> bool {
-    let first = packed.split(|byte| *byte == b'\n').next().unwrap_or_default();
-    first.starts_with(b"#")
-        && first.split(|byte| b": ".contains(byte)).any(|word| word == b"sorted")
-}
-
-fn parse_packed_line(line: &[u8], format: ObjectFormat) -> Result<RefEntry, String> {
-    let invalid = || format!("invalid line \"{}\"", line[..line.len().min(120)].escape_ascii());
-    let (oid, name) = line.split_at_checked(format.hex_len()).ok_or_else(invalid)?;
-    let name =
-        name.strip_prefix(b" ").filter(|name| refname::is_valid_ref(name)).ok_or_else(invalid)?;
-    let oid = parse_oid(oid, format).ok_or_else(invalid)?;
-    Ok((name.to_vec(), RefTarget::Object(oid)))
 }
 
 #[cfg(test)]

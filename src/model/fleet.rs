@@ -175,7 +175,7 @@ pub struct Repository {
     pub replication_factor: u32,
     /// The voter count, from which the write quorum is computed.
     pub voter_count: u32,
-    /// Incremented by each committed push. Starts at 1.
+    /// Incremented by each committed batch of pushes. Starts at 1.
     pub version: i64,
     /// The authoritative checksum, which every replica should match.
     pub checksum: Option<Checksum>,

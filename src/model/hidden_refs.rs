@@ -1,9 +1,12 @@
 //! Refs hidden from Git clients, with the semantics of git's `transfer.hideRefs`.
 
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
+use serde::{Deserialize, Serialize};
+
+use crate::refname;
 
 /// An ordered list of ref prefixes. A leading `!` exposes a prefix again, and the last match wins.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HiddenRefs(Vec<String>);
 
 impl HiddenRefs {
@@ -23,15 +26,23 @@ impl HiddenRefs {
     #[must_use]
     pub fn hides(&self, name: &[u8]) -> bool {
         let matches = |pattern: &str| {
-            let prefix = pattern.strip_prefix('!').unwrap_or(pattern);
-            // `^` selects the name including its git namespace. Replicas have no namespaces.
-            let prefix = prefix.strip_prefix('^').unwrap_or(prefix).trim_end_matches('/');
-            matches!(name.strip_prefix(prefix.as_bytes()), Some([] | [b'/', ..]))
+            matches!(name.strip_prefix(pattern_prefix(pattern)), Some([] | [b'/', ..]))
         };
         self.0
             .iter()
             .rfind(|pattern| matches(pattern))
             .is_some_and(|pattern| !pattern.starts_with('!'))
+    }
+
+    /// Returns the outermost ancestor of `name` below which every ref is hidden, if there is one.
+    #[must_use]
+    pub fn hidden_ancestor<'a>(&self, name: &'a [u8]) -> Option<&'a [u8]> {
+        let has_exception = |ancestor: &[u8]| {
+            self.0.iter().filter(|pattern| pattern.starts_with('!')).any(|pattern| {
+                matches!(pattern_prefix(pattern).strip_prefix(ancestor), Some([b'/', ..]))
+            })
+        };
+        refname::ancestors(name).find(|ancestor| self.hides(ancestor) && !has_exception(ancestor))
     }
 
     /// Encodes the list as an ASCII header value.
@@ -48,6 +59,12 @@ impl HiddenRefs {
     }
 }
 
+fn pattern_prefix(pattern: &str) -> &[u8] {
+    let prefix = pattern.strip_prefix('!').unwrap_or(pattern);
+    // `^` selects the name including its git namespace. Replicas have no namespaces.
+    prefix.strip_prefix('^').unwrap_or(prefix).trim_end_matches('/').as_bytes()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -61,6 +78,23 @@ mod tests {
         }
         for name in ["refs/pulled", "refs/pull/1/head", "refs/tags/v1", "refs/heads/main"] {
             assert!(!hidden.hides(name.as_bytes()), "{name}");
+        }
+    }
+
+    #[test]
+    fn hidden_ancestor_is_the_outermost_without_exceptions() {
+        for (patterns, expected) in [
+            ("", None),
+            ("refs/pul refs/pull/1/head", None),
+            ("refs/pull/1 ^refs/pull/", Some("refs/pull")),
+            ("refs/pull !refs/pulled/1", Some("refs/pull")),
+            ("refs !refs/heads", Some("refs/pull")),
+            ("refs/pull !^refs/pull/10/", Some("refs/pull/1")),
+            ("refs/pull !refs/pull/1/merge", None),
+            ("refs/pull !refs/pull", None),
+        ] {
+            let found = HiddenRefs::parse(patterns).hidden_ancestor(b"refs/pull/1/head");
+            assert_eq!(found, expected.map(str::as_bytes), "{patterns}");
         }
     }
 

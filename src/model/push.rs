@@ -1,5 +1,5 @@
-//! The push protocol's rules: selecting voters, validating commands, computing the resulting refs,
-//! counting votes and recovering in-doubt pushes.
+//! The push protocol's rules: selecting voters, validating commands, forming batches, computing the
+//! resulting refs, counting votes and recovering in-doubt pushes.
 //!
 //! These are pure functions shared by routers, workers, agents and the model checker. The voting
 //! and recovery rules came from model checking, and none may be dropped without it: acknowledged
@@ -8,12 +8,14 @@
 //!
 //! Voters are chosen once, in the transaction that opens the push, and recorded in its row.
 
+mod batch;
 mod decide;
 mod default_branch;
 mod listing;
 mod recovery;
 mod ref_update;
 
+use std::borrow::Borrow;
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
@@ -24,6 +26,7 @@ use crate::fleet::{Intent, ReplicaState};
 use crate::id::{FileserverId, RackId};
 
 pub use super::fleet::quorum;
+pub use batch::PushBatch;
 pub use decide::{
     Ballot, CommandDecision, CommandRules, PushDecisions, RejectReason, Tally, VoteOutcome, decide,
     tally,
@@ -93,13 +96,13 @@ pub fn split_transactions(commands: &[RefCommand]) -> RefTransactions {
 
 /// Returns whether `name` has a directory/file conflict with any of `names`: `a` and `a/b` cannot
 /// coexist.
-fn has_path_conflict(names: &BTreeSet<&[u8]>, name: &RefName) -> bool {
+fn has_path_conflict<T: Borrow<[u8]> + Ord>(names: &BTreeSet<T>, name: &RefName) -> bool {
     let mut child_prefix = name.0.clone();
     child_prefix.push(b'/');
     let first_child =
         names.range::<[u8], _>((Bound::Included(&child_prefix[..]), Bound::Unbounded)).next();
     refname::ancestors(&name.0).any(|ancestor| names.contains(ancestor))
-        || first_child.is_some_and(|found| found.starts_with(&child_prefix))
+        || first_child.is_some_and(|found| found.borrow().starts_with(&child_prefix))
 }
 
 /// A replica as seen by the transaction that opens a push.

@@ -2,9 +2,10 @@
 //!
 //! The router streams the pack to all replicas, opens the push in the database once a quorum is
 //! ready, collects votes, commits if a quorum agrees, and records the outcome. Only then does it
-//! report `ok`. A client disconnect cancels a push that is not yet open; an open push always runs
-//! to completion. An unknown outcome is never reported as `ok`. The caller is responsible for
-//! authorization.
+//! report `ok`. Pushes that wait for the same repository take these steps together, as one batch.
+//!
+//! A client disconnect cancels a push that is not yet open; an open push always runs to completion.
+//! An unknown outcome is never reported as `ok`. The caller is responsible for authorization.
 
 use super::health_tracker::HealthTracker;
 use crate::health_tracker::{LocalHealth, RequestOutcome};
@@ -29,11 +30,13 @@ use trued_runtime::shutdown::Shutdown;
 use trued_runtime::telemetry::PushMetrics;
 
 mod advertise;
+mod batch;
 pub mod commands;
 mod commit;
 mod fanout;
 pub mod pktline;
 mod policy;
+mod queue;
 mod receive;
 mod ref_update;
 mod report;
@@ -43,6 +46,7 @@ mod write_queue;
 
 pub use advertise::{advertise, advertise_empty};
 pub use policy::pre_receive::{PreReceiveHook, PreReceiveSettings};
+pub use queue::PushQueues;
 pub use receive::first_push::{CreationFailure, receive_first_push};
 pub use receive::{receive_pack, reject_unavailable};
 pub use ref_update::{is_empty, populate, set_head, update_refs};
@@ -143,6 +147,8 @@ pub struct PushCoordinator {
     pub route_cache: OnceLock<Arc<dyn RouteInvalidator>>,
     /// The router's fileserver health tracker, updated by pushes as well as reads.
     pub health_tracker: OnceLock<Arc<HealthTracker>>,
+    /// The pushes that wait for each repository.
+    pub queues: PushQueues,
     /// Push metrics.
     pub metrics: PushMetrics,
     /// Source of jitter.

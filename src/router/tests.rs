@@ -253,6 +253,7 @@ impl Fixture {
             reconcile_trigger: ReconcileTrigger::new(),
             route_cache: OnceLock::new(),
             health_tracker: OnceLock::new(),
+            queues: push::PushQueues::default(),
             metrics: router_metrics.pushes(),
             rng: Arc::clone(&rng),
             tasks: shutdown.clone(),

@@ -6,12 +6,14 @@ use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
 use reqwest::Method;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio_util::io::StreamReader;
+use trued_model::checksum::Checksum;
 use trued_model::client::{CLIENT_HEADER, Client};
 use trued_model::fleet::ObjectFormat;
 use trued_model::grant::{Action, Endpoint};
 use trued_model::hidden_refs::HiddenRefs;
 use trued_model::id::RepositoryId;
 use trued_model::push::RefListing;
+use trued_model::wire::push::RefSelection;
 use trued_model::wire::read::{
     CloneFilter, FILTERS_HEADER, FRAMED_HEADER, FailureReport, Frame, HIDE_REFS_HEADER,
     ROUTER_CLOSES_AFTER, ReadService,
@@ -19,7 +21,6 @@ use trued_model::wire::read::{
 
 use super::call::{invalid_response, unreachable_error};
 use super::{AgentClient, CallError, GrantSpec, SHORT_TIMEOUT};
-use crate::call;
 
 /// How long to wait for the end of the HTTP body after the exit frame, so that the connection can
 /// be reused.
@@ -139,24 +140,30 @@ async fn read_frame(
 }
 
 impl AgentClient {
-    /// Fetches HEAD and all refs of a replica within `timeout`. The caller compares their checksum
-    /// to tell whether they are authoritative.
+    /// Fetches HEAD and the selected refs of a replica within `timeout`. Also returns the checksum
+    /// of all its refs, which shows whether they are authoritative.
     ///
     /// # Errors
     /// See [`CallError`].
-    pub async fn list_refs(
+    pub async fn select_refs(
         &self,
         agent: &Endpoint,
         id: RepositoryId,
         format: ObjectFormat,
         client: &Client,
+        selection: &RefSelection,
         timeout: Duration,
-    ) -> Result<RefListing, CallError> {
+    ) -> Result<(Checksum, RefListing), CallError> {
         let grant = self.sign(agent, &GrantSpec::new(Action::Read, Some(id)));
         let path = format!("/v1/repositories/{id}/refs");
-        let call = self.call(agent, &grant, Method::GET, &path);
+        let call = self.call(agent, &grant, Method::POST, &path).json(selection);
         let text =
             call.header(CLIENT_HEADER, &client.to_header()).send_for_ref_list(timeout).await?;
-        RefListing::parse(&text, format).map_err(|error| call::invalid_response(agent, &error))
+        let mut parts = text.splitn(2, |byte| *byte == b'\n');
+        let checksum = serde_json::from_slice(parts.next().unwrap_or_default())
+            .map_err(|error| invalid_response(agent, &error))?;
+        let listing = RefListing::parse(parts.next().unwrap_or_default(), format)
+            .map_err(|error| invalid_response(agent, &error))?;
+        Ok((checksum, listing))
     }
 }

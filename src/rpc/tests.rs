@@ -14,6 +14,7 @@ use trued_model::checksum::{Checksum, RefTarget};
 use trued_model::client::Client;
 use trued_model::fleet::ObjectFormat;
 use trued_model::grant::{GRANT_HEADER, Role};
+use trued_model::wire::push::RefSelection;
 use trued_model::wire::{
     ImportRequest, PackResponse, QuarantineRequest, ReplicaIdentity, RpcErrorCode, StreamMessage,
 };
@@ -66,7 +67,7 @@ async fn agent() -> StubAgent {
         .route("/v1/trusted-keys", put(reject))
         .route("/v1/inventory", get(inventory))
         .route("/v1/repositories/{id}/checksum", post(checksum))
-        .route("/v1/repositories/{id}/refs", get(list_refs))
+        .route("/v1/repositories/{id}/refs", post(select_refs))
         .route(
             "/v1/repositories/{id}/quarantine",
             post(|| async { (StatusCode::BAD_GATEWAY, "proxy") }),
@@ -116,11 +117,11 @@ async fn checksum(
 }
 
 /// Returns 65 MiB of invalid ref list that ends in the middle of a line.
-async fn list_refs() -> Body {
-    let piece = Bytes::from(vec![b'x'; 1 << 20]);
-    Body::from_stream(futures::stream::iter(
-        (0..65).map(move |_| Ok::<_, std::io::Error>(piece.clone())),
-    ))
+async fn select_refs(_: Bytes) -> Body {
+    let checksum = serde_json::to_string(&Checksum { key: 1, sum: [0; 32] }).unwrap();
+    let pieces = std::iter::once(Bytes::from(checksum + "\n"))
+        .chain(std::iter::repeat_n(Bytes::from(vec![b'x'; 1 << 20]), 65));
+    Body::from_stream(futures::stream::iter(pieces.map(Ok::<_, std::io::Error>)))
 }
 
 fn line<T: serde::Serialize>(line: &StreamMessage<T>) -> Bytes {
@@ -294,11 +295,12 @@ async fn errors_are_classified_by_kind() {
 async fn large_ref_list_is_read_completely() {
     let agent = agent().await;
     let listed = client()
-        .list_refs(
+        .select_refs(
             &agent.endpoint,
             ID,
             ObjectFormat::Sha1,
             &Client::default(),
+            &RefSelection::any(),
             Duration::from_mins(1),
         )
         .await;

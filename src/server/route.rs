@@ -138,6 +138,7 @@ impl RouterInputs<'_> {
             reconcile_trigger: trigger,
             route_cache: OnceLock::new(),
             health_tracker: OnceLock::new(),
+            queues: trued_replication::push::PushQueues::default(),
             metrics: router_metrics.pushes(),
             rng: Arc::clone(&rng),
             tasks: shutdown.clone(),

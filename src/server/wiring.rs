@@ -673,6 +673,7 @@ impl ProcessContext {
             reconcile_trigger: self.trigger.clone(),
             route_cache: OnceLock::new(),
             health_tracker: OnceLock::new(),
+            queues: trued_replication::push::PushQueues::default(),
             // Operators' changes go to the audit log. The push metrics cover only client pushes.
             metrics: PushMetrics::default(),
             rng: Arc::clone(&self.rng),

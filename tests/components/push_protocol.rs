@@ -20,19 +20,20 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use trued_agent::layout::RootLayout;
 use trued_agent::{AgentOptions, Listen};
-use trued_db::pushes::{self, OpenOutcome, OpenPushRequest};
+use trued_db::pushes::{self, OpenOutcome, OpenPushRequest, PushEntry};
 use trued_db::scratch::ScratchDatabase;
 use trued_db::{Database, fileservers, repositories};
 use trued_model::checksum::{ChecksumKey, RefTarget};
 use trued_model::client::Client;
 use trued_model::fleet::{Health, ObjectFormat, Repository};
 use trued_model::grant::{Component, Credentials, Endpoint, Role};
+use trued_model::hidden_refs::HiddenRefs;
 use trued_model::id::FileserverId;
 use trued_model::key::PublicKey;
 use trued_model::push::{RefListing, checksum_after};
 use trued_model::rng::Rng;
 use trued_model::wire::ReplicaIdentity;
-use trued_model::wire::push::{RefCommand, RefName};
+use trued_model::wire::push::{RefCommand, RefName, RefSelection};
 use trued_queue::ReconcileTrigger;
 use trued_replication::push::{
     PushContext, PushCoordinator, PushSettings, advertise, receive_pack,
@@ -196,15 +197,16 @@ async fn fleet(scratch: ScratchDatabase, agent_count: usize) -> PushFleet {
     }
     let client = AgentClient::new(&credentials("router", Role::Router)).unwrap();
     let listed = client
-        .list_refs(
+        .select_refs(
             &agents[0].endpoint,
             import.id,
             ObjectFormat::Sha1,
             &Client::default(),
+            &RefSelection::any(),
             Duration::from_secs(20),
         )
         .await;
-    let checksum = listed.unwrap().checksum(&KEY, ObjectFormat::Sha1);
+    let (checksum, _) = listed.unwrap();
     let holders: Vec<_> = ids.iter().map(|id| (*id, 100)).collect();
     let repository =
         repositories::finish_import(&db, import.id, &checksum, &holders).await.unwrap();
@@ -221,6 +223,7 @@ async fn fleet(scratch: ScratchDatabase, agent_count: usize) -> PushFleet {
         reconcile_trigger: ReconcileTrigger::new(),
         route_cache: OnceLock::new(),
         health_tracker: OnceLock::new(),
+        queues: trued_replication::push::PushQueues::default(),
         metrics: PushMetrics::default(),
         rng: Arc::new(Rng::new(1)),
         tasks: Shutdown::new(),
@@ -304,12 +307,13 @@ impl PushFleet {
 
     async fn listing(&self, number: usize) -> RefListing {
         let (to, timeout) = (&self.agents[number].endpoint, Duration::from_secs(20));
-        let format = ObjectFormat::Sha1;
-        self.coordinator
-            .agents
-            .list_refs(to, self.repository.id, format, &Client::default(), timeout)
-            .await
-            .unwrap()
+        let (format, all) = (ObjectFormat::Sha1, RefSelection::visible(HiddenRefs::default()));
+        let (agents, id, client) =
+            (&self.coordinator.agents, self.repository.id, Client::default());
+        let (checksum, listing) =
+            agents.select_refs(to, id, format, &client, &all, timeout).await.unwrap();
+        assert_eq!(checksum, listing.checksum(&KEY, format), "the agent's checksum is current");
+        listing
     }
 
     /// Asserts that all replicas are intact, in sync and match the authoritative checksum.
@@ -472,7 +476,8 @@ async fn in_doubt_push_is_recovered_from_voters() {
             repository: before.id,
             router: "gone",
             base_version: before.version,
-            commands: &commands,
+            push: PushEntry { pusher: "", commands: &commands },
+            batched: &[],
             new: checksum_after(&KEY, &before.checksum.unwrap(), &commands).unwrap(),
             ready: &ready,
             lease_ms: -1,

@@ -157,7 +157,10 @@ fn flip_a_bit(replica: &Path, random: u64) -> bool {
     if let Some(at) = at {
         bytes[at] ^= 1 << (random % 8);
         // Keep the same path, as real disk corruption would.
-        let _ = std::fs::remove_file(file);
+        if std::fs::remove_file(file).is_err() {
+            // A merge deleted the pack. Writing it again would leave a pack without an index.
+            return false;
+        }
         let _ = std::fs::write(file, bytes);
     }
     at.is_some()

@@ -6,9 +6,9 @@ use crate::router::{
 };
 use crate::support::engine::TestDatabase;
 use crate::support::fleet::TestFleet;
-use crate::support::source::{git, many_references, references, small};
+use crate::support::source::{git, git_succeeds, many_references, references, small};
 use crate::support::up::{LocalFleet, read_order};
-use crate::support::{secs, wait_until};
+use crate::support::{history, secs, wait_until};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -230,6 +230,53 @@ fn concurrent_first_pushes_create_one_repository() {
     );
 }
 
+#[test]
+fn concurrent_pushes_keep_their_own_results() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let engine = TestDatabase::sqlite(directory.path());
+    let mut fleet = TestFleet::start(directory.path(), &engine.url, 3, SETTINGS);
+    fleet.start_worker();
+    let source = small(directory.path(), "thing", 1);
+    fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
+    let urls =
+        ["rt-1", "rt-2"].map(|name| format!("http://{}/thing.git", fleet.add_router(name, &[]).0));
+
+    let tree = git(&source, &["rev-parse", "main^{tree}"]);
+    let text = format!("tree {tree}\nauthor n 0 +0000\ncommitter n 0 +0000\n\nno addresses\n");
+    std::fs::write(source.join("malformed"), text).expect("write file");
+    let malformed =
+        git(&source, &["hash-object", "-t", "commit", "-w", "--literally", "malformed"]);
+    let mut pushes = vec![(malformed, "invalid".to_owned())];
+    pushes.extend(["a", "b"].map(|text| (commit(&source, "main", text), "contested".to_owned())));
+    pushes.extend((0..12).map(|n| format!("own-{n}")).map(|to| (commit(&source, "main", &to), to)));
+    let outputs: Vec<_> = std::thread::scope(|scope| {
+        let mut clients = Vec::new();
+        for ((tip, branch), url) in pushes.iter().zip(urls.iter().cycle()) {
+            let (source, refspec) = (&source, format!("{tip}:refs/heads/{branch}"));
+            let push = move || git_client(source, &["push", "-q", url, &refspec]);
+            clients.push(scope.spawn(move || retry_transient(push)));
+        }
+        clients.into_iter().map(|client| client.join().expect("client thread panicked")).collect()
+    });
+    let messages: Vec<_> = outputs.iter().map(output_text).collect();
+    let accepted: Vec<_> = outputs.iter().map(|output| output.status.success()).collect();
+    assert!(!accepted[0] && messages[0].contains("missingEmail"), "{messages:#?}");
+    assert_ne!(accepted[1], accepted[2], "exactly one push should win: {messages:#?}");
+    assert!(!accepted[3..].contains(&false), "{messages:#?}");
+
+    let refs = wait_for_identical_refs(|| fleet.replicas("thing"), 3);
+    let log = history::committed_pushes(&engine.url);
+    assert_eq!(log.len(), 13, "{log:#?}");
+    for ((tip, branch), accepted) in pushes.iter().zip(accepted) {
+        assert_eq!(refs.contains(&format!("{tip} refs/heads/{branch}")), accepted, "{refs}");
+        let rows = log.iter().filter(|commands| commands.contains(tip)).count();
+        assert_eq!(rows, usize::from(accepted), "{branch}: {log:#?}");
+    }
+    for replica in fleet.replicas("thing") {
+        assert!(git_succeeds(&replica.path, &["fsck", "--full"]), "{replica:?}");
+    }
+}
+
 // In each round, two routers concurrently push different commits to one branch. At most one may
 // win.
 #[test]
@@ -318,6 +365,6 @@ fn frequent_repack_settings(dir: &Path) -> String {
     trued_goals::builtin::write_builtin(&goals).expect("write goal files");
     let file = goals.join("replicas-packed.sql");
     let text = std::fs::read_to_string(&file).expect("read");
-    std::fs::write(file, text.replace("rest = 10m", "rest = 15s")).expect("written");
+    std::fs::write(file, text.replace("interval = 10m", "interval = 15s")).expect("written");
     SETTINGS.replace("[goals]\n", &format!("[goals]\ndirectory = \"{}\"\n", goals.display()))
 }

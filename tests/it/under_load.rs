@@ -93,7 +93,10 @@ fn replicas_catch_up_and_maintenance_completes_without_a_failed_push() {
         load.await_pushes(4);
         stays_in_sync(&fleet, 3);
 
-        load.await_pushes(22);
+        // The database counts packs by versions, and concurrent pushes may share one.
+        let version = || fleet.json(&["repo", "show", "thing"])["version"].as_i64().unwrap();
+        let target = version() + 22;
+        await_fleet(&fleet, "enough packs are added", || version() >= target);
         fleet.run(&["goal", "evaluate", "replicas-packed"]);
         await_fleet(&fleet, "replicas are repacked", || {
             git_client_ok(

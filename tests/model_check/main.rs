@@ -11,7 +11,10 @@
 
 mod content;
 mod events;
+mod group_commit;
 mod invariants;
+mod kept_checksum;
+mod notation;
 mod route_leases;
 mod state;
 

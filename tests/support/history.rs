@@ -35,6 +35,13 @@ pub fn queued(url: &str) -> Vec<String> {
     found.into_iter().map(|(repair,)| repair).collect()
 }
 
+/// Returns the ref updates of each committed push, as JSON.
+pub fn committed_pushes(url: &str) -> Vec<String> {
+    let found: Vec<(String,)> =
+        rows(url, "SELECT CAST(commands AS TEXT) FROM pushes WHERE state = 'committed'");
+    found.into_iter().map(|(commands,)| commands).collect()
+}
+
 fn rows<T>(url: &str, text: &'static str) -> Vec<T>
 where
     T: for<'r> FromRow<'r, SqliteRow> + for<'r> FromRow<'r, PgRow> + Send + Unpin,

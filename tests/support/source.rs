@@ -1,9 +1,14 @@
 //! Creates source repositories and inspects replicas using only Git.
 
+use std::collections::BTreeSet;
+use std::ffi::OsString;
 use std::fmt::Write as _;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+
+/// Most runs of `git fsck` on a replica whose packs keep changing.
+const MAX_FSCK_ATTEMPTS: usize = 10;
 
 /// Runs Git and returns its stdout. Panics with its stderr on failure.
 pub fn git(repository: &Path, arguments: &[&str]) -> String {
@@ -16,9 +21,30 @@ pub fn git(repository: &Path, arguments: &[&str]) -> String {
     String::from_utf8(output.stdout).expect("text").trim_end().to_owned()
 }
 
-/// Whether the Git command succeeds.
+/// Whether the Git command succeeds. Repeats a failed `git fsck` if the packs changed while it ran,
+/// because an agent's background merge deletes packs that `git fsck` has already listed.
 pub fn git_succeeds(repository: &Path, arguments: &[&str]) -> bool {
-    git_command(repository, arguments).output().is_ok_and(|output| output.status.success())
+    let run =
+        || git_command(repository, arguments).output().is_ok_and(|output| output.status.success());
+    if arguments.first() != Some(&"fsck") {
+        return run();
+    }
+    for _ in 0..MAX_FSCK_ATTEMPTS {
+        let before = pack_listing(repository);
+        if run() {
+            return true;
+        }
+        if pack_listing(repository) == before {
+            break;
+        }
+    }
+    false
+}
+
+/// Lists the file names in a bare repository's `objects/pack`. Empty if the directory is missing.
+fn pack_listing(repository: &Path) -> BTreeSet<OsString> {
+    let entries = std::fs::read_dir(repository.join("objects/pack")).into_iter().flatten();
+    entries.flatten().map(|entry| entry.file_name()).collect()
 }
 
 fn git_command(repository: &Path, arguments: &[&str]) -> Command {

@@ -171,6 +171,29 @@ pub enum Benchmark {
     },
     /// Measure SSH, hedged ref listings and the routing map, on real processes.
     Routing(RoutingBenchArgs),
+    /// Measure push rate and latency beside stock git, on real processes. Set TMPDIR to choose the
+    /// disk.
+    Pushes(PushBenchArgs),
+}
+
+/// Arguments of `trued-bench pushes`.
+#[derive(Debug, Args)]
+pub struct PushBenchArgs {
+    /// Scenarios to run.
+    #[arg(
+        long,
+        visible_alias = "only",
+        value_delimiter = ',',
+        default_value = "writers,latency,hidden-refs,round-trip,sustained,repositories",
+        value_name = "NAME,…"
+    )]
+    pub scenarios: Vec<crate::pushes::Scenario>,
+    /// Sizes of the workloads.
+    #[command(flatten)]
+    pub sizes: crate::pushes::Sizes,
+    /// The `trued` binary to measure. Default: the one next to `trued-bench`.
+    #[arg(long, value_name = "FILE")]
+    pub trued: Option<PathBuf>,
 }
 
 /// Arguments of `trued-bench routing`.

@@ -1,12 +1,14 @@
 //! Generates synthetic fleets, runs benchmarks and prints the results as tables.
 
 use super::args::{
-    BenchDatabaseArgs, Benchmark, LossBenchArgs, RoutingBenchArgs, SyntheticFleetArgs,
+    BenchDatabaseArgs, Benchmark, LossBenchArgs, PushBenchArgs, RoutingBenchArgs,
+    SyntheticFleetArgs,
 };
 use crate::agents::AgentBehaviour;
 use crate::meter::ratio;
 use crate::{
-    attempts, claims, dispatch, goals, growth, herd, loss, merge, push_cost, responses, routing,
+    attempts, claims, dispatch, goals, growth, herd, loss, merge, push_cost, pushes, responses,
+    routing,
 };
 use anyhow::Context as _;
 use serde_json::json;
@@ -115,6 +117,7 @@ pub async fn run(global: &GlobalArgs, benchmark: Benchmark) -> anyhow::Result<Ex
             })?;
         }
         Benchmark::Routing(args) => measure_routing(global, args).await?,
+        Benchmark::Pushes(args) => measure_pushes(global, args).await?,
     }
     Ok(Exit::Done)
 }
@@ -135,6 +138,23 @@ async fn measure_routing(global: &GlobalArgs, args: RoutingBenchArgs) -> anyhow:
         measurement_table(&results)
     })?;
     Ok(())
+}
+
+async fn measure_pushes(global: &GlobalArgs, args: PushBenchArgs) -> anyhow::Result<()> {
+    let (program, mut figures) = (trued_binary(args.trued)?, Vec::new());
+    if pushes::data_is_in_memory() {
+        eprintln!(
+            "warning: the temporary directory is on tmpfs, where fsync costs nothing; set TMPDIR \
+             to a directory on a disk"
+        );
+    }
+    for scenario in args.scenarios {
+        eprintln!("running scenario {scenario:?}");
+        figures.extend(Box::pin(pushes::measure(scenario, &program, args.sizes)).await?);
+    }
+    output::print_value(global.output, &json!({ "measurements": figures }), || {
+        figure_table(&figures)
+    })
 }
 
 /// Returns the path given with `--trued`, or that of the `trued` next to this executable.
@@ -454,6 +474,20 @@ fn measurement_table(results: &[herd::Measurement]) -> String {
         ]
     });
     table(&["MEASUREMENT", "ON", "OFF", "ON/OFF", "TARGET"], rows)
+}
+
+fn figure_table(figures: &[pushes::Figure]) -> String {
+    let rows = figures.iter().map(|figure| {
+        vec![
+            figure.name.clone(),
+            format!("{:.2}", figure.trued),
+            format_decimal(figure.stock),
+            format_decimal(figure.stock.map(|stock| figure.trued / stock)),
+            figure.target.clone().unwrap_or_default(),
+            figure.met.map_or("", |met| if met { "met" } else { "missed" }).to_owned(),
+        ]
+    });
+    table(&["MEASUREMENT", "TRUED", "STOCK", "TRUED/STOCK", "TARGET", "RESULT"], rows)
 }
 
 fn loss_table(report: &loss::LossReport) -> String {

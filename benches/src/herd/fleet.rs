@@ -2,6 +2,7 @@
 
 use std::ffi::OsStr;
 use std::fs::File;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -79,17 +80,16 @@ impl LocalFleet {
         let head =
             stdout_of(Command::new("git").arg("-C").arg(repository).args(["rev-parse", "HEAD"]))?;
         let (directory, count) = (tempfile::tempdir()?, fileservers.to_string());
-        let log = directory.path().join("log");
+        let [log, summary] = ["log", "summary"].map(|name| directory.path().join(name));
         let mut up = trued(program, &directory);
         up.args(["up", "--listen", "127.0.0.1:0", "--fileservers", &count]);
         up.envs(settings.iter().copied());
-        let process = up.stdout(Stdio::null()).stderr(File::create(&log)?).spawn()?;
+        let process = up.stdout(File::create(&summary)?).stderr(File::create(&log)?).spawn()?;
         let (program, clone_url) = (program.to_owned(), String::new());
         let mut fleet = Self { process, program, directory, clone_url, head };
         let started = Instant::now();
-        while !fleet.directory.path().join("data/up.json").exists()
-            || fleet.cli(["status"]).is_err()
-        {
+        // `trued up` prints its summary once the fileservers are online.
+        while !std::fs::read_to_string(&summary)?.contains("ready: ") {
             ensure!(
                 started.elapsed() < START_TIMEOUT && fleet.process.try_wait()?.is_none(),
                 "`trued up` did not become ready:\n{}",
@@ -122,6 +122,14 @@ impl LocalFleet {
         let shown: Value = serde_json::from_str(&self.cli(["repo", "show", name, "-o", "json"])?)?;
         let field = shown.pointer(pointer).and_then(Value::as_str);
         Ok(field.with_context(|| format!("`repo show {name}` has no {pointer}"))?.to_owned())
+    }
+
+    /// Returns the address in a fileserver's agent URL.
+    pub(crate) fn agent_address(&self, name: &str) -> anyhow::Result<SocketAddr> {
+        let shown = self.cli(["fileserver", "show", name, "-o", "json"])?;
+        let shown: Value = serde_json::from_str(&shown)?;
+        let address = shown["url"].as_str().and_then(|url| url.strip_prefix("https://"));
+        Ok(address.with_context(|| format!("fileserver {name} has no HTTPS URL"))?.parse()?)
     }
 
     /// Returns the sum of the metric series that start with `prefix`, or 0 if there are none.
@@ -168,7 +176,7 @@ impl LocalFleet {
     }
 
     /// Waits for the maintenance that follows an import.
-    async fn wait_until_idle(&self) -> anyhow::Result<()> {
+    pub(crate) async fn wait_until_idle(&self) -> anyhow::Result<()> {
         let (started, interval) = (Instant::now(), Duration::from_secs(2));
         loop {
             let before = self.cpu_time();

@@ -38,7 +38,8 @@ async fn persists_epochs_on_full_disk() {
     let (directory, epochs) = epochs();
     let layout = RootLayout::new(directory.path());
     drop(write(&epochs, Some(5)).await.unwrap());
-    for epoch in 6..=8 {
+    // Each epoch has another digit, so the files cannot be overwritten in place.
+    for epoch in [10, 100, 1_000] {
         fill_disk_for(&layout.epoch_journal(ID));
         fill_disk_for(&layout.highest_epochs());
         drop(write(&epochs, Some(epoch)).await.unwrap());
@@ -49,10 +50,10 @@ async fn persists_epochs_on_full_disk() {
     // A new repository has no journal to exchange the spare file with.
     let (other, never) = (RepositoryId(ID.0 + 0x1_0000), CancellationToken::new());
     fill_disk_for(&layout.epoch_journal(other));
-    drop(epochs.write(other, Some(9), &never).await.unwrap());
-    assert_eq!(epochs.check(other, 8).await.unwrap_err().code, RpcErrorCode::StaleEpoch);
+    drop(epochs.write(other, Some(1_001), &never).await.unwrap());
+    assert_eq!(epochs.check(other, 1_000).await.unwrap_err().code, RpcErrorCode::StaleEpoch);
     assert!(!layout.spare_epochs().exists());
-    drop(write(&epochs, Some(10)).await.unwrap());
+    drop(write(&epochs, Some(1_002)).await.unwrap());
     assert!(
         layout.spare_epochs().exists(),
         "the spare file should be recreated once there is space"
@@ -317,4 +318,44 @@ async fn fence_cancels_and_awaits_stale_pushes() {
         RecordedEpochs { repair: 0, push: 7, pushed: 8 }
     );
     assert_eq!(epochs.highest().push, 8);
+}
+
+/// Starts background work. A child that another test forked may briefly share a released lock.
+async fn background(epochs: &Arc<EpochRegistry>) -> WriteGuard {
+    let mut guard = None;
+    eventually(async || {
+        guard = epochs.try_write_background(ID, &CancellationToken::new());
+        guard.is_some()
+    })
+    .await;
+    guard.unwrap()
+}
+
+#[tokio::test]
+async fn background_work_allows_pushes_and_yields_to_other_writers() {
+    let (_directory, epochs) = epochs();
+    let never = CancellationToken::new();
+    for writer in ["import", "repair", "verification", "recovery"] {
+        let work = background(&epochs).await;
+        assert!(epochs.try_write_background(ID, &never).is_none());
+        drop(epochs.push(ID, 1, PushPurpose::Prepare, &never).await.unwrap());
+        assert!(!work.cancel.is_cancelled(), "a push must not cancel it");
+        let mut next = Box::pin(async {
+            match writer {
+                "import" => epochs.write(ID, None, &never).await,
+                "repair" => epochs.write(ID, Some(1), &never).await,
+                "verification" => epochs.write_concurrent(ID, None, &never).await,
+                _ => epochs.push(ID, 2, PushPurpose::Recover, &never).await,
+            }
+        });
+        tokio::select! {
+            _ = &mut next => panic!("the {writer} should have waited"),
+            () = work.cancel.cancelled() => {}
+        }
+        drop(work);
+        assert!(epochs.try_write_background(ID, &never).is_none(), "the {writer} is waiting");
+        let _next = next.await.unwrap();
+        assert!(epochs.try_write_background(ID, &never).is_none(), "the {writer} is running");
+    }
+    assert!(epochs.slots.lock().is_empty());
 }

@@ -1,7 +1,8 @@
 //! Computes a cheap fingerprint of a repository on disk and lists its lock files.
 //!
 //! Only names, sizes, inodes and timestamps are used, never file contents. Objects are covered only
-//! through packs and their indexes.
+//! through packs and their indexes. The fingerprint is the XOR of one digest per file, so that it
+//! can be updated for a few files.
 
 use rustix::io::Errno;
 use std::fs::{DirEntry, Metadata};
@@ -16,17 +17,27 @@ const MAX_DEPTH: usize = 256;
 /// Maximum number of lock files reported per repository. The rest are left for the next scan.
 const MAX_LOCKS: usize = 1_000;
 
-/// Files that neither a push nor a repack changes.
-const CONFIG_FILES: [&str; 4] = ["config", "shallow", "commondir", "objects/info/alternates"];
-/// Length of the digest's prefix that covers only [`CONFIG_FILES`].
-const CONFIG_DIGEST_LEN: usize = 6;
+/// The files that are covered besides loose refs and packs.
+const SINGLE_FILES: [&str; 6] =
+    ["HEAD", "packed-refs", "config", "shallow", "commondir", "objects/info/alternates"];
+/// The directory of packs.
+const PACK_DIRECTORY: &str = "objects/pack";
 
 /// Hash of a repository's file metadata.
 pub(crate) type MetadataDigest = [u8; 16];
 
-/// Whether two digests agree on the files that neither a push nor a repack changes.
-pub(crate) fn same_config(a: MetadataDigest, b: MetadataDigest) -> bool {
-    a[..CONFIG_DIGEST_LEN] == b[..CONFIG_DIGEST_LEN]
+/// Combines two digests, or returns their difference.
+pub(super) fn xor(a: MetadataDigest, b: MetadataDigest) -> MetadataDigest {
+    (u128::from_le_bytes(a) ^ u128::from_le_bytes(b)).to_le_bytes()
+}
+
+/// The part of a fingerprint that some files contribute, and their size.
+#[derive(Debug, Default)]
+pub(super) struct FileSummary {
+    pub(super) digest: MetadataDigest,
+    /// Bytes of packs and their indexes.
+    pub(super) pack_bytes: i64,
+    pub(super) other_bytes: i64,
 }
 
 /// The result of inspecting a repository.
@@ -55,24 +66,20 @@ pub(crate) fn inspect(repository: &Path) -> io::Result<Option<DiskSnapshot>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error),
     }
-    let mut inspector =
-        Inspector { hasher: blake3::Hasher::new(), pack_bytes: 0, locks: Vec::new() };
-    for name in CONFIG_FILES {
-        inspector.hash_file(repository, name)?;
-    }
-    let config = inspector.hasher.finalize();
-    inspector.hash_file(repository, "HEAD")?;
-    inspector.hash_file(repository, "packed-refs")?;
-    inspector.collect_locks(repository)?;
-    inspector.collect_locks(&repository.join("objects/info"))?;
-    inspector.collect_locks(&repository.join("objects/info/commit-graphs"))?;
-    inspector.hash_packs(&repository.join("objects/pack"))?;
-    inspector.hash_tree(&repository.join("reftable"), 1)?;
-    inspector.hash_tree(&repository.join("refs"), MAX_DEPTH)?;
-    let mut digest = [0; 16];
-    digest.copy_from_slice(&inspector.hasher.finalize().as_bytes()[..16]);
-    digest[..CONFIG_DIGEST_LEN].copy_from_slice(&config.as_bytes()[..CONFIG_DIGEST_LEN]);
-    Ok(Some(DiskSnapshot { digest, pack_bytes: inspector.pack_bytes, locks: inspector.locks }))
+    let Inspector { summary, locks, .. } = Inspector::walk(repository)?;
+    Ok(Some(DiskSnapshot { digest: summary.digest, pack_bytes: summary.pack_bytes, locks }))
+}
+
+/// Summarizes the files at these distinct paths, which are relative to the repository.
+pub(super) fn summarize(repository: &Path, paths: &[PathBuf]) -> io::Result<FileSummary> {
+    let mut inspector = Inspector::new(repository);
+    paths.iter().try_for_each(|path| inspector.add_path(path))?;
+    Ok(inspector.summary)
+}
+
+/// Summarizes all files that the fingerprint covers.
+pub(super) fn summarize_all(repository: &Path) -> io::Result<FileSummary> {
+    Ok(Inspector::walk(repository)?.summary)
 }
 
 /// Whether an OS error concerns the file itself rather than a temporary resource shortage.
@@ -107,100 +114,99 @@ pub(crate) fn disk_usage(repository: &Path) -> io::Result<i64> {
     Ok(bytes)
 }
 
-/// Accumulates a [`DiskSnapshot`] while walking a repository.
-struct Inspector {
-    hasher: blake3::Hasher,
-    pack_bytes: i64,
+/// Accumulates a [`FileSummary`] and the lock files. Paths are relative to the repository.
+struct Inspector<'a> {
+    repository: &'a Path,
+    summary: FileSummary,
     locks: Vec<PathBuf>,
 }
 
-impl Inspector {
-    fn hash_file(&mut self, repository: &Path, name: &str) -> io::Result<()> {
-        match std::fs::symlink_metadata(repository.join(name)) {
-            Ok(metadata) => self.hash_metadata(name.as_bytes(), &metadata),
-            Err(error) if is_absent(&error) => self.hash_name(name.as_bytes()),
+impl<'a> Inspector<'a> {
+    fn new(repository: &'a Path) -> Self {
+        Self { repository, summary: FileSummary::default(), locks: Vec::new() }
+    }
+
+    fn walk(repository: &'a Path) -> io::Result<Self> {
+        let mut inspector = Self::new(repository);
+        for name in SINGLE_FILES.iter().chain(&["refs"]) {
+            inspector.add_path(Path::new(name))?;
+        }
+        for directory in ["", "objects/info", "objects/info/commit-graphs"] {
+            for entry in sorted_entries(&repository.join(directory))? {
+                inspector.collect_if_lock(&entry);
+            }
+        }
+        inspector.add_directory(Path::new(PACK_DIRECTORY), 1)?;
+        inspector.add_directory(Path::new("reftable"), 1)?;
+        inspector.add_directory(Path::new("refs"), MAX_DEPTH)?;
+        Ok(inspector)
+    }
+
+    fn add_path(&mut self, path: &Path) -> io::Result<()> {
+        match std::fs::symlink_metadata(self.repository.join(path)) {
+            Ok(metadata) => self.add_file(path, &metadata),
+            Err(error) if is_absent(&error) => {}
             Err(error) => return Err(error),
         }
         Ok(())
     }
 
-    /// Recursively hashes the names, sizes, inodes and timestamps in a ref directory.
-    fn hash_tree(&mut self, directory: &Path, max_depth: usize) -> io::Result<()> {
-        match std::fs::symlink_metadata(directory) {
-            Ok(metadata) => self.hash_metadata(b"/", &metadata),
-            Err(error) if is_absent(&error) => {
-                self.hash_name(b"/");
-                return Ok(());
-            }
-            Err(error) => return Err(error),
-        }
-        for entry in sorted_entries(directory)? {
+    fn add_directory(&mut self, directory: &Path, max_depth: usize) -> io::Result<()> {
+        for entry in sorted_entries(&self.repository.join(directory))? {
             let metadata = match entry.metadata() {
                 Ok(metadata) => metadata,
                 Err(error) if is_absent(&error) => continue,
                 Err(error) => return Err(error),
             };
-            self.hash_metadata(entry.file_name().as_bytes(), &metadata);
+            let path = directory.join(entry.file_name());
             if metadata.is_dir() && max_depth > 1 {
-                self.hash_tree(&entry.path(), max_depth - 1)?;
-            } else {
-                self.collect_if_lock(&entry, &metadata);
-            }
-        }
-        self.hash_name(b"\0");
-        Ok(())
-    }
-
-    fn hash_packs(&mut self, directory: &Path) -> io::Result<()> {
-        for entry in sorted_entries(directory)? {
-            let name = entry.file_name();
-            let metadata = match entry.metadata() {
-                Ok(metadata) => metadata,
-                Err(error) if is_absent(&error) => continue,
-                Err(error) => return Err(error),
-            };
-            if [&b".pack"[..], b".idx"].iter().any(|suffix| name.as_bytes().ends_with(suffix)) {
-                self.hash_name(name.as_bytes());
-                self.hasher.update(&metadata.len().to_le_bytes());
-                self.pack_bytes = self.pack_bytes.saturating_add(file_size(&metadata));
-            }
-            self.collect_if_lock(&entry, &metadata);
-        }
-        Ok(())
-    }
-
-    fn collect_locks(&mut self, directory: &Path) -> io::Result<()> {
-        for entry in sorted_entries(directory)? {
-            if let Ok(metadata) = entry.metadata() {
-                self.collect_if_lock(&entry, &metadata);
+                self.add_directory(&path, max_depth - 1)?;
+            } else if !self.collect_if_lock(&entry) {
+                self.add_file(&path, &metadata);
             }
         }
         Ok(())
     }
 
-    fn collect_if_lock(&mut self, entry: &DirEntry, metadata: &Metadata) {
-        let is_lock = metadata.is_file() && entry.file_name().as_bytes().ends_with(b".lock");
+    /// Returns whether the entry is a lock file, which is not part of the fingerprint.
+    fn collect_if_lock(&mut self, entry: &DirEntry) -> bool {
+        let is_lock = entry.file_name().as_bytes().ends_with(b".lock")
+            && entry.file_type().is_ok_and(|kind| kind.is_file());
         if is_lock && self.locks.len() < MAX_LOCKS {
             self.locks.push(entry.path());
         }
+        is_lock
     }
 
-    fn hash_name(&mut self, name: &[u8]) {
-        self.hasher.update(&name.len().to_le_bytes()).update(name);
-    }
-
-    fn hash_metadata(&mut self, name: &[u8], metadata: &Metadata) {
-        self.hash_name(name);
-        // Directory sizes vary between file systems for the same contents. The timestamps are
-        // sufficient.
-        let size = if metadata.is_dir() { 0 } else { metadata.len() };
-        self.hasher.update(&size.to_le_bytes()).update(&metadata.ino().to_le_bytes());
-        for part in
-            [metadata.mtime(), metadata.mtime_nsec(), metadata.ctime(), metadata.ctime_nsec()]
-        {
-            self.hasher.update(&part.to_le_bytes());
+    fn add_file(&mut self, path: &Path, metadata: &Metadata) {
+        let mut hasher = blake3::Hasher::new();
+        hasher.update(path.as_os_str().as_bytes()).update(b"\0");
+        if metadata.is_dir() {
+            // Git creates, modifies and removes the directories below `refs` along with the refs.
+            if path != Path::new("refs") {
+                return;
+            }
+            hasher.update(&metadata.mode().to_le_bytes());
+        } else if path.starts_with(PACK_DIRECTORY) {
+            if path.extension().is_none_or(|extension| extension != "pack" && extension != "idx") {
+                return;
+            }
+            // A repack changes the timestamps of packs.
+            hasher.update(&metadata.len().to_le_bytes());
+            self.summary.pack_bytes = self.summary.pack_bytes.saturating_add(file_size(metadata));
+        } else {
+            hasher.update(&metadata.len().to_le_bytes()).update(&metadata.ino().to_le_bytes());
+            for part in
+                [metadata.mtime(), metadata.mtime_nsec(), metadata.ctime(), metadata.ctime_nsec()]
+            {
+                hasher.update(&part.to_le_bytes());
+            }
+            hasher.update(&metadata.mode().to_le_bytes());
+            self.summary.other_bytes = self.summary.other_bytes.saturating_add(file_size(metadata));
         }
-        self.hasher.update(&metadata.mode().to_le_bytes());
+        let mut digest = [0; 16];
+        hasher.finalize_xof().fill(&mut digest);
+        self.summary.digest = xor(self.summary.digest, digest);
     }
 }
 
@@ -216,7 +222,10 @@ fn sorted_entries(directory: &Path) -> io::Result<Vec<DirEntry>> {
 }
 
 fn is_absent(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
+    matches!(
+        error.kind(),
+        io::ErrorKind::NotFound | io::ErrorKind::NotADirectory | io::ErrorKind::InvalidFilename
+    )
 }
 
 fn file_size(metadata: &Metadata) -> i64 {

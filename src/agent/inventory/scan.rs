@@ -11,7 +11,7 @@
 //! repository's lock shows that no git is running.
 
 use super::fingerprint::{DiskSnapshot, contents_if_readable, disk_usage, inspect, is_permanent};
-use super::{Inventory, PersistedEntry};
+use super::{Inventory, InventoryState, PersistedEntry};
 use crate::fencing::EpochRegistry;
 use crate::root::{self, RootOwner};
 use std::io;
@@ -187,6 +187,7 @@ impl InventoryScanner {
             Option<PersistedEntry>,
         ) -> io::Result<(Option<DiskSnapshot>, Option<i64>)>,
     ) -> io::Result<()> {
+        let _lock = self.inventory.lock_files(id);
         let Some(before) = self.inventory.begin_visit(id, scan_number) else { return Ok(()) };
         let persisted = if before.known { None } else { self.inventory.persisted(id)? };
         let (snapshot, non_pack_bytes) = match inspect_repository(before, persisted) {
@@ -231,9 +232,8 @@ impl InventoryScanner {
         {
             snapshot = inspect(&path)?;
         }
-        let non_pack_bytes = match (&snapshot, persisted, before.known) {
-            (Some(_), Some(persisted), _) => Some(persisted.rest),
-            (Some(found), None, false) => Some(disk_usage(&path)?.saturating_sub(found.pack_bytes)),
+        let non_pack_bytes = match &snapshot {
+            Some(found) if !before.known => Some(non_pack_bytes(&path, found, persisted)?),
             _ => None,
         };
         Ok((snapshot, non_pack_bytes))
@@ -352,15 +352,48 @@ impl Inventory {
         let mut inner = self.inner.lock();
         let current = inner.entries.get(&id).map(|entry| entry.generation);
         let modified_since = current.unwrap_or_default() != before.generation;
-        if modified_since || inner.is_being_written(id) {
-            return false;
+        !modified_since
+            && !inner.is_being_written(id)
+            && inner.observe(id, before, snapshot, persisted, non_pack_bytes)
+    }
+
+    /// Scans a repository that the first scan has not reached yet. The caller has locked its files.
+    pub(super) fn load_if_unknown(&self, id: RepositoryId) -> io::Result<()> {
+        if self.inner.lock().entries.contains_key(&id) {
+            return Ok(());
         }
-        let old = inner.entries.get(&id).copied().unwrap_or_default();
+        let (path, persisted) = (self.layout.repository(id), self.persisted(id)?);
+        let snapshot = inspect(&path)?;
+        let bytes = snapshot.as_ref().map(|found| non_pack_bytes(&path, found, persisted));
+        let (bytes, before) =
+            (bytes.transpose()?, PriorState { known: false, generation: 0, scan_number: 0 });
+        self.inner.lock().observe(id, before, snapshot.as_ref(), persisted, bytes);
+        Ok(())
+    }
+
+    /// Reads the expected state persisted by the last write of this or a previous agent.
+    fn persisted(&self, id: RepositoryId) -> io::Result<Option<PersistedEntry>> {
+        let text = contents_if_readable(std::fs::read(self.layout.fingerprint_file(id)))?;
+        Ok(text.and_then(|text| serde_json::from_slice(&text).ok()))
+    }
+}
+
+impl InventoryState {
+    /// Records a scan result. Returns whether the entry changed.
+    fn observe(
+        &mut self,
+        id: RepositoryId,
+        before: PriorState,
+        snapshot: Option<&DiskSnapshot>,
+        persisted: Option<PersistedEntry>,
+        non_pack_bytes: Option<i64>,
+    ) -> bool {
+        let old = self.entries.get(&id).copied().unwrap_or_default();
         let digest = snapshot.map(|snapshot| snapshot.digest);
         if before.known && old.observed == digest {
             return false;
         }
-        inner.update_entry(id, |entry| {
+        self.update_entry(id, |entry| {
             if !before.known {
                 entry.expected = persisted.map(|persisted| persisted.expected);
                 entry.version = persisted.map_or(0, |persisted| persisted.version);
@@ -374,11 +407,17 @@ impl Inventory {
         });
         true
     }
+}
 
-    /// Reads the expected state persisted by the last write of this or a previous agent.
-    pub(super) fn persisted(&self, id: RepositoryId) -> io::Result<Option<PersistedEntry>> {
-        let text = contents_if_readable(std::fs::read(self.layout.fingerprint_file(id)))?;
-        Ok(text.and_then(|text| serde_json::from_slice(&text).ok()))
+/// Returns the size of a repository excluding packs, from the last write if possible.
+fn non_pack_bytes(
+    path: &Path,
+    snapshot: &DiskSnapshot,
+    persisted: Option<PersistedEntry>,
+) -> io::Result<i64> {
+    match persisted {
+        Some(persisted) => Ok(persisted.rest),
+        None => Ok(disk_usage(path)?.saturating_sub(snapshot.pack_bytes)),
     }
 }
 

@@ -45,6 +45,22 @@ impl Fixture {
         self.layout.repository(ID).join(name)
     }
 
+    /// Writes a branch as a tracked change.
+    fn push(&self, branch: &str) {
+        let name = format!("refs/heads/{branch}");
+        let files = ChangedFiles::Listed(vec![name.clone().into()]);
+        let _change = self.inventory().begin_change(ID, files).unwrap();
+        self.write_ref(&name);
+    }
+
+    /// Creates or replaces a ref, like git.
+    fn write_ref(&self, name: &str) {
+        let (path, lock) = (self.path(name), self.path(&format!("{name}.lock")));
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::copy(self.path("refs/heads/loose"), &lock).unwrap();
+        fs::rename(lock, path).unwrap();
+    }
+
     fn inventory(&self) -> &Arc<Inventory> {
         &self.scanner.inventory
     }
@@ -61,6 +77,14 @@ impl Fixture {
 
     fn entry(&self) -> InventoryEntry {
         self.inventory().page("start", 0, RepositoryId(0), 10).entries.remove(0)
+    }
+}
+
+impl Inventory {
+    /// Whether the replica is not flagged, and the next scan would not flag it.
+    pub(crate) fn is_clean(self: &Arc<Self>, id: RepositoryId) -> bool {
+        let fingerprint = self.fingerprint(id).unwrap();
+        !fingerprint.was_flagged && fingerprint.digest == fingerprint.expected
     }
 }
 
@@ -172,8 +196,7 @@ async fn reports_version_after_restart() {
     fixture.inventory().record_write(ID).unwrap();
     assert_eq!(fixture.entry().version, 41);
     fs::write(fixture.layout.identity(ID), identity_json.replace("41", "42")).unwrap();
-    let expected = fixture.inventory().is_as_expected(ID).unwrap();
-    fixture.inventory().record_push(ID, expected).unwrap();
+    fixture.push("one");
     assert_eq!(fixture.entry().version, 42);
     fixture.restart();
     assert_eq!(fixture.scanned_entry().await.version, 42);
@@ -190,6 +213,102 @@ async fn own_writes_are_not_flagged() {
     drop(writing);
     let entry = fixture.scanned_entry().await;
     assert!(!entry.changed && entry.generation == generation, "{entry:?}");
+}
+
+#[tokio::test]
+async fn pushes_are_not_flagged_even_before_first_scan() {
+    let mut fixture = Fixture::new();
+    for branch in ["one", "one", "nested/two"] {
+        fixture.restart();
+        fixture.push(branch);
+        let entry = fixture.scanned_entry().await;
+        assert!(!entry.changed, "{branch}");
+        assert_eq!(entry.bytes, fingerprint::disk_usage(&fixture.path("")).unwrap());
+    }
+}
+
+#[tokio::test]
+async fn scan_during_pushes_flags_nothing() {
+    let fixture = Fixture::new();
+    std::thread::scope(|scope| {
+        let pushes = scope.spawn(|| (0..100).for_each(|_| fixture.push("busy")));
+        while !pushes.is_finished() {
+            fixture.scanner.scan_repository(ID, 2).unwrap();
+            assert!(!fixture.entry().changed);
+            std::thread::sleep(Duration::from_micros(100));
+        }
+    });
+    assert!(!fixture.scanned_entry().await.changed);
+}
+
+#[tokio::test]
+async fn tracked_changes_do_not_hide_earlier_external_change() {
+    type Change = (&'static str, fn(&Fixture));
+    let changes: [Change; 3] = [
+        ("push of another ref", |fixture| fixture.push("other")),
+        ("push of the same ref", |fixture| fixture.push("stray")),
+        ("ref packing", |fixture| {
+            let _change = fixture.inventory().begin_change(ID, ChangedFiles::All).unwrap();
+            fixture.write_ref("refs/heads/stray");
+        }),
+    ];
+    for (name, change) in changes {
+        for was_down in [false, true] {
+            let mut fixture = Fixture::new();
+            fixture.write_ref("refs/heads/stray");
+            if was_down {
+                fixture.restart();
+            }
+            change(&fixture);
+            assert!(fixture.scanned_entry().await.changed, "{name}");
+            fixture.push("later");
+            assert!(fixture.entry().changed, "{name}: a push must keep the flag");
+            fixture.restart();
+            assert!(fixture.scanned_entry().await.changed, "{name}: after a restart");
+        }
+    }
+}
+
+#[tokio::test]
+async fn repack_does_not_hide_changed_config() {
+    let fixture = Fixture::new();
+    let install = |name: &str| {
+        let files = ChangedFiles::Listed(vec![name.into()]);
+        let _change = fixture.inventory().begin_change(ID, files).unwrap();
+        fs::write(fixture.path(name), "PACK").unwrap();
+    };
+    let repack = fixture.inventory().mark_writing(ID);
+    install("objects/pack/pack-one.pack");
+    fixture.push("one");
+    assert!(fixture.inventory().is_clean(ID));
+    fs::write(fixture.path("config"), "[core]\n\tabbrev = 12\n").unwrap();
+    fixture.push("two");
+    install("objects/pack/pack-two.pack");
+    fixture.inventory().record_size(ID).unwrap();
+    drop(repack);
+    assert!(fixture.scanned_entry().await.changed);
+    fixture.inventory().record_size(ID).unwrap();
+    assert!(fixture.entry().changed, "the end of a repack must keep the flag");
+}
+
+#[tokio::test]
+async fn pushes_during_verification_neither_set_nor_hide_flag() {
+    let mut fixture = Fixture::new();
+    fixture.restart();
+    let is_flagged_after_verifying = async |stray: Option<&str>| {
+        let (_guard, fingerprint) = fixture.inventory().mark_verifying(ID).unwrap();
+        fixture.push("one");
+        if let Some(name) = stray {
+            fixture.write_ref(name);
+        }
+        fixture.push("two");
+        fixture.inventory().accept(ID, fingerprint).unwrap();
+        fixture.scanned_entry().await.changed
+    };
+    assert!(!is_flagged_after_verifying(None).await, "before the first scan");
+    assert!(is_flagged_after_verifying(Some("refs/heads/stray")).await);
+    assert!(is_flagged_after_verifying(Some("refs/heads/two")).await);
+    assert!(!is_flagged_after_verifying(None).await, "a busy replica must not stay flagged");
 }
 
 #[tokio::test]

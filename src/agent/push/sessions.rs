@@ -53,8 +53,8 @@ enum SessionState {
     /// The pack is being uploaded.
     Receiving(CancellationToken),
     Ready(StagedObjects),
-    /// The push is being prepared. The flag is set if an abort arrived before the vote, so that the
-    /// push does not become ready again.
+    /// The push is being prepared, or shares the batch of one that is prepared. The flag is set if
+    /// it was aborted or discarded meanwhile, so that it does not become ready again.
     Preparing {
         aborted: bool,
     },
@@ -180,25 +180,43 @@ impl PushSessions {
         })
     }
 
-    /// Takes the objects of a ready push in order to prepare it.
+    /// Takes the objects of a batch of ready pushes in order to prepare it.
     ///
     /// # Errors
-    /// Returns `NotFound` if the push is unknown, or `BadRequest` if it is not ready.
+    /// Returns `NotFound` if a push is unknown, or `BadRequest` if it is not ready.
     pub(super) fn take(
         self: &Arc<Self>,
         id: RepositoryId,
         ingest: &str,
-    ) -> Result<PreparingPush, RpcError> {
+        batched: &[String],
+    ) -> Result<ActiveBatch, RpcError> {
+        let (record, staged) = self.take_one(id, ingest)?;
+        let mut batch = ActiveBatch {
+            pushes: Arc::clone(self),
+            id,
+            ingests: vec![ingest.to_owned()],
+            records: vec![record],
+            staged: vec![staged],
+            outcome: None,
+        };
+        for ingest in batched {
+            let (record, staged) = self.take_one(id, ingest)?;
+            batch.ingests.push(ingest.clone());
+            batch.records.push(record);
+            batch.staged.push(staged);
+        }
+        Ok(batch)
+    }
+
+    fn take_one(
+        &self,
+        id: RepositoryId,
+        ingest: &str,
+    ) -> Result<(Arc<PushRecord>, StagedObjects), RpcError> {
         let mut sessions = self.sessions.lock();
         let session = find_session(&mut sessions, id, ingest)?;
         match std::mem::replace(&mut session.state, SessionState::Preparing { aborted: false }) {
-            SessionState::Ready(ingested) => Ok(PreparingPush {
-                pushes: Arc::clone(self),
-                id,
-                ingest: ingest.to_owned(),
-                ingested: Some(ingested),
-                record: Arc::clone(&session.record),
-            }),
+            SessionState::Ready(staged) => Ok((Arc::clone(&session.record), staged)),
             other => {
                 session.state = other;
                 Err(RpcError::new(
@@ -251,6 +269,8 @@ impl PushSessions {
             {
                 Ok(FinishTarget::Prepared(decisions.clone()))
             }
+            // A repeated abort of a batch must not end the retry of its first push.
+            _ if let Some(outcome) = self.finished.lookup(id, ingest, epoch) => outcome,
             SessionState::Ready(_) if !commit => {
                 let removed = sessions.remove(ingest);
                 drop(sessions);
@@ -275,6 +295,9 @@ impl PushSessions {
     pub(crate) fn discard(&self, id: RepositoryId, ingest: &str) -> Result<(), RpcError> {
         let mut sessions = self.sessions.lock();
         let Ok(session) = find_session(&mut sessions, id, ingest) else { return Ok(()) };
+        if let SessionState::Preparing { aborted } = &mut session.state {
+            *aborted = true;
+        }
         match &session.state {
             SessionState::Preparing { .. } | SessionState::Prepared { .. } => {
                 return Err(RpcError::new(
@@ -375,90 +398,69 @@ impl Drop for ReceivingPush {
     }
 }
 
-/// A push that is being prepared. If dropped before that completes, it becomes ready again unless
-/// it was aborted.
+/// The pushes that are being prepared and committed together. Their objects stay pinned until this
+/// is dropped. They then become ready again, unless they were committed or aborted for good.
 #[derive(Debug)]
-pub(super) struct PreparingPush {
+pub(super) struct ActiveBatch {
     pushes: Arc<PushSessions>,
-    id: RepositoryId,
-    ingest: String,
-    ingested: Option<StagedObjects>,
-    pub(super) record: Arc<PushRecord>,
+    pub(super) id: RepositoryId,
+    /// The ingest IDs. The first identifies the batch.
+    ingests: Vec<String>,
+    pub(super) records: Vec<Arc<PushRecord>>,
+    pub(super) staged: Vec<StagedObjects>,
+    /// Set once the batch is prepared.
+    outcome: Option<FinishedPush>,
 }
 
-impl PreparingPush {
-    pub(super) fn id(&self) -> RepositoryId {
-        self.id
+impl ActiveBatch {
+    /// Marks the batch as prepared and registers the channel for its decision.
+    pub(super) fn prepared(&mut self, epoch: i64, decisions: mpsc::Sender<PushDecision>) {
+        let ingest = self.ingests.first().cloned().unwrap_or_default();
+        self.pushes.set_state(&ingest, SessionState::Prepared { epoch, decisions });
+        self.outcome = Some(FinishedPush { id: self.id, ingest, epoch, response: None });
     }
 
-    /// Returns the staged objects.
-    ///
-    /// # Errors
-    /// Returns `Failed` if they were moved out, which happens only once the push is prepared.
-    pub(super) fn ingested(&mut self) -> Result<&mut StagedObjects, RpcError> {
-        self.ingested.as_mut().ok_or_else(super::no_result_error)
-    }
-
-    /// Marks the push as prepared and registers the channel for its decision.
-    pub(super) fn prepared(
-        mut self,
-        epoch: i64,
-        decisions: mpsc::Sender<PushDecision>,
-    ) -> PreparedSession {
-        self.pushes.set_state(&self.ingest, SessionState::Prepared { epoch, decisions });
-        PreparedSession {
-            pushes: Arc::clone(&self.pushes),
-            id: self.id,
-            ingest: self.ingest.clone(),
-            epoch,
-            response: None,
-            _ingested: self.ingested.take(),
-        }
-    }
-}
-
-impl Drop for PreparingPush {
-    fn drop(&mut self) {
-        let Some(ingested) = self.ingested.take() else { return };
-        let mut sessions = self.pushes.sessions.lock();
-        let Some(session) = sessions.get_mut(&self.ingest) else { return };
-        if matches!(session.state, SessionState::Preparing { aborted: true }) {
-            sessions.remove(&self.ingest);
-        } else {
-            session.state = SessionState::Ready(ingested);
-            session.since = Instant::now();
-        }
-    }
-}
-
-/// A prepared push. Its objects stay pinned until this is dropped.
-#[derive(Debug)]
-pub(super) struct PreparedSession {
-    pushes: Arc<PushSessions>,
-    id: RepositoryId,
-    ingest: String,
-    epoch: i64,
-    response: Option<Box<FinishResponse>>,
-    _ingested: Option<StagedObjects>,
-}
-
-impl PreparedSession {
-    /// Ends the session, recording the response if a commit or abort request ended it.
+    /// Ends the batch, recording the response if a commit or abort request ended it.
     pub(super) fn complete(mut self, response: Option<FinishResponse>) {
-        self.response = response.map(Box::new);
+        if let Some(outcome) = &mut self.outcome {
+            outcome.response = response.map(Box::new);
+        }
+    }
+
+    /// Sets the outcome of every push from the error of a step.
+    pub(super) fn set_error(&self, error: &RpcError) {
+        self.records.iter().for_each(|record| record.set_error(error));
     }
 }
 
-impl Drop for PreparedSession {
+impl Drop for ActiveBatch {
     fn drop(&mut self) {
-        let (id, ingest) = (self.id, self.ingest.clone());
-        let outcome =
-            FinishedPush { id, ingest, epoch: self.epoch, response: self.response.take() };
+        // The router retries the pushes of a shared batch that it has aborted.
+        let may_retry = self.outcome.as_ref().is_none_or(|outcome| {
+            self.ingests.len() > 1 && outcome.response.as_ref().is_some_and(|end| !end.committed)
+        });
         // Record the outcome before removing the session, so that a concurrent request finds one of
         // the two.
-        self.pushes.finished.insert(outcome, Instant::now());
-        let removed = self.pushes.sessions.lock().remove(&self.ingest);
-        drop(removed);
+        if let Some(outcome) = self.outcome.take() {
+            self.pushes.finished.insert(outcome, Instant::now());
+        }
+        let mut staged = std::mem::take(&mut self.staged).into_iter();
+        for ingest in &self.ingests {
+            let mut staged = staged.next();
+            let mut sessions = self.pushes.sessions.lock();
+            let Some(session) = sessions.get_mut(ingest) else { continue };
+            let is_aborted = matches!(session.state, SessionState::Preparing { aborted: true });
+            if let Some(mut staged) = staged.take_if(|_| may_retry && !is_aborted) {
+                // The pin may block deletion, which a waiting push must not do.
+                staged.release_pin();
+                session.state = SessionState::Ready(staged);
+                session.since = Instant::now();
+            } else {
+                let removed = sessions.remove(ingest);
+                drop(sessions);
+                drop(removed);
+            }
+        }
     }
 }
 
@@ -481,15 +483,15 @@ mod tests {
         for epoch in 1..=3 {
             let ingest = begin(&pushes).unwrap();
             assert_eq!(begin(&pushes), Err(RpcErrorCode::Busy), "one push is already in progress");
-            let (shared, name) = (Arc::clone(&pushes), ingest.clone());
-            let session = PreparedSession {
-                pushes: shared,
+            let mut session = ActiveBatch {
+                pushes: Arc::clone(&pushes),
                 id: ID,
-                ingest: name,
-                epoch,
-                response: None,
-                _ingested: None,
+                ingests: vec![ingest.clone()],
+                records: Vec::new(),
+                staged: Vec::new(),
+                outcome: None,
             };
+            session.prepared(epoch, mpsc::channel(1).0);
             let checksum = Checksum { key: 1, sum: [0; 32] };
             session.complete(Some(FinishResponse { committed: true, checksum, bytes: epoch }));
             let retried = pushes.finish(ID, &ingest, epoch, true).unwrap();

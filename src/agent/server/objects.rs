@@ -43,13 +43,23 @@ pub(super) async fn list_refs(
     headers: PeerHeaders,
 ) -> Result<Response, RpcErrorResponse> {
     let id = parse_repository_id(&id)?;
-    let verified = agent.authorize(&headers, Action::Read, Some(id))?;
-    let _permit = if verified.grant.source.is_some() {
-        Either::Left(acquire_permit(&agent.check_permits, "checks").await?)
-    } else {
-        Either::Right(acquire_for_client(&agent.ref_list_permits, &headers).await?)
-    };
+    agent.authorize(&headers, Action::Read, Some(id))?;
+    let _permit = acquire_permit(&agent.check_permits, "checks").await?;
     let list = storage::list_refs(&agent.store, id).await?;
+    Ok(([(header::CONTENT_TYPE, "application/octet-stream")], list).into_response())
+}
+
+pub(super) async fn select_refs(
+    State(agent): State<Arc<AgentState>>,
+    Path(id): Path<String>,
+    headers: PeerHeaders,
+    bytes: Body,
+) -> Result<Response, RpcErrorResponse> {
+    let id = parse_repository_id(&id)?;
+    agent.authorize(&headers, Action::Read, Some(id))?;
+    let selection = super::body(bytes, super::MAX_PUSH_BODY_SIZE).await?;
+    let _permit = acquire_for_client(&agent.ref_list_permits, &headers).await?;
+    let list = storage::select_refs(&agent.store, id, selection).await?;
     Ok(([(header::CONTENT_TYPE, "application/octet-stream")], list).into_response())
 }
 

@@ -25,7 +25,7 @@ use trued_runtime::clock;
 /// Suffix of an import's staging directory.
 const STAGING_SUFFIX: &str = "import";
 
-/// Streams a pack into staging.
+/// Streams a pack into staging. Git syncs the pack and its index, and [`finish`] syncs the rest.
 pub(super) async fn pack(
     store: &ReplicaStore,
     id: RepositoryId,
@@ -44,7 +44,6 @@ pub(super) async fn pack(
         Ok(bytes) => {
             let path = staging.path().to_path_buf();
             let objects = disk::blocking(move || packs::count_packed(&path)).await?;
-            staging.sync().await?;
             staging.keep();
             Ok(PackResponse { bytes, objects })
         }
@@ -136,11 +135,9 @@ pub(super) async fn finish(
     if tokio::fs::symlink_metadata(store.layout.repository(id)).await.is_ok() {
         return confirm_existing(store, id, checksum).await;
     }
-    let staging = match StagingDir::resume(store, id, STAGING_SUFFIX) {
-        Some(staging) => staging,
-        None => StagingDir::begin(store, id, STAGING_SUFFIX, format).await?,
-    };
+    let staging = StagingDir::resume(store, id, STAGING_SUFFIX, format).await?;
     check_and_write_refs(store, &staging, &refs, format).await?;
+    staging.sync().await?;
     staging.publish(store, &request.identity).await?;
     store.record_write(id).await;
     build_response(store, id, checksum, false).await
@@ -176,16 +173,17 @@ async fn check_and_write_refs(
         on_progress: None,
     };
     let tips = refs.tips();
-    let missing = objects::missing(context, &tips).await?;
-    if let Some(first) = missing.first() {
-        return Err(bad_request(&format!("a ref points to object {first}, which was not sent")));
-    }
-    objects::check_connectivity(context, &tips).await.map_err(|error| match error.code {
-        RpcErrorCode::Corrupt => {
-            bad_request(&format!("the uploaded pack is incomplete: {}", error.message))
+    if !tips.is_empty()
+        && let Err(error) = objects::check_connectivity(context, &tips).await
+    {
+        if error.code != RpcErrorCode::Corrupt {
+            return Err(error);
         }
-        _ => error,
-    })?;
+        return Err(bad_request(&match objects::missing(context, &tips).await?.first() {
+            Some(first) => format!("a ref points to object {first}, which was not sent"),
+            None => format!("the uploaded pack is incomplete: {}", error.message),
+        }));
+    }
     ref_writer::write_initial(context, refs, format).await
 }
 

@@ -5,10 +5,14 @@
 //! a marker is ignored; one without a marker is corruption.
 
 use super::disk;
+use crate::inventory::ChangedFiles;
+use crate::store::ReplicaStore;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use trued_model::id::RepositoryId;
 use trued_model::wire::RpcError;
 use trued_runtime::shutdown::failpoint;
 
@@ -16,14 +20,61 @@ use trued_runtime::shutdown::failpoint;
 /// git's temporary files.
 pub(super) const REPACK_TMP_DIR: &str = "objects/tmp_repack";
 /// Extension of the marker for a pack that is being installed or deleted.
-const MOVING: &str = "moving";
+pub(super) const MOVING: &str = "moving";
 /// Extension of the marker for a replaced pack, which is deleted once no reader needs it.
-const REPLACED: &str = "replaced";
+pub(super) const REPLACED: &str = "replaced";
 /// A pack's files in deletion order, index first.
 const DELETION_ORDER: &[&str] = &["idx", "bitmap", "rev", "mtimes", "keep", "pack", REPLACED];
 
-/// Installs packs whose files are already synced, indexes last, and syncs the directory.
-pub(super) fn install(from: &Path, to: &Path) -> Result<(), RpcError> {
+/// Installs the synced packs from these directories in a replica, syncs its pack directory once and
+/// records the change in the inventory.
+pub(super) async fn install(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    sources: Vec<PathBuf>,
+) -> Result<(), RpcError> {
+    let (inventory, to) = (Arc::clone(&store.inventory), pack_directory(store, id));
+    disk::blocking(move || {
+        let mut packs = BTreeSet::new();
+        for from in &sources {
+            packs.append(&mut stems_with_extension(&list_names(from)?, "pack"));
+        }
+        let _change = inventory
+            .begin_change(id, changed_files(&packs))
+            .map_err(|error| disk::io_error("cannot inspect", &to, &error))?;
+        sources.iter().try_for_each(|from| move_packs(from, &to))?;
+        disk::sync_directory(&to)
+    })
+    .await
+}
+
+/// Deletes packs of a replica that are no longer read or needed, and records the change in the
+/// inventory.
+pub(super) async fn delete(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    packs: BTreeSet<String>,
+) -> Result<(), RpcError> {
+    let change = store.begin_change(id, changed_files(&packs)).await?;
+    let directory = pack_directory(store, id);
+    disk::blocking(move || {
+        let _change = change;
+        delete_files(&directory, &packs)
+    })
+    .await
+}
+
+/// Returns the directory of a replica's packs.
+pub(super) fn pack_directory(store: &ReplicaStore, id: RepositoryId) -> PathBuf {
+    store.layout.repository(id).join("objects/pack")
+}
+
+fn changed_files(packs: &BTreeSet<String>) -> ChangedFiles {
+    let files = |stem| ["pack", "idx"].map(|extension| format!("objects/pack/{stem}.{extension}"));
+    ChangedFiles::Listed(packs.iter().flat_map(files).map(PathBuf::from).collect())
+}
+
+fn move_packs(from: &Path, to: &Path) -> Result<(), RpcError> {
     let mut files = list_names(from)?;
     // Git discovers packs by their indexes, so move those last.
     files.sort_by_key(|name| match name.rsplit_once('.') {
@@ -47,12 +98,10 @@ pub(super) fn install(from: &Path, to: &Path) -> Result<(), RpcError> {
         }
         failpoint("packs.coming");
     }
-    remove_with_extension(to, &packs, MOVING)?;
-    disk::sync_directory(to)
+    remove_with_extension(to, &packs, MOVING)
 }
 
-/// Deletes packs that are no longer read or needed.
-pub(super) fn delete(directory: &Path, packs: &BTreeSet<String>) -> Result<(), RpcError> {
+fn delete_files(directory: &Path, packs: &BTreeSet<String>) -> Result<(), RpcError> {
     create_markers(directory, packs, MOVING)?;
     disk::sync_directory(directory)?;
     for extension in DELETION_ORDER {
@@ -67,7 +116,7 @@ pub(super) fn delete(directory: &Path, packs: &BTreeSet<String>) -> Result<(), R
 /// access, because a pack that a push is installing looks the same.
 pub(super) fn clean_up(directory: &Path) -> Result<(), RpcError> {
     let names = list_names(directory)?;
-    delete(directory, &incomplete(&names))?;
+    delete_files(directory, &incomplete(&names))?;
     remove_with_extension(directory, &stems_with_extension(&names, MOVING), MOVING)
 }
 
@@ -92,7 +141,7 @@ pub(super) fn incomplete(names: &[String]) -> BTreeSet<String> {
 }
 
 /// Returns the stems of the names with this extension.
-fn stems_with_extension(names: &[String], extension: &str) -> BTreeSet<String> {
+pub(super) fn stems_with_extension(names: &[String], extension: &str) -> BTreeSet<String> {
     let split = names.iter().filter_map(|name| name.rsplit_once('.'));
     split.filter(|(_, found)| *found == extension).map(|(stem, _)| stem.to_owned()).collect()
 }
@@ -123,7 +172,7 @@ fn remove_with_extension(
 }
 
 /// Lists a directory in sorted order.
-fn list_names(directory: &Path) -> Result<Vec<String>, RpcError> {
+pub(super) fn list_names(directory: &Path) -> Result<Vec<String>, RpcError> {
     let entries = fs::read_dir(directory);
     let entries = entries.map_err(|error| disk::io_error("cannot list", directory, &error))?;
     let mut names: Vec<String> =
@@ -179,7 +228,7 @@ mod tests {
         let packs = BTreeSet::from([stem]);
         mark_replaced(&to, &packs).unwrap();
         assert_eq!(replaced(&to).unwrap(), packs);
-        install(&from, &to).unwrap();
+        move_packs(&from, &to).unwrap();
         assert_eq!(replaced(&to).unwrap(), BTreeSet::new());
     }
 }

@@ -13,8 +13,7 @@ mod object_sizes;
 mod prepare;
 mod transaction;
 
-pub use commit::recover_push;
-pub use commit::{has_too_many_loose_refs, pack_loose_refs};
+pub use commit::{pack_loose_refs, recover_push};
 pub use ingest::{SeverityError, severities};
 pub use ingest::{StagedObjects, ingest};
 pub use prepare::interrupted_pushes;

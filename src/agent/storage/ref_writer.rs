@@ -19,7 +19,7 @@ const MAX_TRANSACTION_SIZE: usize = 10_000;
 const BULK_THRESHOLD: usize = 500;
 
 /// Writes HEAD and all refs of a staged replica, using a single `packed-refs` file for direct refs.
-/// The objects must exist.
+/// The objects must exist, and the caller must sync the repository.
 pub(super) async fn write_initial(
     context: GitContext<'_>,
     refs: &RefSnapshot,
@@ -28,7 +28,9 @@ pub(super) async fn write_initial(
     let (repository, desired) = (context.repository.to_path_buf(), refs.clone());
     disk::blocking(move || write_fresh(&repository, &desired)).await?;
     if refs.list.iter().any(|(_, target)| matches!(target, RefTarget::Object(_))) {
-        objects::pack_refs(context).await?;
+        // Git adds the peeled values of tags.
+        let arguments = ["pack-refs", "--all"].map(OsString::from).to_vec();
+        context.run_checked(arguments, b"", RpcErrorCode::Corrupt).await?;
     }
     let (repository, desired) = (context.repository.to_path_buf(), refs.clone());
     disk::blocking(move || {

@@ -9,6 +9,8 @@
 //! Unreachable objects are kept for 30 days from the first repack that finds them unreachable. A
 //! push may need them, and so may an operator who restores overwritten refs.
 
+pub(super) mod geometric;
+
 use super::objects::{GIT_TIMEOUT, GitContext, exit_error, lines, process_error};
 use super::packs::{self, ObjectListing};
 use super::{derived, disk, is_pinned, pack_moves, replica_dir, sanitize};
@@ -35,6 +37,8 @@ const MAX_LOOSE_OBJECTS: i64 = 100;
 /// How long to wait for readers to finish.
 const READER_WAIT_TIMEOUT: Duration =
     if cfg!(test) { Duration::from_secs(1) } else { Duration::from_mins(2) };
+/// Interval between checks for readers.
+const READER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Timeout of the final reachability pass, which blocks readers and pushes.
 const FINAL_PASS_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -44,23 +48,14 @@ pub(super) async fn repack(
     id: RepositoryId,
     work: &OperationContext,
 ) -> Result<RepackResponse, RpcError> {
-    let replica = replica_dir::open(store, id).await?;
-    let lock = store.layout.lock(id);
-    let context = GitContext {
-        git: &store.git,
-        repository: &replica.path,
-        lock: Some(&lock),
-        cancel: &work.cancel,
-        on_progress: None,
-    };
-    let repacker = Repacker { store, id, context, work, format: replica.format };
+    let (replica, lock) = (replica_dir::open(store, id).await?, store.layout.lock(id));
+    let repacker = Repacker::new(store, id, &replica, &lock, work);
     let result = repacker.run().await;
     if result.is_err() {
         // Temporary files may be as large as the replica. The next repack removes any that remain.
         let path = repacker.path();
         let _ = disk::blocking(move || sanitize::remove_temporary(&path)).await;
     }
-    // Record the change as expected even if the repack was interrupted.
     store.record_repack(id).await;
     result
 }
@@ -74,7 +69,24 @@ struct Repacker<'a> {
     format: ObjectFormat,
 }
 
-impl Repacker<'_> {
+impl<'a> Repacker<'a> {
+    fn new(
+        store: &'a ReplicaStore,
+        id: RepositoryId,
+        replica: &'a replica_dir::OpenReplica,
+        lock: &'a Path,
+        work: &'a OperationContext,
+    ) -> Self {
+        let context = GitContext {
+            git: &store.git,
+            repository: &replica.path,
+            lock: Some(lock),
+            cancel: &work.cancel,
+            on_progress: None,
+        };
+        Self { store, id, context, work, format: replica.format }
+    }
+
     async fn run(&self) -> Result<RepackResponse, RpcError> {
         // A corrupt commit-graph or bitmap could make git omit reachable objects from the new pack.
         let (path, format) = (self.path(), self.format);
@@ -147,12 +159,18 @@ impl Repacker<'_> {
             before.packs.iter().filter(|stem| !reachable.contains(*stem) && !cruft.contains(*stem));
         let old: BTreeSet<String> = old.cloned().collect();
         let (count, directory) = (old.len(), self.pack_dir());
+        self.redirect_readers().await?;
+        disk::blocking(move || pack_moves::mark_replaced(&directory, &old)).await?;
+        Ok(if self.delete_replaced(&tips).await? { 0 } else { count })
+    }
+
+    /// Makes later readers independent of the packs that the installed ones replace.
+    async fn redirect_readers(&self) -> Result<(), RpcError> {
+        let directory = self.pack_dir();
         // The multi-pack index would direct new readers to the old packs.
         disk::blocking(move || remove_multi_pack_index(&directory)).await?;
         self.store.pins.packs_replaced(self.id);
-        let directory = self.pack_dir();
-        disk::blocking(move || pack_moves::mark_replaced(&directory, &old)).await?;
-        Ok(if self.delete_replaced(&tips).await? { 0 } else { count })
+        Ok(())
     }
 
     /// Starts the retention period of newly unreachable objects. Git uses a file's modification
@@ -279,15 +297,13 @@ impl Repacker<'_> {
 
     /// Syncs and installs the new packs.
     async fn install(&self) -> Result<(), RpcError> {
-        let (temp_dir, directory) = (self.path().join(pack_moves::REPACK_TMP_DIR), self.pack_dir());
-        disk::blocking(move || {
-            disk::sync_tree(&temp_dir)?;
-            pack_moves::install(&temp_dir.join("pack"), &directory)?;
-            // Files that already existed stay behind. Installing them again without their `.mtimes`
-            // file would discard the object timestamps.
-            disk::remove_tree(&temp_dir)
-        })
-        .await
+        let temp_dir = self.path().join(pack_moves::REPACK_TMP_DIR);
+        let (written, packs) = (temp_dir.clone(), temp_dir.join("pack"));
+        disk::blocking(move || disk::sync_tree(&written)).await?;
+        pack_moves::install(self.store, self.id, vec![packs]).await?;
+        // Files that already existed stay behind. Installing them again without their `.mtimes`
+        // file would discard the object timestamps.
+        disk::blocking(move || disk::remove_tree(&temp_dir)).await
     }
 
     /// Writes the multi-pack index and the commit-graph.
@@ -324,7 +340,7 @@ impl Repacker<'_> {
             self.report("waiting for readers to finish".to_owned());
             tokio::select! {
                 () = self.context.cancel.cancelled() => return Err(super::peer::cancelled()),
-                () = tokio::time::sleep(Duration::from_millis(500)) => {}
+                () = tokio::time::sleep(READER_POLL_INTERVAL) => {}
             }
         }
     }
@@ -334,25 +350,31 @@ impl Repacker<'_> {
     async fn delete_replaced(&self, known: &[String]) -> Result<bool, RpcError> {
         let known = self.pack_newly_reachable(known, None).await?;
         let Some(deletion) = self.wait_for_readers().await? else { return Ok(false) };
+        deletion.drops_objects();
         // Repeat for the pushes that arrived meanwhile. Later pushes are blocked, and very little
         // work remains.
         self.pack_newly_reachable(&known, Some(FINAL_PASS_TIMEOUT)).await?;
         let directory = self.pack_dir();
-        disk::blocking(move || {
-            // List these only now: packs are named by content, so a replaced pack may have been
-            // written or pushed again.
-            let old = pack_moves::replaced(&directory)?;
-            // The multi-pack index refers to the old packs. Delete it first; it is rewritten
-            // afterwards.
-            remove_multi_pack_index(&directory)?;
-            pack_moves::delete(&directory, &old)?;
-            pack_moves::clean_up(&directory)
-        })
-        .await?;
+        // List these only now: packs are named by content, so a replaced pack may have been written
+        // or pushed again.
+        let old = disk::blocking(move || {
+            let incomplete = pack_moves::incomplete(&pack_moves::list_names(&directory)?);
+            Ok(&pack_moves::replaced(&directory)? | &incomplete)
+        });
+        self.delete_packs(old.await?).await?;
+        let directory = self.pack_dir();
+        disk::blocking(move || pack_moves::clean_up(&directory)).await?;
         drop(deletion);
         let arguments = ["prune-packed", "-q"].map(OsString::from).to_vec();
         self.context.run_checked(arguments, b"", RpcErrorCode::Corrupt).await?;
         Ok(true)
+    }
+
+    /// Deletes packs, and first the multi-pack index that may refer to them.
+    async fn delete_packs(&self, packs: BTreeSet<String>) -> Result<(), RpcError> {
+        let directory = self.pack_dir();
+        disk::blocking(move || remove_multi_pack_index(&directory)).await?;
+        pack_moves::delete(self.store, self.id, packs).await
     }
 
     async fn sync(&self) -> Result<(), RpcError> {

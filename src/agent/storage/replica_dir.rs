@@ -1,6 +1,7 @@
 //! Opens a replica for git, after checking its layout and restoring the standard configuration.
 
 use super::{disk, identity, sanitize};
+use crate::ref_cache::RefSource;
 use crate::store::ReplicaStore;
 use std::path::PathBuf;
 use trued_model::fleet::ObjectFormat;
@@ -16,6 +17,13 @@ pub(super) struct OpenReplica {
     pub(super) format: ObjectFormat,
     /// Description of any fix applied while opening.
     pub(super) fix_applied: Option<String>,
+}
+
+impl OpenReplica {
+    /// Returns the arguments for reading the replica's refs through the cache.
+    pub(super) fn ref_source(&self, store: &ReplicaStore, id: RepositoryId) -> RefSource {
+        RefSource { id, repository: self.path.clone(), format: self.format, key: store.key.clone() }
+    }
 }
 
 /// Opens a replica. Call this before running git in it.

@@ -29,7 +29,7 @@ const CONCURRENT_DOWNLOADS: usize = 4;
 /// Extra space reserved for refs and later changes.
 pub(super) const SPACE_MARGIN: i64 = 1024 * 1024;
 
-/// A complete, verified replica in staging.
+/// A complete, verified and synced replica in staging.
 pub(super) struct StagedReplica {
     pub(super) staging: StagingDir,
     pub(super) checksum: Checksum,
@@ -265,17 +265,19 @@ impl ReplicaTransfer<'_> {
         total: i64,
     ) -> Result<(), RpcError> {
         let tips = final_refs.tips();
-        let missing = objects::missing(self.context(), &tips).await?;
+        if tips.is_empty() {
+            return Ok(());
+        }
+        // The manifest covers the initial refs, so only a change can require a fetch.
+        let missing = if initial_refs == final_refs {
+            Vec::new()
+        } else {
+            objects::missing(self.context(), &tips).await?
+        };
         let on_progress =
             self.work.cpu_progress("checking connectivity", self.received_bytes(), total);
         let context = GitContext { on_progress: Some(&on_progress), ..self.context() };
         if !missing.is_empty() {
-            if initial_refs == final_refs {
-                return Err(self.attribute_to_source(corrupt_error(&format!(
-                    "a ref points to missing object {}",
-                    missing[0]
-                ))));
-            }
             let fetched =
                 objects::fetch(context, self.peer, self.identity.repository, &missing).await;
             fetched.map_err(|error| self.attribute_to_source(error))?;
@@ -294,10 +296,6 @@ impl ReplicaTransfer<'_> {
         }
         error
     }
-}
-
-fn corrupt_error(message: &str) -> RpcError {
-    RpcError::new(RpcErrorCode::Corrupt, message)
 }
 
 /// Returns the time since the start at which this many bytes are within `rate`, or `None` if

@@ -38,10 +38,9 @@ impl StagingDir {
         format: ObjectFormat,
     ) -> Result<Self, RpcError> {
         let staging = Self { path: staging_path(store, id, kind), remove_on_drop: true };
-        let (path, root) = (staging.path.clone(), store.layout.root().to_path_buf());
+        let path = staging.path.clone();
         disk::blocking(move || {
             disk::remove_tree(&path)?;
-            disk::create_directories(&root, &path)?;
             init_repository(&path, format)
         })
         .await?;
@@ -59,11 +58,10 @@ impl StagingDir {
         files: &[ManifestFile],
     ) -> Result<(Self, i64), RpcError> {
         let staging = Self { path: staging_path(store, id, kind), remove_on_drop: false };
-        let (path, root) = (staging.path.clone(), store.layout.root().to_path_buf());
+        let path = staging.path.clone();
         let listed = files.iter().map(|file| (file.path.clone(), file.bytes)).collect();
         let kept = disk::blocking(move || {
             let kept = retain_listed(&path, &listed)?;
-            disk::create_directories(&root, &path)?;
             init_repository(&path, format)?;
             Ok(kept)
         })
@@ -71,10 +69,21 @@ impl StagingDir {
         Ok((staging, kept))
     }
 
-    /// Opens a directory kept by an earlier request, if it exists.
-    pub(super) fn resume(store: &ReplicaStore, id: RepositoryId, kind: &str) -> Option<Self> {
+    /// Opens a directory kept by an earlier request, or creates an empty staged repository.
+    pub(super) async fn resume(
+        store: &ReplicaStore,
+        id: RepositoryId,
+        kind: &str,
+        format: ObjectFormat,
+    ) -> Result<Self, RpcError> {
         let path = staging_path(store, id, kind);
-        path.is_dir().then_some(Self { path, remove_on_drop: false })
+        if !path.is_dir() {
+            return Self::begin(store, id, kind, format).await;
+        }
+        let staging = Self { path: path.clone(), remove_on_drop: false };
+        // The earlier request did not sync `config`, so a power failure may have emptied it.
+        disk::blocking(move || sanitize::restore_config(&path, format)).await?;
+        Ok(staging)
     }
 
     /// Returns the directory's path.
@@ -87,21 +96,20 @@ impl StagingDir {
         self.remove_on_drop = false;
     }
 
-    /// Syncs the repository, writes its identity file and renames it into place. Returns `Exists`
-    /// if a replica is already there.
+    /// Writes the identity file and renames the repository into place. The caller must call
+    /// [`Self::sync`] first. Returns `Exists` if a replica is already there.
     pub(super) async fn publish(
         mut self,
         store: &ReplicaStore,
         identity: &ReplicaIdentity,
     ) -> Result<(), RpcError> {
-        self.sync().await?;
         let (from, to) = (self.path.clone(), store.layout.repository(identity.repository));
         let (root, identity_path) =
             (store.layout.root().to_path_buf(), store.layout.identity(identity.repository));
         let identity = identity.clone();
         disk::blocking(move || {
             if let Some(parent) = to.parent() {
-                disk::create_directories(&root, parent)?;
+                create_unsynced(parent)?;
                 disk::sync_ancestors(&root, parent)?;
             }
             if fs::symlink_metadata(&to).is_ok() {
@@ -143,16 +151,25 @@ fn exists_error(id: RepositoryId) -> RpcError {
     )
 }
 
+/// Creates a private directory and its ancestors without syncing them.
+fn create_unsynced(path: &Path) -> Result<(), RpcError> {
+    let created = crate::durable::private_directory().recursive(true).create(path);
+    created.map_err(|error| disk::io_error("cannot create", path, &error))
+}
+
+/// Creates an empty repository. Syncs nothing, because the tree is synced once when it is complete.
 fn init_repository(path: &Path, format: ObjectFormat) -> Result<(), RpcError> {
+    create_unsynced(path)?;
     for directory in ["objects/info", "objects/pack", "refs/heads", "refs/tags"] {
         let directory = path.join(directory);
         fs::create_dir_all(&directory)
             .map_err(|error| disk::io_error("cannot create", &directory, &error))?;
     }
-    let head = path.join("HEAD");
-    fs::write(&head, "ref: refs/heads/main\n")
-        .map_err(|error| disk::io_error("cannot write", &head, &error))?;
-    sanitize::restore_config(path, format).map(drop)
+    let files = [("HEAD", "ref: refs/heads/main\n"), ("config", sanitize::config_text(format))];
+    files.into_iter().try_for_each(|(name, text)| {
+        let file = path.join(name);
+        fs::write(&file, text).map_err(|error| disk::io_error("cannot write", &file, &error))
+    })
 }
 
 /// Deletes everything except the listed files that do not exceed their listed size. Returns the

@@ -3,6 +3,7 @@
 mod corruption;
 mod fidelity;
 mod maintenance;
+mod merging;
 mod quarantine;
 mod self_healing;
 mod support;

@@ -2,7 +2,7 @@
 //! The request is stored as a row and applied later in one transaction.
 
 use super::{MAX_EPOCH, next_epoch};
-use super::{PushHandle, advance_version, to_ids};
+use super::{PushHandle, advance_version, close_batched, to_ids};
 use crate::repositories::lock;
 use crate::transaction::{Tx, retrying, within};
 use crate::{Database, Result, SqlContext, on, on_writer};
@@ -193,6 +193,7 @@ async fn try_adopt(db: &Database, adoption: &Adoption<'_>) -> Result<bool> {
     )
     .bind(repository).bind(by).execute(c).await.map(drop))
     .sql_context(context)?;
+    close_batched(&mut tx, *repository, "aborted", Some(by)).await?;
     within!(&mut tx, c => sqlx::query("/* pushes::adopted */ DELETE FROM adoptions WHERE repository_id = $1")
         .bind(repository).execute(c).await.map(drop))
     .sql_context(context)?;

@@ -21,6 +21,8 @@ pub struct PushRecord {
     pub base_version: i64,
     /// The coordinating router.
     pub router: String,
+    /// The user who pushed, or an empty string for the server.
+    pub pusher: String,
     /// The process that recovered the push, if any.
     pub recovered_by: Option<String>,
     /// Why an open push cannot be recovered automatically.
@@ -42,6 +44,7 @@ struct PushRecordRow {
     state: String,
     base_version: i64,
     router: String,
+    pusher: String,
     recovered_by: Option<String>,
     undecided: Option<String>,
     commands: Option<String>,
@@ -62,13 +65,13 @@ pub async fn list_history(
 ) -> Result<Vec<PushRecord>> {
     let sql = db.engine().sql(
         "/* pushes::list_history, sqlite */ \
-         SELECT id, state, base_version, router, recovered_by, undecided, opened_at, closed_at, \
-         (SELECT json_group_array(json(value)) FROM (SELECT value \
+         SELECT id, state, base_version, router, pusher, recovered_by, undecided, opened_at, \
+         closed_at, (SELECT json_group_array(json(value)) FROM (SELECT value \
          FROM json_each(commands) LIMIT $4)) AS commands, json_array_length(commands) AS changes \
          FROM pushes WHERE repository_id = $1 AND id < $2 ORDER BY id DESC LIMIT $3",
         "/* pushes::list_history, postgres */ \
-         SELECT id, state, base_version, router, recovered_by, undecided, opened_at, closed_at, \
-         (SELECT CAST(jsonb_agg(value) AS TEXT) FROM (SELECT value \
+         SELECT id, state, base_version, router, pusher, recovered_by, undecided, opened_at, \
+         closed_at, (SELECT CAST(jsonb_agg(value) AS TEXT) FROM (SELECT value \
          FROM jsonb_array_elements(commands) LIMIT $4) first) AS commands, \
          CAST(jsonb_array_length(commands) AS BIGINT) AS changes FROM pushes \
          WHERE repository_id = $1 AND id < $2 ORDER BY id DESC LIMIT $3",
@@ -87,9 +90,10 @@ fn decode_row(row: PushRecordRow) -> Result<PushRecord> {
     Ok(PushRecord {
         commands: commands.map_err(invalid)?,
         id: row.id,
-        state: row.state,
+        state: if row.state == "batched" { "open".to_owned() } else { row.state },
         base_version: row.base_version,
         router: row.router,
+        pusher: row.pusher,
         recovered_by: row.recovered_by,
         undecided: row.undecided,
         changes: row.changes,

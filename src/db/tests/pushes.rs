@@ -4,7 +4,9 @@ use super::{
     execute, fileservers, next_tick, on_each_engine, query_i64, repository, test_checksum,
 };
 use crate::history::{HistoryTable, prune};
-use crate::pushes::{self, Adoption, OpenOutcome, OpenPush, OpenPushRequest, PushHandle};
+use crate::pushes::{
+    self, Adoption, OpenOutcome, OpenPush, OpenPushRequest, PushEntry, PushHandle, turn,
+};
 use crate::replicas::{ReplicaMeasurement, WriteOutcome, record};
 use crate::{Database, repositories};
 use trued_model::fleet::Replica;
@@ -23,12 +25,23 @@ async fn try_open(
     base_version: i64,
     ready: &[FileserverId],
 ) -> OpenOutcome {
+    try_open_batch(db, id, base_version, ready, &[]).await
+}
+
+async fn try_open_batch(
+    db: &Database,
+    id: RepositoryId,
+    base_version: i64,
+    ready: &[FileserverId],
+    batched: &[PushEntry<'_>],
+) -> OpenOutcome {
     let (commands, new) = (commands(), test_checksum(2));
     let opening = OpenPushRequest {
         repository: id,
         router: "r1",
         base_version,
-        commands: &commands,
+        push: PushEntry { pusher: "ann", commands: &commands },
+        batched,
         new,
         ready,
         lease_ms: LEASE,
@@ -71,6 +84,106 @@ async fn version(db: &Database, id: RepositoryId) -> i64 {
 }
 
 on_each_engine! {
+    async fn batched_pushes_close_with_open_push(db) {
+        let on = fileservers(db, 3).await;
+        let (one, two) = (commands(), [commands(), commands()].concat());
+        let batched = [
+            PushEntry { pusher: "bob \"b\"", commands: &two },
+            PushEntry { pusher: "", commands: &one },
+        ];
+        let open_batch = async |name: &str| {
+            let id = repository(db, name, 3, &on).await.id;
+            match try_open_batch(db, id, 1, &on, &batched).await {
+                OpenOutcome::Open(open) => closing(id, &open),
+                other => panic!("{other:?}"),
+            }
+        };
+        let assert_log = async |id: RepositoryId, state: &str, recovered_by: Option<&str>| {
+            let log = pushes::list_history(db, id, i64::MAX, 10).await.unwrap();
+            let entries: Vec<_> =
+                log.iter().rev().map(|row| (row.pusher.as_str(), &row.commands)).collect();
+            assert_eq!(entries, [("ann", &one), ("bob \"b\"", &two), ("", &one)]);
+            for row in &log {
+                assert_eq!(
+                    (row.state.as_str(), row.recovered_by.as_deref(), row.base_version),
+                    (state, recovered_by, 1)
+                );
+                assert_eq!(row.closed_at.is_none(), state == "open");
+            }
+        };
+        let (untouched, new) = (open_batch("untouched").await, test_checksum(2));
+
+        let push = open_batch("committed").await;
+        let stale = PushHandle { epoch: push.epoch - 1, ..push };
+        assert!(!pushes::abort(db, stale, &[]).await.unwrap());
+        assert_log(push.repository, "open", None).await;
+        assert!(pushes::commit(db, push, &new, &on, 0).await.unwrap());
+        assert_log(push.repository, "committed", None).await;
+        assert_eq!(version(db, push.repository).await, 2, "a batch is one version");
+
+        let push = open_batch("aborted").await;
+        assert!(pushes::abort(db, push, &[]).await.unwrap());
+        let log = pushes::list_history(db, push.repository, i64::MAX, 10).await.unwrap();
+        assert_eq!(log.iter().map(|row| row.state.as_str()).collect::<Vec<_>>(), ["aborted"]);
+
+        for (name, state) in [("recovered", "committed"), ("given-up", "aborted")] {
+            let push = open_batch(name).await;
+            let own = Some((push.id, push.epoch));
+            let claimed = pushes::take_over(db, push.repository, "w", own, LEASE).await.unwrap();
+            let (handle, committed) = (claimed.unwrap().handle, state == "committed");
+            assert!(pushes::close_recovered(db, handle, committed, &new, &on, "w").await.unwrap());
+            assert_log(push.repository, state, Some("w")).await;
+        }
+
+        let id = open_batch("adopted").await.repository;
+        let adoption = Adoption {
+            repository: id,
+            epoch: pushes::fence_all(db, id).await.unwrap().unwrap(),
+            version: 1,
+            next_version_number: 8,
+            from: on[1],
+            checksum: test_checksum(9),
+            matching: &on[1..2],
+            by: "w",
+        };
+        assert!(pushes::adopt(db, &adoption).await.unwrap());
+        assert_log(id, "aborted", Some("w")).await;
+        assert_log(untouched.repository, "open", None).await;
+    }
+
+    async fn reservation_lasts_until_used_released_or_expired(db) {
+        let on = fileservers(db, 3).await;
+        let id = repository(db, "r", 3, &on).await.id;
+        let end = "SELECT COALESCE(next_router_until, 0) FROM repositories";
+        let next_router = async || pushes::blockers(db, id).await.unwrap().next_router;
+        // Repeats the calls if the machine was so slow that the reservation expired meanwhile.
+        let reserve_first = async |first: &str, second: &str| loop {
+            turn::reserve(db, id, first).await.unwrap();
+            let until = query_i64(db, end).await;
+            turn::reserve(db, id, second).await.unwrap();
+            turn::release(db, id, second).await.unwrap();
+            let next = next_router().await;
+            if query_i64(db, "SELECT now FROM clock").await < until {
+                assert_eq!(next.as_deref(), Some(first));
+                break;
+            }
+        };
+        reserve_first("r1", "r2").await;
+        turn::release(db, id, "r1").await.unwrap();
+        assert_eq!(query_i64(db, end).await, 0);
+        // A reservation far in the future predates a backward clock step.
+        for set_end in [
+            "UPDATE repositories SET next_router = 'r3', next_router_until = 1",
+            "UPDATE repositories SET next_router = 'r3', next_router_until = 99999999999999",
+        ] {
+            execute(db, set_end).await;
+            assert_eq!(next_router().await, None);
+            reserve_first("r2", "r1").await;
+        }
+        opened(db, id, 1, &on).await;
+        assert_eq!(query_i64(db, end).await, 0, "opening a push ends the reservation");
+    }
+
     async fn raised_replication_factor_keeps_write_quorum(db) {
         let on = fileservers(db, 4).await;
         let id = repository(db, "r", 3, &on[..3]).await.id;

@@ -10,12 +10,13 @@ use std::collections::BTreeMap;
 /// Maximum depth to which git follows symbolic refs.
 const MAX_SYMREF_DEPTH: usize = 5;
 
-/// `HEAD` and all refs of a replica.
+/// `HEAD` and the refs of a replica: all of them, or those of a
+/// [`RefSelection`](crate::wire::push::RefSelection).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RefListing {
     /// The target of `HEAD`.
     pub head: RefTarget,
-    /// All refs by name. Symbolic refs are not resolved.
+    /// The refs by name. Symbolic refs are not resolved.
     pub refs: BTreeMap<RefName, RefTarget>,
 }
 
@@ -80,7 +81,7 @@ impl RefListing {
         }
     }
 
-    /// Computes the checksum of the listing.
+    /// Computes the checksum of a listing of all refs.
     #[must_use]
     pub fn checksum(&self, key: &ChecksumKey, format: ObjectFormat) -> Checksum {
         let mut builder = ChecksumBuilder::new(key, format);

@@ -1,5 +1,6 @@
 //! Regression and property tests of the push rules.
 
+mod batching;
 mod validation;
 mod voting;
 

@@ -8,6 +8,7 @@
 
 use crate::checksum::{Checksum, RefTarget};
 use crate::client::Client;
+use crate::hidden_refs::HiddenRefs;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -59,6 +60,43 @@ pub struct RefCommand {
     pub old: Option<RefTarget>,
     /// The new value, or `None` to delete the ref.
     pub new: Option<RefTarget>,
+}
+
+/// Selects refs of a replica, so that the cost of a push does not depend on the other refs.
+///
+/// The response is one line with the JSON [`Checksum`] of *all* refs, followed by `HEAD` and the
+/// selected refs in the text format of [`wire`](super). It includes the targets of symbolic refs.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RefSelection {
+    /// Selects these refs. For a name that is not a ref, selects the refs that would conflict with
+    /// it: its ancestors, and one descendant that is not itself named.
+    #[serde(default)]
+    pub names: Vec<RefName>,
+    /// If set, also selects every ref that these patterns do not hide.
+    #[serde(default)]
+    pub visible: Option<HiddenRefs>,
+}
+
+impl RefSelection {
+    /// Selects the refs needed to validate `commands`, and any other branch, which shows whether
+    /// they create the first one.
+    #[must_use]
+    pub fn for_commands<'a>(commands: impl IntoIterator<Item = &'a RefCommand>) -> Self {
+        let names = commands.into_iter().map(|command| command.name.clone());
+        Self { names: names.chain([RefName(b"refs/heads".to_vec())]).collect(), visible: None }
+    }
+
+    /// Selects one ref, unless the repository is empty.
+    #[must_use]
+    pub fn any() -> Self {
+        Self { names: vec![RefName(b"refs".to_vec())], visible: None }
+    }
+
+    /// Selects the refs that `hidden` does not hide.
+    #[must_use]
+    pub const fn visible(hidden: HiddenRefs) -> Self {
+        Self { names: Vec::new(), visible: Some(hidden) }
+    }
 }
 
 /// Starts receiving the objects of a push.
@@ -132,12 +170,20 @@ pub struct RejectedCommand {
 }
 
 /// Prepares the ref updates of a push that is open in the database. The grant carries the epoch.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PrepareRequest {
     /// The version that the push builds on.
     pub base_version: i64,
     /// The commands accepted when the push was opened, with their current old values.
     pub commands: Vec<RefCommand>,
+    /// Ingest IDs of the other pushes of the batch. If a batch aborts, all its pushes stay staged
+    /// so that each can be prepared alone.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub batched: Vec<String>,
+    /// Whether to check every ref for outside changes before the vote, instead of trusting the kept
+    /// checksum. Set if an in-sync replica misses the push, because it may be the only intact one.
+    #[serde(default)]
+    pub reread_refs: bool,
 }
 
 /// A replica's vote. It is valid only if both checksums match the database. If the refs differ from

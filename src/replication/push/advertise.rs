@@ -17,13 +17,13 @@ use trued_model::fleet::ObjectFormat;
 use trued_model::hidden_refs::HiddenRefs;
 use trued_model::id::RepositoryId;
 use trued_model::push::RefListing;
-use trued_model::wire::push::RefName;
+use trued_model::wire::push::{RefName, RefSelection};
 
 /// How long replicas may disagree with the database while no push is open, as happens just after
 /// one ends.
 const MISMATCH_GRACE: Duration = Duration::from_secs(2);
 /// Interval between attempts to list refs.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(40);
 
 /// Error for a database that is behind the replicas. A push cannot resolve this.
 const DATABASE_BEHIND_MESSAGE: &str = "the replicas of this repository are ahead of the database: pushes are blocked until an \
@@ -59,6 +59,7 @@ async fn build_advertisement(
     if let Some(reason) = coordinator.database_unavailable() {
         return Err(PushError::Unavailable(reason.to_owned()));
     }
+    let selection = RefSelection::visible(coordinator.settings.hidden_refs.clone());
     let (mut started, mut is_first) = (Instant::now(), true);
     loop {
         let snapshot = match PushSnapshot::read(coordinator, repository).await {
@@ -79,7 +80,8 @@ async fn build_advertisement(
                 reason
             }));
         }
-        if let Some(advertised) = snapshot.authoritative_refs(coordinator, client).await {
+        if let Some(advertised) = snapshot.authoritative_refs(coordinator, client, &selection).await
+        {
             // Git reports "Everything up-to-date" from this alone, which acknowledges the refs.
             route_leases::wait_for_outdated(&coordinator.database, repository).await;
             return Ok(encode_advertisement(

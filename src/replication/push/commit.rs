@@ -37,6 +37,8 @@ pub(super) enum CommitOutcome {
     },
     /// The push was aborted, with a message for the client.
     Aborted(String),
+    /// Like `Aborted`, because too few replicas voted for it.
+    VoteFailed(String),
     /// The outcome is not yet known.
     Unknown {
         /// Message for the client.
@@ -50,18 +52,25 @@ impl CommitOutcome {
     /// Committed by recovery, which may have left any replica out of sync.
     const RECOVERED: Self = Self::Committed { needs_resync: true, routes_stale: true };
 
+    /// Returns an unknown outcome without a more specific reason.
+    pub(super) fn in_doubt() -> Self {
+        Self::unknown(UNKNOWN_OUTCOME_HINT.to_owned())
+    }
+
     /// Returns an unknown outcome in which replicas may differ.
     const fn unknown(reason: String) -> Self {
         Self::Unknown { reason, routes_stale: true }
     }
 }
 
-/// An open push and its participants.
+/// An open batch of pushes and its participants.
 pub(super) struct PushTransaction<'a> {
     pub(super) coordinator: &'a PushCoordinator,
     pub(super) repository: RepositoryId,
     pub(super) open: &'a OpenPush,
-    pub(super) staged: &'a StagedReplicas,
+    /// The objects of each push, all on the same replicas. The first push's ingest IDs identify the
+    /// batch.
+    pub(super) staged: &'a [&'a StagedReplicas],
     pub(super) commands: &'a [RefCommand],
 }
 
@@ -132,18 +141,27 @@ impl PushTransaction<'_> {
         base + Duration::from_millis(self.commands.len() as u64)
     }
 
+    fn participants(&self) -> impl Iterator<Item = &PushParticipant> {
+        self.staged.first().map_or(&[][..], |staged| &staged.ready).iter()
+    }
+
     fn participants_in(&self, ids: &[FileserverId]) -> Vec<&PushParticipant> {
-        self.staged
-            .ready
-            .iter()
-            .filter(|participant| ids.contains(&participant.replica.id))
-            .collect()
+        self.participants().filter(|participant| ids.contains(&participant.replica.id)).collect()
     }
 
     async fn prepare(&self, participant: &PushParticipant) -> Result<Vote, CallError> {
+        let others = self.staged.iter().skip(1).flat_map(|staged| &staged.ready);
         let request = PrepareRequest {
             base_version: self.open.base_version,
             commands: self.commands.to_vec(),
+            batched: others
+                .filter(|other| other.replica.id == participant.replica.id)
+                .map(|other| other.ingest.clone())
+                .collect(),
+            reread_refs: self
+                .staged
+                .iter()
+                .any(|staged| staged.ready.len() < staged.readable_count),
         };
         let (agents, to, timeout) = (
             &self.coordinator.agents,
@@ -198,8 +216,9 @@ impl PushTransaction<'_> {
                 entry.1 = ballot;
             }
             match tally(&ballots, self.open.voter_count, &self.open.base, &self.open.new).outcome {
-                VoteOutcome::Abort => break,
-                VoteOutcome::Commit { .. } => {
+                VoteOutcome::Abort if self.staged.len() == 1 => break,
+                // A failed batch is retried, so wait until no replica is still preparing it.
+                VoteOutcome::Abort | VoteOutcome::Commit { .. } => {
                     until = until.min(Instant::now() + self.coordinator.settings.straggler_timeout);
                 }
                 VoteOutcome::Wait => {}
@@ -226,8 +245,19 @@ impl PushTransaction<'_> {
         let closed = self
             .persist_result(|| pushes::abort(&self.coordinator.database, self.handle(), diverged))
             .await;
+        // A replica that has not prepared the batch would discard objects that the retry needs.
+        let prepared: Vec<_> = ballots
+            .iter()
+            .filter(|(_, ballot)| matches!(ballot, Ballot::Cast(_)))
+            .map(|(id, _)| *id)
+            .collect();
+        let participants = if self.staged.len() == 1 {
+            self.participants().collect()
+        } else {
+            self.participants_in(&prepared)
+        };
         let calls: FuturesUnordered<_> =
-            self.staged.ready.iter().map(|participant| self.finish(participant, false)).collect();
+            participants.into_iter().map(|participant| self.finish(participant, false)).collect();
         let aborts = calls.for_each(|_| async {});
         let _ = tokio::time::timeout(self.coordinator.settings.straggler_timeout, aborts).await;
         let reason = format!(
@@ -235,7 +265,8 @@ impl PushTransaction<'_> {
             self.open.voter_count
         );
         match closed {
-            Some(true) | None => CommitOutcome::Aborted(reason),
+            Some(true) => CommitOutcome::VoteFailed(reason),
+            None => CommitOutcome::Aborted(reason),
             Some(false) => self.look_up_outcome().await,
         }
     }
@@ -249,9 +280,7 @@ impl PushTransaction<'_> {
         trued_runtime::shutdown::failpoint("push.verdict");
         let selection = &self.open.participants;
         let mut calls: FuturesUnordered<_> = self
-            .staged
-            .ready
-            .iter()
+            .participants()
             .map(|participant| async move {
                 let id = participant.replica.id;
                 let response = if agreeing.contains(&id) {
@@ -302,10 +331,10 @@ impl PushTransaction<'_> {
     /// Records that a quorum has committed. `bytes` is the size of the largest replica.
     async fn record_commit(&self, in_sync: &[FileserverId], bytes: i64) -> CommitOutcome {
         let (db, new) = (&self.coordinator.database, &self.open.new);
-        let routes_stale = in_sync.len() < self.staged.readable_count;
+        let routes_stale = self.staged.iter().any(|staged| in_sync.len() < staged.readable_count);
         match self.persist_result(|| pushes::commit(db, self.handle(), new, in_sync, bytes)).await {
             Some(true) => CommitOutcome::Committed {
-                needs_resync: in_sync.len() < self.staged.targets.len(),
+                needs_resync: self.staged.iter().any(|staged| in_sync.len() < staged.targets.len()),
                 routes_stale,
             },
             Some(false) => self.look_up_outcome().await,
@@ -363,7 +392,7 @@ impl PushTransaction<'_> {
             }
             Err(error) => {
                 tracing::warn!(error = &error as &dyn std::error::Error, "push recovery failed");
-                CommitOutcome::unknown(UNKNOWN_OUTCOME_HINT.to_owned())
+                CommitOutcome::in_doubt()
             }
         }
     }

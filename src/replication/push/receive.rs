@@ -1,14 +1,16 @@
 //! Handles one push from its request to its status report.
 
+use super::batch::{self, QueueOutcome};
 use super::commands::{self, CommandsError, ParsedRequest, ReceivePackRequest, RequestLimits};
-use super::commit::{CommitOutcome, PushTransaction};
+use super::commit::CommitOutcome;
 use super::fanout::{FanoutError, ReplicaSink, fan_out};
 use super::pktline::{PacketError, PktLineReader};
 use super::policy::pre_receive::HookResult;
+use super::queue::QueuedPush;
 use super::report::{StatusReport, keepalive, side_band_message};
 use super::snapshot::PushSnapshot;
 use super::upload::{PackUpload, StagedReplicas, UploadError, discard_staged};
-use super::write_queue::{self, QueueOutcome};
+use super::write_queue;
 use super::{DATABASE_DOWN_MESSAGE, PushContext, PushCoordinator, PushError, PushResult, policy};
 use bytes::Bytes;
 use futures::StreamExt as _;
@@ -310,7 +312,7 @@ pub(super) async fn unavailable_reason(
     }
     match pushes::blockers(&coordinator.database, snapshot.repository.id).await {
         Ok(state) => {
-            let locked = state.lock.map(|lock| write_queue::write_lock_message(&lock));
+            let locked = state.lock.map(|lock| batch::write_lock_message(&lock));
             locked.or_else(|| {
                 snapshot.quorum_error().inspect(|_| coordinator.metrics.quorum_missed())
             })
@@ -492,16 +494,18 @@ impl PushTask {
                 match hook_result {
                     HookResult::Accepted(hook_rejections) => {
                         rejected.extend(hook_rejections);
-                        open_and_commit(
-                            &coordinator,
-                            &repository,
-                            &request,
-                            &rejected,
-                            hook_context.as_ref(),
+                        let push = QueuedPush {
+                            request: request.clone(),
+                            rejected,
+                            hook_checked: hook_context.as_ref().map(|_| BTreeMap::new()),
                             staged,
-                            &disconnected,
-                        )
-                        .await
+                            disconnected,
+                            alone: false,
+                        };
+                        let (id, hook_context) = (repository.id, hook_context.as_ref());
+                        let outcome =
+                            write_queue::commit(&coordinator, id, push, hook_context).await;
+                        queue_result(&coordinator, &repository.name, &request, outcome)
                     }
                     HookResult::Unavailable(reason) => {
                         discard_staged(&coordinator, repository.id, staged.ready);
@@ -559,66 +563,24 @@ fn rejected_result(
     }
 }
 
-/// Waits in the write queue, then runs the push to completion. Discards the staged objects if the
-/// push is never opened.
-async fn open_and_commit(
-    coordinator: &Arc<PushCoordinator>,
-    repository: &Repository,
+/// Builds the result of a push that has left the write queue.
+fn queue_result(
+    coordinator: &PushCoordinator,
+    name: &str,
     request: &ReceivePackRequest,
-    rejected: &BTreeMap<RefName, String>,
-    hook_context: Option<&HookContext>,
-    mut staged: StagedReplicas,
-    disconnected: &CancellationToken,
+    outcome: QueueOutcome,
 ) -> FinishedPush {
-    let id = repository.id;
-    let queue_outcome = write_queue::open(
-        coordinator,
-        id,
-        request,
-        rejected,
-        hook_context,
-        &mut staged,
-        disconnected,
-    )
-    .await;
-    let result = match queue_outcome {
-        Ok(QueueOutcome::Open(open, validated)) => {
-            let (staged, commands) = (&staged, &validated.commands);
-            let transaction =
-                PushTransaction { coordinator, repository: id, open: &open, staged, commands };
-            return build_result(
-                coordinator,
-                &repository.name,
-                transaction.run().await,
-                validated.results,
-            );
+    match outcome {
+        QueueOutcome::Finished(outcome, refs) => build_result(coordinator, name, outcome, refs),
+        QueueOutcome::NoChange(refs) => {
+            let any_accepted = refs.iter().any(|(_, reason)| reason.is_none());
+            let outcome = if any_accepted { "committed" } else { OUTCOME_REJECTED };
+            FinishedPush { outcome, report: StatusReport { unpack: None, refs }, message: None }
         }
-        Ok(QueueOutcome::NoChange(validated)) => {
-            let outcome = if validated.results.iter().any(|(_, reason)| reason.is_none()) {
-                "committed"
-            } else {
-                OUTCOME_REJECTED
-            };
-            FinishedPush {
-                outcome,
-                report: StatusReport { unpack: None, refs: validated.results },
-                message: None,
-            }
-        }
-        Ok(QueueOutcome::Rejected(reason)) => rejected_result(request, OUTCOME_REJECTED, &reason),
-        Ok(QueueOutcome::Unavailable(reason)) => {
-            rejected_result(request, OUTCOME_UNAVAILABLE, &reason)
-        }
-        Ok(QueueOutcome::ClientGone) => {
-            rejected_result(request, OUTCOME_REJECTED, CLIENT_GONE_MESSAGE)
-        }
-        Err(error) => {
-            tracing::warn!(error = &error as &dyn std::error::Error, "cannot open push");
-            rejected_result(request, OUTCOME_UNAVAILABLE, DATABASE_DOWN_MESSAGE)
-        }
-    };
-    discard_staged(coordinator, id, staged.ready);
-    result
+        QueueOutcome::Rejected(reason) => rejected_result(request, OUTCOME_REJECTED, &reason),
+        QueueOutcome::Unavailable(reason) => rejected_result(request, OUTCOME_UNAVAILABLE, &reason),
+        QueueOutcome::ClientGone => rejected_result(request, OUTCOME_REJECTED, CLIENT_GONE_MESSAGE),
+    }
 }
 
 /// Builds the result of a push that was opened.
@@ -651,7 +613,9 @@ fn build_result(
             }
             ("committed", validated, None)
         }
-        CommitOutcome::Aborted(reason) => ("aborted", reject_all(&reason), None),
+        CommitOutcome::Aborted(reason) | CommitOutcome::VoteFailed(reason) => {
+            ("aborted", reject_all(&reason), None)
+        }
         CommitOutcome::Unknown { reason, .. } => {
             ("unknown", reject_all("push outcome unknown"), Some(reason))
         }

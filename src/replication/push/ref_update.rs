@@ -19,7 +19,7 @@ use trued_model::checksum::RefTarget;
 use trued_model::client::Client;
 use trued_model::id::RepositoryId;
 use trued_model::push::{HEAD, INITIAL_HEAD, RefListing, RefUpdateError, RejectReason, quorum};
-use trued_model::wire::push::{RefCommand, RefName};
+use trued_model::wire::push::{RefCommand, RefName, RefSelection};
 use trued_runtime::body::{ByteStream, drain};
 
 /// Each ref in request order, with its rejection reason if any.
@@ -148,11 +148,12 @@ async fn read_snapshot(
     }
 }
 
+/// Returns `HEAD` and at most a few refs: none only if the repository is empty.
 async fn authoritative_listing(
     coordinator: &Arc<PushCoordinator>,
     snapshot: &PushSnapshot,
 ) -> Result<RefListing, RefUpdateError> {
-    match snapshot.authoritative_refs(coordinator, &Client::default()).await {
+    match snapshot.authoritative_refs(coordinator, &Client::default(), &RefSelection::any()).await {
         Some(authoritative) => Ok(authoritative.listing),
         None => Err(RefUpdateError::NoAuthoritativeReplica),
     }

@@ -11,9 +11,13 @@ use trued_model::client::Client;
 use trued_model::fleet::{Repository, quorum};
 use trued_model::id::RepositoryId;
 use trued_model::push::RefListing;
+use trued_model::wire::push::RefSelection;
 
 /// Delay before also requesting the refs from the next replica.
 const HEDGE_DELAY: Duration = Duration::from_secs(1);
+
+/// How long to wait for this router to record a push that a replica has already committed.
+const COMMIT_WAIT: Duration = Duration::from_millis(500);
 
 /// A repository and its replicas, as currently recorded in the database.
 #[derive(Debug, Clone)]
@@ -30,9 +34,9 @@ pub(super) struct PushSnapshot {
 pub(super) struct AuthoritativeRefs {
     /// The repository version.
     pub(super) version: i64,
-    /// The authoritative checksum, which the listing matches.
+    /// The authoritative checksum of all refs.
     pub(super) base: Checksum,
-    /// The refs.
+    /// The selected refs.
     pub(super) listing: RefListing,
 }
 
@@ -63,14 +67,15 @@ impl PushSnapshot {
         })
     }
 
-    /// Returns the refs from a replica that matches the authoritative checksum, if any. Hedges slow
-    /// requests with other replicas.
+    /// Returns the selected refs from a replica that matches the authoritative checksum, if any.
+    /// Hedges slow requests with other replicas.
     pub(super) async fn authoritative_refs(
         &self,
         coordinator: &PushCoordinator,
         client: &Client,
+        selection: &RefSelection,
     ) -> Option<AuthoritativeRefs> {
-        let base = self.repository.checksum?;
+        self.repository.checksum?;
         let first = usize::try_from(coordinator.rng.next() % self.writable.len().max(1) as u64)
             .unwrap_or(0);
         let replicas = self.writable.iter().cycle().skip(first).take(self.writable.len());
@@ -80,7 +85,9 @@ impl PushSnapshot {
         let mut calls = FuturesUnordered::new();
         loop {
             calls.extend(
-                replicas.next().map(|replica| self.list_refs(coordinator, client, replica, base)),
+                replicas
+                    .next()
+                    .map(|replica| self.list_refs(coordinator, client, replica, selection)),
             );
             match tokio::time::timeout(HEDGE_DELAY, calls.next()).await {
                 Ok(Some(Some(refs))) => return Some(refs),
@@ -90,45 +97,34 @@ impl PushSnapshot {
         }
     }
 
-    /// Lists one replica's refs. Returns `None` on failure or if their checksum is not `base`.
+    /// Lists one replica's refs. Returns `None` on failure or if they are not authoritative.
     async fn list_refs(
         &self,
         coordinator: &PushCoordinator,
         client: &Client,
         replica: &PushReplica,
-        base: Checksum,
+        selection: &RefSelection,
     ) -> Option<AuthoritativeRefs> {
         let (id, format) = (self.repository.id, self.repository.object_format);
-        match coordinator
-            .agents
-            .list_refs(
-                &replica.endpoint,
-                id,
-                format,
-                client,
-                coordinator.settings.list_refs_timeout,
-            )
-            .await
-        {
-            Ok(listing) if listing.checksum(&coordinator.checksum_key, format) == base => {
-                Some(AuthoritativeRefs { version: self.repository.version, base, listing })
-            }
-            Ok(_) => {
-                tracing::debug!(
-                    fileserver.name = replica.endpoint.name,
-                    "replica is not at the expected version"
-                );
-                None
-            }
-            Err(error) => {
-                let error = &error as &dyn std::error::Error;
-                tracing::info!(
-                    error,
-                    fileserver.name = replica.endpoint.name,
-                    "cannot list refs of replica"
-                );
-                None
-            }
+        let (to, timeout) = (&replica.endpoint, coordinator.settings.list_refs_timeout);
+        let listed =
+            coordinator.agents.select_refs(to, id, format, client, selection, timeout).await;
+        let (base, listing) = listed
+            .inspect_err(|error| {
+                let error = error as &dyn std::error::Error;
+                tracing::info!(error, fileserver.name = to.name, "cannot list refs of replica");
+            })
+            .ok()?;
+        if self.repository.checksum == Some(base) {
+            return Some(AuthoritativeRefs { version: self.repository.version, base, listing });
         }
+        // On a busy repository, the replica has usually committed a later push.
+        coordinator.queues.wait_for_commit(id, COMMIT_WAIT).await;
+        let latest = repositories::by_id(&coordinator.database, id).await.ok().flatten()?;
+        if latest.checksum != Some(base) {
+            tracing::debug!(fileserver.name = to.name, "replica is not at the expected version");
+            return None;
+        }
+        Some(AuthoritativeRefs { version: latest.version, base, listing })
     }
 }

@@ -24,7 +24,7 @@ use std::fmt::Write as _;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tokio::task::JoinSet;
-use trued_db::pushes::{self, OpenOutcome, OpenPush, OpenPushRequest};
+use trued_db::pushes::{self, OpenOutcome, OpenPush, OpenPushRequest, PushEntry};
 use trued_db::scratch::ScratchDatabase;
 use trued_db::{Database, fileservers, repositories};
 use trued_model::checksum::{Checksum, ChecksumKey, RefTarget};
@@ -36,7 +36,7 @@ use trued_model::push::{RefListing, checksum_after};
 use trued_model::rng::Rng;
 use trued_model::wire::push::{
     FenceRequest, FenceResponse, FinishRequest, FinishResponse, IngestRequest, IngestResponse,
-    IngestResult, PrepareRequest, RefCommand, RefName, Vote,
+    IngestResult, PrepareRequest, RefCommand, RefName, RefSelection, Vote,
 };
 use trued_model::wire::{RpcError, RpcErrorCode, StreamMessage};
 use trued_queue::ReconcileTrigger;
@@ -55,17 +55,17 @@ macro_rules! on_each_engine {
         mod $name {
             use super::*;
 
-            async fn body($scratch: ScratchDatabase) $body
+            async fn run_test($scratch: ScratchDatabase) $body
 
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
             async fn on_sqlite() {
-                body(ScratchDatabase::sqlite().await.unwrap()).await;
+                run_test(ScratchDatabase::sqlite().await.unwrap()).await;
             }
 
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
             async fn on_postgres() {
                 if let Ok(url) = std::env::var("TRUED_TEST_POSTGRES_URL") {
-                    body(ScratchDatabase::postgres(&url).await.unwrap()).await;
+                    run_test(ScratchDatabase::postgres(&url).await.unwrap()).await;
                 }
             }
         }
@@ -73,6 +73,9 @@ macro_rules! on_each_engine {
 }
 
 const ROUTER_SEED: u8 = 200;
+
+/// A ref that every replica refuses to prepare, as if it were locked.
+pub const LOCKED_REF: &str = "refs/heads/locked-on-replicas";
 
 pub fn checksum_key() -> ChecksumKey {
     ChecksumKey { id: 1, secret: [7; 32] }
@@ -91,13 +94,21 @@ pub struct FakeReplica {
     pub listing: RefListing,
     pub journal: i64,
     pub fence: i64,
-    prepared: Option<(String, i64, i64, Vec<RefCommand>)>,
+    /// The ingest ID, epoch and request of the prepared batch.
+    prepared: Option<(String, i64, PrepareRequest)>,
     pub ingests: BTreeSet<String>,
+    /// The number of pushes in each prepare request.
+    pub batch_sizes: Vec<usize>,
+    /// The number of prepare requests with `reread_refs`.
+    pub rereads: usize,
+    /// The number of ref listings served.
+    pub listings: usize,
 }
 
 /// All replicas by fileserver, and injected faults such as `fs-1 prepare refused`. With `unheard`
 /// the agent performs the call but returns an error. `refused` rejects the call, `silent` never
-/// responds, and `catch-up stuck` sends progress lines without advancing.
+/// responds, `held` performs the call and responds once the fault is cleared, and `catch-up stuck`
+/// sends progress lines without advancing.
 #[derive(Default)]
 pub struct FakeDisks {
     pub replicas: BTreeMap<String, FakeReplica>,
@@ -157,6 +168,9 @@ pub async fn fleet(scratch: ScratchDatabase, count: u8) -> TestFleet {
             fence: 0,
             prepared: None,
             ingests: BTreeSet::new(),
+            batch_sizes: Vec::new(),
+            rereads: 0,
+            listings: 0,
         };
         disks.lock().unwrap().replicas.insert(agent.name.clone(), replica);
         let (url, server) = stub_agent(number, routes(agent)).await;
@@ -177,7 +191,7 @@ pub async fn fleet(scratch: ScratchDatabase, count: u8) -> TestFleet {
 
 fn routes(agent: FakeAgent) -> Router {
     Router::new()
-        .route("/v1/repositories/{id}/refs", get(list_refs))
+        .route("/v1/repositories/{id}/refs", post(select_refs))
         .route("/v1/repositories/{id}/pushes", post(ingest))
         .route(
             "/v1/repositories/{id}/pushes/{ingest}/pack",
@@ -237,6 +251,7 @@ pub fn coordinator(database: Database) -> PushCoordinator {
         reconcile_trigger: ReconcileTrigger::new(),
         route_cache: OnceLock::new(),
         health_tracker: OnceLock::new(),
+        queues: super::PushQueues::default(),
         metrics: PushMetrics::default(),
         rng: Arc::new(Rng::new(1)),
         tasks: Shutdown::new(),
@@ -284,7 +299,8 @@ impl TestFleet {
             repository: base.id,
             router: "gone",
             base_version: base.version,
-            commands,
+            push: PushEntry { pusher: "", commands },
+            batched: &[],
             new,
             ready: &self.ids,
             lease_ms: if dead { -1 } else { 60_000 },
@@ -309,7 +325,7 @@ impl FakeAgent {
     /// Returns the fault injected for a call, if any.
     fn fault_for(&self, call: &str) -> Option<&'static str> {
         let disks = self.disks.lock().unwrap();
-        let kinds = ["unheard", "refused", "silent", "stuck"];
+        let kinds = ["unheard", "refused", "silent", "stuck", "held"];
         kinds
             .into_iter()
             .find(|kind| disks.faults.contains(&format!("{} {call} {kind}", self.name)))
@@ -329,6 +345,13 @@ impl FakeAgent {
             None => self.with_replica(work),
             Some("refused") => reject(RpcErrorCode::Rejected),
             Some("silent") => std::future::pending().await,
+            Some("held") => {
+                let response = self.with_replica(work);
+                while self.fault_for(call) == Some("held") {
+                    tokio::time::sleep(Duration::from_millis(5)).await;
+                }
+                response
+            }
             Some(_) => {
                 self.with_replica(work);
                 reject(RpcErrorCode::Failed)
@@ -362,11 +385,45 @@ fn format_target(target: &RefTarget) -> String {
     }
 }
 
-async fn list_refs(State(agent): State<FakeAgent>) -> Response {
+/// Returns the names that `selection` covers. Some of them may not exist.
+fn selected_names(listing: &RefListing, selection: &RefSelection) -> BTreeSet<RefName> {
+    let is_below = |name: &RefName, ancestor: &RefName| {
+        matches!(name.0.strip_prefix(ancestor.0.as_slice()), Some([b'/', ..]))
+    };
+    let refs = || listing.refs.keys();
+    let mut names: BTreeSet<_> = selection.names.iter().cloned().collect();
+    for named in &selection.names {
+        names.extend(refs().filter(|other| is_below(named, other)).cloned());
+        let descendant =
+            refs().find(|other| is_below(other, named) && !selection.names.contains(other));
+        names.extend(descendant.cloned());
+    }
+    if let Some(hidden) = &selection.visible {
+        names.extend(refs().filter(|other| !hidden.hides(&other.0)).cloned());
+    }
+    let mut pending: Vec<_> = names.iter().cloned().chain([name("HEAD")]).collect();
+    while let Some(next) = pending.pop() {
+        if let Some(RefTarget::Symbolic(target)) = listing.get(&next)
+            && names.insert(name(target))
+        {
+            pending.push(name(target));
+        }
+    }
+    names
+}
+
+async fn select_refs(
+    State(agent): State<FakeAgent>,
+    axum::Json(selection): axum::Json<RefSelection>,
+) -> Response {
     agent
         .handle("refs", |replica| {
-            let mut text = format!("HEAD {}\n", format_target(&replica.listing.head));
-            for (name, target) in &replica.listing.refs {
+            replica.listings += 1;
+            let listing = &replica.listing;
+            let checksum = serde_json::to_string(&checksum_of(listing)).unwrap();
+            let mut text = format!("{checksum}\nHEAD {}\n", format_target(&listing.head));
+            let selected = selected_names(listing, &selection);
+            for (name, target) in listing.refs.iter().filter(|(name, _)| selected.contains(name)) {
                 let _ = writeln!(text, "{} {name}", format_target(target));
             }
             text.into_response()
@@ -431,8 +488,15 @@ async fn prepare(
             if epoch <= replica.fence {
                 return reject(RpcErrorCode::StaleEpoch);
             }
-            if !replica.ingests.contains(&ingest) || replica.prepared.is_some() {
+            replica.batch_sizes.push(1 + request.batched.len());
+            replica.rereads += usize::from(request.reread_refs);
+            let is_staged = |ingest: &String| replica.ingests.contains(ingest);
+            if !request.batched.iter().chain([&ingest]).all(is_staged) || replica.prepared.is_some()
+            {
                 return reject(RpcErrorCode::Busy);
+            }
+            if request.commands.iter().any(|command| command.name == name(LOCKED_REF)) {
+                return reject(RpcErrorCode::Rejected);
             }
             let mut updated = replica.listing.clone();
             updated.apply(&request.commands);
@@ -441,7 +505,7 @@ async fn prepare(
                 after: checksum_of(&updated),
                 journal_version: replica.journal,
             };
-            replica.prepared = Some((ingest, epoch, request.base_version, request.commands));
+            replica.prepared = Some((ingest, epoch, request));
             axum::Json(vote).into_response()
         })
         .await
@@ -459,10 +523,17 @@ async fn finish(
             let prepared = replica
                 .prepared
                 .take_if(|(of, prepared_epoch, ..)| *of == ingest && *prepared_epoch == epoch);
-            let Some((_, _, base_version, commands)) = prepared else {
+            let Some((_, _, PrepareRequest { base_version, commands, batched, .. })) = prepared
+            else {
+                if !request.commit {
+                    replica.ingests.remove(&ingest);
+                }
                 return reject(RpcErrorCode::NotFound);
             };
-            replica.ingests.remove(&ingest);
+            // The pushes of an aborted batch stay staged for their retries.
+            if request.commit || batched.is_empty() {
+                replica.ingests.retain(|staged| *staged != ingest && !batched.contains(staged));
+            }
             if request.commit {
                 replica.listing.apply(&commands);
                 replica.journal = base_version + 1;

@@ -18,6 +18,7 @@ use trued_model::client::Client;
 use trued_model::push::RefListing;
 use trued_model::wire::push::RefCommand;
 
+mod batches;
 mod failure_detection;
 mod pre_receive;
 mod recovery;
@@ -498,6 +499,16 @@ on_each_engine! {
         );
     }
 
+    async fn voters_reread_refs_only_when_a_push_leaves_a_replica_behind(scratch) {
+        let fleet = fleet(scratch, 3).await;
+        for (name, rereads) in [("refs/heads/all", 0), ("refs/heads/two", 1), ("refs/heads/next", 1)] {
+            let body = request(CAPABILITIES, &[(null_oid(), oid('b'), name)], b"PACK");
+            assert_eq!(lines(&read(send(&fleet, body).await).await)[1], format!("ok {name}"));
+            assert_eq!(fleet.disks.lock().unwrap().replicas["fs-1"].rereads, rereads, "{name}");
+            fleet.inject_fault("fs-3 ingest refused");
+        }
+    }
+
     async fn concurrent_pushes_lose_no_updates(scratch) {
         let mut fleet = fleet(scratch, 3).await;
         // All four pushes of a round wait in the queue.
@@ -517,7 +528,10 @@ on_each_engine! {
             }
             heal(&fleet).await;
         }
-        assert_eq!(fleet.current_repository().await.version, 21);
+        let log = trued_db::pushes::list_history(fleet.db(), ID, i64::MAX, 100).await.unwrap();
+        assert!(log.len() == 20 && log.iter().all(|push| push.state == "committed"), "{log:?}");
+        let batches: std::collections::BTreeSet<_> = log.iter().map(|push| push.base_version).collect();
+        assert!(batches.into_iter().eq(1..fleet.current_repository().await.version), "{log:?}");
     }
 }
 

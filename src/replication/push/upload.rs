@@ -272,15 +272,22 @@ impl StagedReplicas {
         &self.request.client
     }
 
+    /// Returns the fileservers that have staged the objects, in ascending order.
+    pub(super) fn ready_ids(&self) -> Vec<FileserverId> {
+        let mut ids: Vec<_> = self.ready.iter().map(|participant| participant.replica.id).collect();
+        ids.sort_unstable();
+        ids
+    }
+
     /// Stages the objects on replicas that caught up after the upload began. Otherwise this push
     /// would leave them behind again at once. Each replica gets one try of at most
-    /// `push.stall_timeout`. Returns whether there was any such replica.
+    /// `push.stall_timeout`.
     pub(super) async fn include_new_replicas(
         &mut self,
         coordinator: &Arc<PushCoordinator>,
         snapshot: &PushSnapshot,
-    ) -> bool {
-        let (id, before) = (snapshot.repository.id, self.targets.len());
+    ) {
+        let id = snapshot.repository.id;
         for replica in &snapshot.writable {
             if self.targets.contains(&replica.id) {
                 continue;
@@ -316,7 +323,6 @@ impl StagedReplicas {
                 }
             }
         }
-        self.targets.len() > before
     }
 
     /// Streams the staged pack from a ready replica to `to`.

@@ -112,7 +112,7 @@ async fn push_grants_are_scoped_to_each_call() {
     let other = super::endpoint("fs2", "https://fs2");
     let request = IngestRequest::default();
     assert_eq!(agents.ingest(endpoint, ID, &request, timeout).await.unwrap().ingest, "5-1");
-    let request = PrepareRequest { base_version: 3, commands: Vec::new() };
+    let request = PrepareRequest { base_version: 3, ..PrepareRequest::default() };
     assert_eq!(
         agents.prepare(endpoint, ID, "5-1", 8, &request, timeout).await.unwrap().journal_version,
         3

@@ -482,6 +482,7 @@ pub struct PushMetrics {
     quorum_missed: Counter,
     bytes: Counter,
     duration: Histogram,
+    batch_size: Histogram,
 }
 
 impl Default for PushMetrics {
@@ -518,7 +519,19 @@ impl PushMetrics {
                 registry,
                 Histogram::new(exponential_buckets(0.01, 4.0, 9)),
             ),
+            // From 1 to 64, the largest batch.
+            batch_size: register(
+                "push_batch_size",
+                "Pushes that share one vote and one commit",
+                registry,
+                Histogram::new(exponential_buckets(1.0, 2.0, 7)),
+            ),
         }
+    }
+
+    /// Records the number of pushes in a batch that was opened.
+    pub fn batch_opened(&self, pushes: usize) {
+        self.batch_size.observe(f64::from(u32::try_from(pushes).unwrap_or(u32::MAX)));
     }
 
     /// Records a completed push. The outcome is `committed`, `refused`, `unavailable`, `aborted` or

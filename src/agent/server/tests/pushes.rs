@@ -1,11 +1,14 @@
 //! Push tests that act as a router: over a socket, with real packs, against an imported repository.
 
+mod batches;
 mod fenced;
 mod finish;
 mod ingest;
 mod killed;
 mod limits;
 mod logged;
+mod merging;
+mod outside_changes;
 mod waiting;
 
 use super::*;
@@ -35,6 +38,12 @@ struct PushFixture {
     root: tempfile::TempDir,
     work: tempfile::TempDir,
     format: ObjectFormat,
+}
+
+fn options_without_scans(root: &Path) -> AgentOptions {
+    let mut options = options(root);
+    options.inventory_scan.min_period = Duration::from_hours(1);
+    options
 }
 
 /// Runs the system git in a directory and returns its stdout.
@@ -97,6 +106,15 @@ impl PushFixture {
         let Self { agent, root, work, format } = self;
         agent.stop().await;
         Self { agent: start(options(root.path())).await, root, work, format }
+    }
+
+    /// Restarts the agent so that only its first scan runs, and waits for that scan.
+    async fn restart_without_scans(self) -> Self {
+        let Self { agent, root, work, format } = self;
+        agent.stop().await;
+        let agent = start(options_without_scans(root.path())).await;
+        wait_for(async || agent.status().await.inventory_complete.then_some(())).await;
+        Self { agent, root, work, format }
     }
 
     fn git(&self, arguments: &[&str], input: &[u8]) -> String {
@@ -205,14 +223,40 @@ impl PushFixture {
         (ingest, ready)
     }
 
+    /// Stages one push per ref. Each creates its ref at a new commit and has its own pack.
+    async fn ready_batch(&self, names: &[&str]) -> (Vec<String>, Vec<Change>) {
+        let (base, mut ingests, mut commands) = (self.tip(), Vec::new(), Vec::new());
+        for name in names {
+            let arguments = ["commit-tree", "-p", &base, "-m", name, "HEAD^{tree}"];
+            let new = self.git(&arguments, b"");
+            let command = [change(name, None, Some(&new))];
+            let (ingest, ready) = self.ready(&command, self.pack(&new, &base, &[])).await;
+            assert_eq!(ready.rejected, []);
+            ingests.push(ingest);
+            commands.extend(command);
+        }
+        (ingests, commands)
+    }
+
     async fn prepare(
         &self,
         ingest: &str,
         epoch: i64,
         commands: &[Change],
     ) -> Result<Vote, RpcError> {
-        let request = PrepareRequest { base_version: epoch, commands: commands.to_vec() };
-        let path = format!("/v1/repositories/{ID}/pushes/{ingest}/prepare");
+        self.prepare_batch(&[ingest.to_owned()], epoch, commands).await
+    }
+
+    /// Prepares several pushes together. The first one identifies the batch.
+    async fn prepare_batch(
+        &self,
+        ingests: &[String],
+        epoch: i64,
+        commands: &[Change],
+    ) -> Result<Vote, RpcError> {
+        let (commands, batched) = (commands.to_vec(), ingests[1..].to_vec());
+        let request = PrepareRequest { base_version: epoch, commands, batched, reread_refs: false };
+        let path = format!("/v1/repositories/{ID}/pushes/{}/prepare", ingests[0]);
         self.post(&path, &push_grant(Some(epoch)), &request).await
     }
 

@@ -4,7 +4,7 @@ use super::*;
 use std::collections::BTreeSet;
 
 /// Every route and the action that it requires.
-const ROUTES: [(Method, &str, Action); 40] = [
+const ROUTES: [(Method, &str, Action); 41] = [
     (Method::GET, "/v1/status", Action::Observe),
     (Method::PUT, "/v1/trusted-keys", Action::Configure),
     (Method::PUT, "/v1/quota-overrides", Action::Configure),
@@ -27,6 +27,7 @@ const ROUTES: [(Method, &str, Action); 40] = [
     (Method::POST, "/v1/repositories/7/fence", Action::RecoverPush),
     (Method::POST, "/v1/repositories/7/catch-up", Action::RecoverPush),
     (Method::GET, "/v1/repositories/7/refs", Action::Read),
+    (Method::POST, "/v1/repositories/7/refs", Action::Read),
     (Method::POST, "/v1/repositories/7/pins", Action::Read),
     (Method::GET, "/v1/repositories/7/files/objects/pack/x.pack", Action::Read),
     (Method::DELETE, "/v1/repositories/7/pins/h", Action::Read),

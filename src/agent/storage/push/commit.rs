@@ -4,11 +4,12 @@
 //! on disk. An interrupted commit is always rolled forward, because it only starts after a quorum
 //! has agreed.
 //!
-//! Refs that pushes left loose are packed here too, because each vote reads all refs and reading
-//! hundreds of thousands of files would exceed the vote timeout.
+//! Refs that pushes left loose are packed here too, because loose refs are held in memory and are
+//! read again whenever the ref cache has expired.
 
-use std::fs;
-use std::path::Path;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
@@ -17,7 +18,7 @@ use trued_model::checksum::Checksum;
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::RepositoryId;
 use trued_model::push::{self, RefTransactions};
-use trued_model::wire::push::{FinishResponse, RefCommand};
+use trued_model::wire::push::{FinishResponse, RefCommand, RefSelection};
 use trued_model::wire::{ReplicaIdentity, RpcError, RpcErrorCode};
 use trued_runtime::shutdown::failpoint;
 
@@ -25,6 +26,7 @@ use super::super::{disk, identity, replica_dir};
 use super::prepare::{PreparedPush, PushRecord};
 use super::transaction::{self, RefUpdateTarget};
 use crate::fetch_cache::Scope;
+use crate::inventory::ChangedFiles;
 use crate::storage::objects::{self, GitContext};
 use crate::store::ReplicaStore;
 
@@ -39,6 +41,12 @@ impl PreparedPush {
         let moves_tag = commands.iter().any(|command| command.name.0.starts_with(b"refs/tags/"));
         let scope = if moves_tag { Scope::Tags } else { Scope::Refs };
         let _uncached = store.cache.begin_write(self.target.id, scope);
+        let names = commands.iter().map(|command| OsStr::from_bytes(&command.name.0));
+        let files = names.map(PathBuf::from).chain(["packed-refs".into()]).collect();
+        let change = match store.begin_change(self.target.id, ChangedFiles::Listed(files)).await {
+            Ok(change) => change,
+            Err(error) => return self.abort(store).await.and(Err(error)),
+        };
         failpoint("push.committing");
         if let Err(error) = self.update_refs(store).await {
             tracing::warn!(
@@ -46,20 +54,27 @@ impl PreparedPush {
                 reason = error.message,
                 "push commit was interrupted"
             );
-            let final_checksum =
-                roll_forward(store, &self.target, self.format, &self.record).await?;
-            if final_checksum != self.record.after {
+            let format = self.refs.source.format;
+            if roll_forward(store, &self.target, format, &self.record).await? != self.record.after {
                 PushRecord::remove(store, self.target.id).await?;
-                record_in_inventory(store, self.target.id, self.as_expected, self.received_bytes)
-                    .await;
                 return Err(error);
             }
         }
         failpoint("push.committed");
-        finalize(store, &self.target, self.format, &self.record, self.identity).await?;
-        let bytes =
-            record_in_inventory(store, self.target.id, self.as_expected, self.received_bytes).await;
-        Ok(FinishResponse { committed: true, checksum: self.record.after, bytes })
+        let Self { target, refs, record, identity, .. } = self;
+        let (id, checksum, identity_path) =
+            (target.id, record.after, store.layout.identity(target.id));
+        disk::blocking(move || {
+            let _change = change;
+            if refs.publish(&record.commands)? != record.after {
+                let message = "the refs do not match the expected result of the push";
+                return Err(RpcError::new(RpcErrorCode::Corrupt, message));
+            }
+            finalize(&target, &record, identity, &identity_path)
+        })
+        .await?;
+        PushRecord::remove(store, id).await?;
+        Ok(FinishResponse { committed: true, checksum, bytes: store.inventory.bytes(id) })
     }
 
     async fn update_refs(&mut self, store: &ReplicaStore) -> Result<(), RpcError> {
@@ -72,49 +87,20 @@ impl PreparedPush {
     }
 }
 
-/// Completes the commit: syncs the refs, verifies their checksum and records the version.
-async fn finalize(
-    store: &ReplicaStore,
+/// Completes a commit whose refs have the expected checksum: syncs them and records the version.
+/// Blocks.
+fn finalize(
     target: &RefUpdateTarget,
-    format: ObjectFormat,
     record: &PushRecord,
     identity: ReplicaIdentity,
+    identity_path: &Path,
 ) -> Result<(), RpcError> {
-    let (repository, commands) = (target.repository.clone(), record.commands.clone());
-    disk::blocking(move || transaction::sync(&repository, &commands)).await?;
-    if read_checksum(store, target, format).await? != record.after {
-        return Err(RpcError::new(
-            RpcErrorCode::Corrupt,
-            "the refs do not match the expected result of the push",
-        ));
-    }
+    transaction::sync(&target.repository, &record.commands)?;
     failpoint("push.synced");
-    let identity_path = store.layout.identity(target.id);
     let identity = ReplicaIdentity { version: record.base_version + 1, ..identity };
-    disk::blocking(move || identity::write(&identity_path, &identity)).await?;
+    identity::write(identity_path, &identity)?;
     failpoint("push.journalled");
-    PushRecord::remove(store, target.id).await
-}
-
-/// Records the push in the inventory and returns the replica's size in bytes.
-pub(super) async fn record_in_inventory(
-    store: &ReplicaStore,
-    id: RepositoryId,
-    as_expected: bool,
-    received_bytes: i64,
-) -> i64 {
-    let inventory = Arc::clone(&store.inventory);
-    let previous_bytes = inventory.bytes(id);
-    let recorded =
-        tokio::task::spawn_blocking(move || inventory.record_push(id, as_expected)).await;
-    if let Ok(Err(error)) = recorded {
-        // The inventory scan will detect the change and trigger a verification.
-        tracing::warn!(repository.id = id.0, %error, "cannot record repository fingerprint");
-    }
-    match store.inventory.bytes(id) {
-        0 => previous_bytes.saturating_add(received_bytes),
-        bytes => bytes,
-    }
+    Ok(())
 }
 
 /// Recovers a replica that had a prepared push when the agent crashed. The caller has exclusive
@@ -146,7 +132,8 @@ pub async fn recover_push(store: &ReplicaStore, id: RepositoryId) -> Result<(), 
             push.epoch = record.epoch,
             "completed interrupted push commit"
         );
-        return finalize(store, &target, replica.format, &record, identity).await;
+        let identity_path = store.layout.identity(id);
+        disk::blocking(move || finalize(&target, &record, identity, &identity_path)).await?;
     }
     PushRecord::remove(store, id).await
 }
@@ -201,19 +188,6 @@ async fn read_checksum(
     Ok(refs.checksum(&store.key, format))
 }
 
-/// Whether a replica has more loose refs than the limit.
-///
-/// # Errors
-/// Returns `Failed`.
-pub async fn has_too_many_loose_refs(
-    store: &ReplicaStore,
-    id: RepositoryId,
-    limit: usize,
-) -> Result<bool, RpcError> {
-    let refs_dir = store.layout.repository(id).join("refs");
-    disk::blocking(move || Ok(count_files(&refs_dir, limit) > limit)).await
-}
-
 /// Packs a replica's refs. The caller must have exclusive access to them.
 ///
 /// # Errors
@@ -224,7 +198,8 @@ pub async fn pack_loose_refs(
     cancel: &CancellationToken,
 ) -> Result<(), RpcError> {
     let replica = replica_dir::open(store, id).await?;
-    let as_expected = super::prepare::is_as_expected(store, id).await?;
+    let _writing = store.inventory.mark_writing(id);
+    let change = store.begin_change(id, ChangedFiles::All).await?;
     let lock = store.layout.lock(id);
     let context = GitContext {
         git: &store.git,
@@ -234,20 +209,12 @@ pub async fn pack_loose_refs(
         on_progress: None,
     };
     let packed = objects::pack_refs(context).await;
-    // Record the change as expected even if packing was interrupted.
-    record_in_inventory(store, id, as_expected, 0).await;
-    packed
-}
-
-/// Counts the files under a directory, stopping once the limit is exceeded.
-fn count_files(directory: &Path, limit: usize) -> usize {
-    let mut found = 0;
-    for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
-        if found > limit {
-            break;
-        }
-        let is_directory = entry.file_type().is_ok_and(|kind| kind.is_dir());
-        found += if is_directory { count_files(&entry.path(), limit - found) } else { 1 };
-    }
-    found
+    let (cache, source) = (Arc::clone(&store.refs), replica.ref_source(store, id));
+    disk::blocking(move || {
+        drop(change);
+        packed?;
+        // Read the new `packed-refs` now, so that the next push need not.
+        cache.select(&source, &RefSelection::default()).map(drop)
+    })
+    .await
 }

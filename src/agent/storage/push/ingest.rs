@@ -1,8 +1,8 @@
 //! Receives a push's objects into a private staging directory and validates them as untrusted
 //! input.
 //!
-//! Even small packs are not unpacked: a pack is atomic, needs only two files synced, and repacking
-//! is a separate repair. If a repack may have deleted objects since the connectivity check, the
+//! Even small packs are not unpacked: a pack is atomic, git syncs only two files, and small
+//! packs are merged later. If a repack may have deleted objects since the connectivity check, the
 //! check is repeated before the push is prepared.
 //!
 //! A push must pass git's strict fsck checks, except for harmless legacy faults and as overridden
@@ -11,6 +11,7 @@
 //! Only client pushes are checked. Replication and import accept objects unchanged, because old
 //! histories would otherwise be rejected.
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -22,13 +23,14 @@ use trued_git::{Git, GitCommand, GitOutput, RunningGit};
 use trued_model::fleet::ObjectFormat;
 use trued_model::humanize::format_size;
 use trued_model::id::RepositoryId;
-use trued_model::wire::push::{IngestLimits, IngestRequest, IngestResult, RefCommand};
+use trued_model::wire::push::{IngestLimits, IngestRequest, IngestResult, RefCommand, RefName};
 use trued_model::wire::{OperationProgress, RpcError, RpcErrorCode};
 
 use super::super::objects::{GIT_TIMEOUT, exit_error, process_error};
 use super::super::{disk, pack_moves, replica_dir};
 use super::object_sizes::ObjectSizeCheck;
 use super::{connectivity, limit_exceeded, rejected};
+use crate::durable;
 use crate::layout::RootLayout;
 use crate::pins::PackPin;
 use crate::store::{OperationContext, ReplicaStore, Reservation};
@@ -46,7 +48,9 @@ pub struct StagedObjects {
     /// The staging directory, or `None` once the objects are installed.
     pub(super) objects: Option<PathBuf>,
     pub(super) bytes: i64,
-    format: ObjectFormat,
+    /// The refs of the push.
+    names: BTreeSet<RefName>,
+    pub(super) format: ObjectFormat,
     limits: IngestLimits,
     reservation: Reservation,
     /// `None` if the pin was released, so that objects that the push depends on may have been
@@ -76,15 +80,14 @@ pub async fn ingest(
     pack: impl AsyncRead + Send + Unpin,
     work: &OperationContext,
 ) -> Result<(StagedObjects, IngestResult), RpcError> {
-    let mut staged = begin(store, id, name, request.limits).await?;
+    let mut staged = begin(store, id, name, request).await?;
     let objects = staged.receive_pack(store, request, pack, work).await?;
     report(work, "checking connectivity", staged.bytes);
     let rejected =
-        connectivity::rejected_commands(store, &staged, &request.commands, &work.cancel).await?;
+        connectivity::rejected_commands(store, id, &staged, &request.commands, &work.cancel)
+            .await?;
     if objects == 0 {
         staged.discard().await?;
-    } else {
-        staged.sync().await?;
     }
     let ready = IngestResult { bytes: staged.bytes, objects, rejected };
     Ok((staged, ready))
@@ -94,21 +97,27 @@ async fn begin(
     store: &ReplicaStore,
     id: RepositoryId,
     name: &str,
-    limits: IngestLimits,
+    request: &IngestRequest,
 ) -> Result<StagedObjects, RpcError> {
     let pin = store.pins.read(id).await;
     let replica = replica_dir::open(store, id).await?;
-    let (objects, root) = (store.layout.ingest(id, name), store.layout.root().to_path_buf());
+    let objects = store.layout.ingest(id, name);
     let staged = StagedObjects {
         repository: replica.path,
         objects: Some(objects.clone()),
         bytes: 0,
+        names: request.commands.iter().map(|command| command.name.clone()).collect(),
         format: replica.format,
-        limits,
+        limits: request.limits,
         reservation: store.reserve(0)?,
         pin: Some(pin),
     };
-    disk::blocking(move || disk::create_directories(&root, &objects.join("pack"))).await?;
+    // The directories need no sync, because the files are moved out of them before the vote.
+    disk::blocking(move || {
+        let created = durable::private_directory().recursive(true).create(objects.join("pack"));
+        created.map_err(|error| disk::io_error("cannot create", &objects, &error))
+    })
+    .await?;
     Ok(staged)
 }
 
@@ -124,38 +133,8 @@ impl StagedObjects {
         self.pin = None;
     }
 
-    /// Blocks pack deletion until the push ends, and rechecks connectivity if a deletion may have
-    /// run.
-    ///
-    /// # Errors
-    /// Returns `Rejected` if objects are missing, or `Corrupt`, `Cancelled` or `Failed`.
-    pub(super) async fn repin(
-        &mut self,
-        store: &ReplicaStore,
-        id: RepositoryId,
-        commands: &[RefCommand],
-        cancel: &CancellationToken,
-    ) -> Result<(), RpcError> {
-        let previous = self.pin.take();
-        let blocked = async {
-            let was_released = previous.is_none();
-            let mut pin = match previous {
-                Some(pin) => pin,
-                None => store.pins.read(id).await,
-            };
-            let recheck = pin.block_deletion().await || was_released;
-            (pin, recheck)
-        };
-        let (pin, recheck) =
-            cancel.run_until_cancelled(blocked).await.ok_or_else(super::super::peer::cancelled)?;
-        if recheck
-            && let Some(command) =
-                connectivity::rejected_commands(store, self, commands, cancel).await?.first()
-        {
-            return Err(rejected(format!("{}: {}", command.name, command.reason)));
-        }
-        self.pin = Some(pin);
-        Ok(())
+    fn may_lack_objects(&self) -> bool {
+        self.pin.as_ref().is_none_or(PackPin::objects_were_dropped)
     }
 
     /// Builds a git command that also sees the staged objects and writes new objects only to
@@ -226,7 +205,8 @@ impl StagedObjects {
         let max_bytes = request.max_bytes;
         let size_limit = format!("--max-input-size={}", max_bytes.max(0));
         let strict = strict_option(&store.fsck);
-        let mut arguments = vec!["index-pack", "--stdin", "--fix-thin", &size_limit];
+        let mut arguments =
+            vec!["index-pack", "--stdin", "--fix-thin", "--no-rev-index", &size_limit];
         if !request.skip_fsck {
             arguments.push(&strict);
         }
@@ -297,31 +277,55 @@ impl StagedObjects {
         Ok(())
     }
 
-    /// Syncs the staged files before the push is reported ready, so that installing them needs only
-    /// renames.
-    async fn sync(&self) -> Result<(), RpcError> {
-        let Some(objects) = self.objects.clone() else { return Ok(()) };
-        disk::blocking(move || disk::sync_tree(&objects)).await
-    }
-
     /// Removes the staging directory of an empty pack.
     async fn discard(&mut self) -> Result<(), RpcError> {
         let Some(objects) = self.objects.take() else { return Ok(()) };
         disk::blocking(move || disk::remove_tree(&objects)).await
     }
+}
 
-    /// Moves the staged objects into the replica.
-    pub(super) async fn install(&mut self) -> Result<(), RpcError> {
-        let Some(objects) = self.objects.clone() else { return Ok(()) };
-        let to = self.repository.join("objects/pack");
-        disk::blocking(move || {
-            pack_moves::install(&objects.join("pack"), &to)?;
-            disk::remove_tree(&objects)
-        })
-        .await?;
-        self.objects = None;
-        Ok(())
+/// Moves the objects of a batch into the replica, and blocks pack deletion until the batch ends.
+/// Rechecks connectivity first if a repack may have deleted objects.
+///
+/// # Errors
+/// Returns `Rejected` if objects are missing, or `Corrupt`, `Cancelled` or `Failed`.
+pub(super) async fn install(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    batch: &mut [StagedObjects],
+    commands: &[RefCommand],
+    cancel: &CancellationToken,
+) -> Result<(), RpcError> {
+    let blocked = async {
+        let mut pin = store.pins.read(id).await;
+        pin.block_deletion().await;
+        pin
+    };
+    let pin =
+        cancel.run_until_cancelled(blocked).await.ok_or_else(super::super::peer::cancelled)?;
+    for staged in batch.iter().filter(|staged| staged.may_lack_objects()) {
+        // An update through a symbolic ref has another name than the client's command.
+        let is_own = |command: &&RefCommand| {
+            staged.names.contains(&command.name)
+                || batch.iter().all(|other| !other.names.contains(&command.name))
+        };
+        let own: Vec<_> = commands.iter().filter(is_own).cloned().collect();
+        let missing = connectivity::rejected_commands(store, id, staged, &own, cancel).await?;
+        if let Some(command) = missing.first() {
+            return Err(rejected(format!("{}: {}", command.name, command.reason)));
+        }
     }
+    let directories: Vec<_> = batch.iter().filter_map(|staged| staged.objects.clone()).collect();
+    if !directories.is_empty() {
+        let packs = directories.iter().map(|objects| objects.join("pack")).collect();
+        pack_moves::install(store, id, packs).await?;
+    }
+    let mut pin = Some(pin);
+    for staged in batch {
+        (staged.objects, staged.pin) = (None, pin.take());
+    }
+    disk::blocking(move || directories.iter().try_for_each(|objects| disk::remove_tree(objects)))
+        .await
 }
 
 /// Reads the pack header. Returns `None` if the stream is empty.

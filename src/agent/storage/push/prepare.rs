@@ -4,24 +4,24 @@
 //! The record is persisted before the vote and used to recover from a crash during the commit.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
-use trued_git::refs::RefSnapshot;
 use trued_model::checksum::{Checksum, RefTarget};
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::RepositoryId;
 use trued_model::push::{self, HEAD, RefTransactions};
 use trued_model::refname;
-use trued_model::wire::push::{FinishResponse, PrepareRequest, RefCommand, Vote};
+use trued_model::wire::push::{FinishResponse, PrepareRequest, RefCommand, RefSelection, Vote};
 use trued_model::wire::{ReplicaIdentity, RpcError, RpcErrorCode};
 use trued_runtime::shutdown::failpoint;
 
 use super::super::{disk, identity, replica_dir};
-use super::ingest::StagedObjects;
-use super::rejected;
+use super::ingest::{self, StagedObjects};
 use super::transaction::{self, RefTransaction, RefUpdateTarget};
+use crate::ref_cache::LockedRefs;
 use crate::store::ReplicaStore;
 
 /// A ref update that awaits a decision. End it with [`PreparedPush::commit`] or
@@ -29,18 +29,14 @@ use crate::store::ReplicaStore;
 #[derive(Debug)]
 pub struct PreparedPush {
     pub(super) target: RefUpdateTarget,
-    pub(super) format: ObjectFormat,
+    pub(super) refs: LockedRefs,
     pub(super) batches: RefTransactions,
     pub(super) transaction: Option<RefTransaction>,
     pub(super) record: PushRecord,
     pub(super) identity: ReplicaIdentity,
-    /// Whether the replica matched its expected fingerprint before the push.
-    pub(super) as_expected: bool,
-    /// Bytes received with the push.
-    pub(super) received_bytes: i64,
 }
 
-/// Prepares a push and returns the vote. On failure, nothing visible to readers has changed. If a
+/// Prepares a batch and returns the vote. On failure, nothing visible to readers has changed. If a
 /// ref does not have its expected old value, nothing is prepared, and the vote reports the
 /// replica's actual checksum and cannot count.
 ///
@@ -51,7 +47,7 @@ pub struct PreparedPush {
 pub async fn prepare(
     store: &ReplicaStore,
     id: RepositoryId,
-    staged: &mut StagedObjects,
+    staged: &mut [StagedObjects],
     epoch: i64,
     request: &PrepareRequest,
     cancel: &CancellationToken,
@@ -59,69 +55,37 @@ pub async fn prepare(
     let replica = replica_dir::open(store, id).await?;
     validate_commands(&request.commands, replica.format)?;
     let identity = checked_identity(store, id, request.base_version).await?;
-    staged.repin(store, id, &request.commands, cancel).await?;
-    let as_expected = is_as_expected(store, id).await?;
-    staged.install().await?;
+    ingest::install(store, id, staged, &request.commands, cancel).await?;
     failpoint("push.moved-in");
-    let received_bytes = staged.bytes;
-    let target = RefUpdateTarget { id, repository: replica.path, lock: store.layout.lock(id) };
-    let batches = push::split_transactions(&request.commands);
-    let opened_transaction =
-        begin_transaction(store, &target, replica.format, epoch, request, &batches, cancel).await;
-    let (transaction, record) = match opened_transaction {
-        Ok(opened_transaction) => opened_transaction,
-        Err(error) => {
-            // The objects were installed anyway, so record that change as expected.
-            super::commit::record_in_inventory(store, id, as_expected, received_bytes).await;
-            // Git also compares old values, but reports a mismatch only as text.
-            let is_rejected = error.code == RpcErrorCode::Rejected;
-            let mismatch = if is_rejected {
-                checksum_if_mismatched(store, &target, replica.format, &request.commands).await
-            } else {
-                None
-            };
-            let actual = mismatch.ok_or(error)?;
-            return Ok((
-                None,
-                Vote { before: actual, after: actual, journal_version: identity.version },
-            ));
-        }
-    };
-    let vote =
-        Vote { before: record.before, after: record.after, journal_version: identity.version };
-    let format = replica.format;
-    let prepared = PreparedPush {
-        target,
-        format,
-        batches,
-        transaction,
-        record,
-        identity,
-        as_expected,
-        received_bytes,
-    };
-    failpoint("push.prepared");
-    Ok((Some(prepared), vote))
-}
-
-/// Prepares git's transaction and persists the record.
-async fn begin_transaction(
-    store: &ReplicaStore,
-    target: &RefUpdateTarget,
-    format: ObjectFormat,
-    epoch: i64,
-    request: &PrepareRequest,
-    batches: &RefTransactions,
-    cancel: &CancellationToken,
-) -> Result<(Option<RefTransaction>, PushRecord), RpcError> {
-    let opened_transaction = transaction::prepare(store, target, &batches.first, cancel).await?;
-    match write_push_record(store, target, format, epoch, request).await {
-        Ok(record) => Ok((opened_transaction, record)),
-        Err(error) => {
-            abort_transaction(store, target, opened_transaction).await;
-            Err(error)
-        }
+    if request.reread_refs {
+        store.refs.expire(id);
     }
+    let (cache, source) = (Arc::clone(&store.refs), replica.ref_source(store, id));
+    let commands = request.commands.clone();
+    let (refs, matches, commands) = disk::blocking(move || {
+        let refs = cache.lock(source, &commands)?;
+        let matches = has_old_values(&refs, &commands)?;
+        Ok((refs, matches, commands))
+    })
+    .await?;
+    let (before, journal_version) = (refs.view.checksum(), identity.version);
+    if !matches {
+        return Ok((None, Vote { before, after: before, journal_version }));
+    }
+    let after = push::checksum_after(&store.key, &before, &commands).ok_or_else(|| {
+        RpcError::new(RpcErrorCode::Failed, "the checksum key changed during the push")
+    })?;
+    let target = RefUpdateTarget { id, repository: replica.path, lock: store.layout.lock(id) };
+    let batches = push::split_transactions(&commands);
+    let transaction = transaction::prepare(store, &target, &batches.first, cancel).await?;
+    let record = PushRecord { epoch, base_version: request.base_version, before, after, commands };
+    if let Err(error) = record.save(store, id).await {
+        abort_transaction(store, &target, transaction).await;
+        return Err(error);
+    }
+    failpoint("push.prepared");
+    let prepared = PreparedPush { target, refs, batches, transaction, record, identity };
+    Ok((Some(prepared), Vote { before, after, journal_version }))
 }
 
 impl PreparedPush {
@@ -132,13 +96,7 @@ impl PreparedPush {
     pub async fn abort(self, store: &ReplicaStore) -> Result<FinishResponse, RpcError> {
         abort_transaction(store, &self.target, self.transaction).await;
         PushRecord::remove(store, self.target.id).await?;
-        let bytes = super::commit::record_in_inventory(
-            store,
-            self.target.id,
-            self.as_expected,
-            self.received_bytes,
-        )
-        .await;
+        let bytes = store.inventory.bytes(self.target.id);
         Ok(FinishResponse { committed: false, checksum: self.record.before, bytes })
     }
 
@@ -157,20 +115,6 @@ async fn abort_transaction(
     if let Some(transaction) = opened_transaction {
         transaction.abort(store, target).await;
     }
-}
-
-pub(super) async fn is_as_expected(
-    store: &ReplicaStore,
-    id: RepositoryId,
-) -> Result<bool, RpcError> {
-    let (inventory, target) =
-        (std::sync::Arc::clone(&store.inventory), store.layout.repository(id));
-    disk::blocking(move || {
-        inventory
-            .is_as_expected(id)
-            .map_err(|error| disk::io_error("cannot inspect", &target, &error))
-    })
-    .await
 }
 
 /// Reads the replica's identity and checks that its version does not exceed the caller's.
@@ -197,51 +141,13 @@ async fn checked_identity(
     Ok(identity)
 }
 
-/// Reads the locked refs and persists their checksums before and after the push.
-async fn write_push_record(
-    store: &ReplicaStore,
-    target: &RefUpdateTarget,
-    format: ObjectFormat,
-    epoch: i64,
-    request: &PrepareRequest,
-) -> Result<PushRecord, RpcError> {
-    let repository = target.repository.clone();
-    let refs = disk::blocking(move || RefSnapshot::read(&repository, format)).await?;
-    check_old_values(&request.commands, &refs)?;
-    let before = refs.checksum(&store.key, format);
-    let after = push::checksum_after(&store.key, &before, &request.commands);
-    let after = after.ok_or_else(|| {
-        RpcError::new(RpcErrorCode::Failed, "the checksum key changed during the push")
-    })?;
-    let commands = request.commands.clone();
-    let record = PushRecord { epoch, base_version: request.base_version, before, after, commands };
-    record.save(store, target.id).await?;
-    Ok(record)
-}
-
-/// Returns the refs' checksum if they differ from the old values that the push expects.
-async fn checksum_if_mismatched(
-    store: &ReplicaStore,
-    target: &RefUpdateTarget,
-    format: ObjectFormat,
-    commands: &[RefCommand],
-) -> Option<Checksum> {
-    let repository = target.repository.clone();
-    let refs = disk::blocking(move || RefSnapshot::read(&repository, format)).await.ok()?;
-    check_old_values(commands, &refs).is_err().then(|| refs.checksum(&store.key, format))
-}
-
-/// Checks that each ref has its expected old value. Git compares only direct refs.
-fn check_old_values(commands: &[RefCommand], refs: &RefSnapshot) -> Result<(), RpcError> {
-    for command in commands {
-        if refs.get(&command.name.0) != command.old.as_ref() {
-            return Err(rejected(format!(
-                "{} does not have the expected old value on this replica",
-                command.name
-            )));
-        }
-    }
-    Ok(())
+/// Whether each ref has its expected old value. Git repeats this for direct refs once it has locked
+/// them, but reports a mismatch only as text.
+fn has_old_values(refs: &LockedRefs, commands: &[RefCommand]) -> Result<bool, RpcError> {
+    let current = refs.view.select(&RefSelection::for_commands(commands))?;
+    let current = current
+        .ok_or_else(|| RpcError::new(RpcErrorCode::Busy, "packed-refs changed during the push"))?;
+    Ok(commands.iter().all(|command| current.get(&command.name.0) == command.old.as_ref()))
 }
 
 /// Validates ref names and values before they reach git.

@@ -283,11 +283,11 @@ pub(super) fn sync(repository: &Path, commands: &[RefCommand]) -> Result<(), Rpc
             disk::sync(&path)?;
         }
     }
-    let tables = repository.join("reftable");
-    if tables.is_dir() {
-        disk::sync_directory(&tables)?;
+    // `HEAD` and `packed-refs` are in the top directory.
+    if commands.iter().any(|command| command.name.0 == HEAD || command.new.is_none()) {
+        disk::sync_directory(repository)?;
     }
-    disk::sync_directory(repository)
+    Ok(())
 }
 
 /// Returns the symbolic refs that the commands write, then the modified directories, deepest first.

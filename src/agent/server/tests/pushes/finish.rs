@@ -49,8 +49,7 @@ async fn prepared_push_times_out() {
     fixture.agent.stop().await;
 }
 
-// Regression test: each vote reads all refs, and timed out once several hundred thousand were
-// loose.
+// Regression test: a vote timed out while it read several hundred thousand loose refs.
 #[tokio::test]
 async fn packs_loose_refs_after_push() {
     let fixture = PushFixture::with(
@@ -156,7 +155,11 @@ async fn rejects_base_version_behind_replica() {
     let (ingest, _) = fixture
         .ready(&commands, fixture.pack(&second, &fixture.git(&["rev-parse", "HEAD~"], b""), &[]))
         .await;
-    let request = PrepareRequest { base_version: 3, commands: commands.to_vec() };
+    let request = PrepareRequest {
+        base_version: 3,
+        commands: commands.to_vec(),
+        ..PrepareRequest::default()
+    };
     let path = format!("/v1/repositories/{ID}/pushes/{ingest}/prepare");
     let error = fixture.post::<Vote>(&path, &push_grant(Some(6)), &request).await.unwrap_err();
     assert_eq!(error.code, RpcErrorCode::DatabaseBehind);

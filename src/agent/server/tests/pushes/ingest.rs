@@ -215,6 +215,48 @@ async fn checks_connectivity_of_existing_unreachable_objects() {
 }
 
 #[tokio::test]
+async fn rejects_new_commit_on_incomplete_unreachable_history() {
+    let fixture = PushFixture::new().await;
+    let first = fixture.tip();
+    fixture.commit("lost");
+    let blob = fixture.git(&["rev-parse", "HEAD:lost"], b"");
+    fixture.git(&["rm", "--quiet", "lost"], b"");
+    let parent = fixture.commit("parent");
+    // The replica gets both commits and their trees, but not the blob that only the older one has.
+    let objects = fixture.git(&["rev-list", "--objects", &parent, "--not", &first], b"");
+    let objects: Vec<_> = objects.lines().filter(|line| !line.starts_with(&blob)).collect();
+    let input = format!("{}\n", objects.join("\n"));
+    let pack = git_in(fixture.work.path(), &["pack-objects", "-q", "--stdout"], input.as_bytes());
+    git_in(&fixture.replica_path(), &["unpack-objects", "-q"], &pack);
+    let new = fixture.commit("new");
+    let commands = [change("refs/heads/main", Some(&first), Some(&new))];
+    let (_, ready) = fixture.ready(&commands, fixture.pack(&new, &parent, &[])).await;
+    let reasons: Vec<_> = ready.rejected.iter().map(|command| command.reason.as_str()).collect();
+    assert_eq!(reasons, ["missing necessary objects"]);
+    fixture.agent.stop().await;
+}
+
+#[tokio::test]
+async fn accepts_new_non_commit_objects_only_outside_branches() {
+    let fixture = PushFixture::new().await;
+    let (first, second) = (fixture.tip(), fixture.commit("second"));
+    fixture.git(&["tag", "--annotate", "-m", "annotated", "v1"], b"");
+    for revision in ["v1", "HEAD:second", "HEAD^{tree}"] {
+        let oid = fixture.git(&["rev-parse", revision], b"");
+        let commands = [
+            change("refs/heads/main", Some(&first), Some(&second)),
+            change("refs/heads/odd", None, Some(&oid)),
+            change("refs/tags/odd", None, Some(&oid)),
+        ];
+        let (_, ready) = fixture.ready(&commands, fixture.pack("v1", &first, &[])).await;
+        let reasons: Vec<_> = ready.rejected.into_iter().map(|command| command.reason).collect();
+        let reason = format!("trying to write non-commit object {oid} to branch 'refs/heads/odd'");
+        assert_eq!(reasons, [reason], "{revision}");
+    }
+    fixture.agent.stop().await;
+}
+
+#[tokio::test]
 async fn prepares_ten_thousand_refs_within_vote_timeout() {
     let fixture = PushFixture::new().await;
     let first = fixture.tip();

@@ -1,0 +1,162 @@
+//! Git clients that push one small, previously generated commit at a time.
+
+use std::fmt::Write as _;
+use std::io::{Seek as _, Write as _};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, ensure};
+use futures::future::try_join_all;
+use tempfile::TempDir;
+
+use crate::herd::fleet::stdout_of;
+
+const PUSH_TIMEOUT: Duration = Duration::from_mins(10);
+/// Time of the first commit, in seconds since the epoch. A fixed time gives that commit the same ID
+/// in every repository.
+const FIRST_COMMIT_TIME: u32 = 1_700_000_000;
+
+/// Builds a git command that runs in `directory` and ignores the machine's configuration.
+pub(super) fn git(directory: &Path) -> Command {
+    let mut command = Command::new("git");
+    command.current_dir(directory).stdin(Stdio::null()).env_clear();
+    command.envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+    command.env("GIT_CONFIG_NOSYSTEM", "1").env("GIT_TERMINAL_PROMPT", "0");
+    command
+}
+
+/// Like [`stdout_of`], but does not block the thread, which the stock server may need.
+async fn run(command: Command) -> anyhow::Result<String> {
+    let mut command = tokio::process::Command::from(command);
+    let output = tokio::time::timeout(PUSH_TIMEOUT, command.kill_on_drop(true).output()).await;
+    let output = output.with_context(|| format!("{:?} timed out", command.as_std()))??;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{:?}: {}: {stderr}", command.as_std(), output.status);
+    Ok(String::from_utf8(output.stdout)?)
+}
+
+/// Returns the `git fast-import` command for a commit that rewrites the file named after `branch`.
+fn commit(branch: &str, number: u32, parent: &str) -> String {
+    let (time, content) = (FIRST_COMMIT_TIME + number, format!("{branch} {number}\n"));
+    format!(
+        "commit refs/heads/{branch}\ncommitter bench <bench@example.org> {time} +0000\ndata 0\n\
+         {parent}M 100644 inline {branch}\ndata {}\n{content}\n",
+        content.len()
+    )
+}
+
+fn fast_import(repository: &Path, commands: &str) -> anyhow::Result<()> {
+    let mut input = tempfile::tempfile()?;
+    input.write_all(commands.as_bytes())?;
+    input.rewind()?;
+    stdout_of(git(repository).args(["fast-import", "--quiet"]).stdin(input)).map(drop)
+}
+
+/// Creates a bare repository with one commit on `main`, and `pull_refs` packed refs named
+/// `refs/pull/N/head` that point to that commit.
+pub(super) fn create_repository(path: &Path, pull_refs: u32) -> anyhow::Result<()> {
+    std::fs::create_dir(path)?;
+    stdout_of(git(path).args(["init", "-q", "--bare", "-b", "main"]))?;
+    fast_import(path, &commit("main", 0, ""))?;
+    let head = stdout_of(git(path).args(["rev-parse", "main"]))?;
+    let mut names: Vec<_> = (1..=pull_refs).map(|n| format!("refs/pull/{n}/head")).collect();
+    names.sort_unstable();
+    let mut packed = String::from("# pack-refs with: peeled fully-peeled sorted \n");
+    for name in names {
+        writeln!(packed, "{head} {name}")?;
+    }
+    Ok(std::fs::write(path.join("packed-refs"), packed)?)
+}
+
+/// A client with its own repository and branch.
+struct Writer {
+    repository: PathBuf,
+    /// Full name of the branch.
+    branch: String,
+    /// Object IDs, oldest first.
+    commits: Vec<String>,
+}
+
+/// A group of clients. Dropping it deletes their repositories.
+pub(super) struct Writers {
+    members: Vec<Writer>,
+    _directory: TempDir,
+}
+
+impl Writers {
+    /// Creates `count` writers on the branches `PREFIX-N`, with enough commits for `pushes` pushes
+    /// in total to each remote.
+    pub(super) fn create(prefix: &str, count: u32, pushes: u32) -> anyhow::Result<Self> {
+        let (directory, mut members) = (TempDir::new()?, Vec::new());
+        // Some writers are served faster than others, and must not run out of commits.
+        let length = pushes.min(3 * pushes.div_ceil(count));
+        for name in (0..count).map(|number| format!("{prefix}-{number}")) {
+            let repository = directory.path().join(&name);
+            create_repository(&repository, 0)?;
+            let mut commands = commit(&name, 1, "from refs/heads/main^0\n");
+            commands.extend((2..=length).map(|number| commit(&name, number, "")));
+            fast_import(&repository, &commands)?;
+            let ids = stdout_of(git(&repository).args(["rev-list", "--reverse", &name, "^main"]))?;
+            let commits = ids.lines().map(str::to_owned).collect();
+            members.push(Writer { repository, branch: format!("refs/heads/{name}"), commits });
+        }
+        Ok(Self { members, _directory: directory })
+    }
+
+    /// Returns a handle for pushing to `url`, which must not have the writers' branches yet.
+    pub(super) fn remote(&self, url: &str) -> Remote<'_> {
+        Remote { writers: &self.members, url: url.to_owned(), pushed: vec![0; self.members.len()] }
+    }
+}
+
+/// The progress of a group of writers on one server.
+pub(super) struct Remote<'a> {
+    writers: &'a [Writer],
+    url: String,
+    /// Number of commits that each writer has pushed.
+    pushed: Vec<usize>,
+}
+
+impl Remote<'_> {
+    /// Runs all writers concurrently for `count` pushes in total, and returns the duration. Fails
+    /// if any push fails.
+    pub(super) async fn time_pushes(&mut self, count: u32) -> anyhow::Result<Duration> {
+        let (started, url, claimed) = (Instant::now(), &self.url, &AtomicU32::new(0));
+        let runs = self.writers.iter().zip(&mut self.pushed).map(|(writer, pushed)| async move {
+            while let Some(id) = writer.commits.get(*pushed)
+                && claimed.fetch_add(1, Ordering::Relaxed) < count
+            {
+                let mut push = git(&writer.repository);
+                push.args(["push", "-q", url, &format!("{id}:{}", writer.branch)]);
+                run(push).await?;
+                *pushed += 1;
+            }
+            anyhow::Ok(())
+        });
+        try_join_all(runs).await?;
+        ensure!(claimed.load(Ordering::Relaxed) >= count, "the writers ran out of commits");
+        Ok(started.elapsed())
+    }
+
+    /// Fails unless every branch is at its last pushed commit and the pull refs are hidden.
+    pub(super) async fn verify(&self) -> anyhow::Result<()> {
+        let mut list = git(&std::env::temp_dir());
+        list.args(["ls-remote", &self.url]);
+        let refs = run(list).await?;
+        ensure!(!refs.contains("refs/pull/"), "{} advertises hidden refs", self.url);
+        for (writer, pushed) in self.writers.iter().zip(&self.pushed) {
+            let expected = writer.commits[..*pushed].last().map(String::as_str);
+            let mut entries = refs.lines().filter_map(|line| line.split_once('\t'));
+            let found = entries.find(|(_, name)| *name == writer.branch).map(|(id, _)| id);
+            ensure!(
+                found == expected,
+                "{} of {} is at {found:?} instead of {expected:?}",
+                writer.branch,
+                self.url
+            );
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,29 @@
+//! Tests that pushes trigger the merging of small packs.
+
+use super::*;
+use crate::testing::{add_small_packs, eventually, pack_files};
+use trued_model::wire::VerifyResponse;
+
+#[tokio::test]
+async fn push_above_pack_limit_starts_merge() {
+    let fixture = PushFixture::new().await;
+    let is_flagged = async || fixture.agent.inventory().await.entries[0].changed;
+    add_small_packs(&fixture.replica_path(), 11);
+    wait_for(async || is_flagged().await.then_some(())).await;
+    let _: VerifyResponse = run_operation(&fixture, Action::Verify, "verify").await;
+    let count = |extension: &str| pack_files(&fixture.replica_path(), extension).len();
+    // The markers remain until every file of the old packs is deleted.
+    let is_merged = async || count("pack") < 6 && count("moving") == 0;
+    // A merge is left to the next push if a child that another test forked shares the lock.
+    for epoch in 1..=5 {
+        let (old, new) = (fixture.tip(), fixture.commit(&format!("file{epoch}")));
+        let commands = [change("refs/heads/main", Some(&old), Some(&new))];
+        fixture.push(epoch, &commands, fixture.pack(&new, &old, &[])).await;
+        if eventually(&is_merged).await {
+            break;
+        }
+    }
+    assert!(is_merged().await);
+    fixture.assert_fsck_passes();
+    assert!(!is_flagged().await);
+}

@@ -1,0 +1,437 @@
+//! Group commit: validates the waiting pushes of a repository, and commits together those that are
+//! independent.
+//!
+//! A batch has one ref listing, one open push in the database, one vote and one ref transaction
+//! per replica. Work that can be slow for one push, such as a hook or forwarding its pack, is
+//! returned to that push's own task. If the vote fails, each member is tried again alone, so that a
+//! push that the replicas reject cannot fail the others.
+
+use super::commands::ReceivePackRequest;
+use super::commit::{CommitOutcome, PushTransaction};
+use super::queue::{PushQueue, QueuedPush, SymrefTargets, Waiter};
+use super::snapshot::{AuthoritativeRefs, PushSnapshot};
+use super::upload::discard_staged;
+use super::{DATABASE_DOWN_MESSAGE, PushCoordinator, policy};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+use trued_db::pushes::{
+    self, BlockingPush, OpenOutcome, OpenPush, OpenPushRequest, PushBlockers, PushEntry, WriteLock,
+    turn,
+};
+use trued_db::{DatabaseError, repositories};
+use trued_model::id::RepositoryId;
+use trued_model::push::{
+    CommandDecision, CommandRules, PushBatch, PushDecisions, RejectReason, checksum_after, decide,
+    first_branch_head,
+};
+use trued_model::wire::push::{RefCommand, RefName, RefSelection};
+
+/// Interval between checks whether another router's push has ended.
+const TURN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// How long to wait for another router before the waiting pushes check their timeouts.
+const TURN_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// Each ref in the client's order, with its rejection reason if any.
+pub(super) type RefResults = Vec<(RefName, Option<String>)>;
+
+/// How a push left the queue.
+#[derive(Debug, Clone)]
+pub(super) enum QueueOutcome {
+    /// The push was opened and has ended.
+    Finished(CommitOutcome, RefResults),
+    /// Nothing to change: every command was rejected or is a no-op.
+    NoChange(RefResults),
+    /// The push was rejected, with a message for the client.
+    Rejected(String),
+    /// The push cannot be opened now through no fault of the client, with a message.
+    Unavailable(String),
+    /// The client disconnected.
+    ClientGone,
+}
+
+/// The result of offering a push to a batch.
+#[derive(Debug, Clone)]
+pub(super) enum QueueStep {
+    /// The wait is over.
+    Done(QueueOutcome),
+    /// The pre-receive hook must first check these symbolic ref targets.
+    SymrefTargets(SymrefTargets),
+    /// The objects must first be staged on replicas that have caught up.
+    NewReplicas(Arc<PushSnapshot>),
+    /// A repair holds the write barrier.
+    Paused,
+    /// Try again. Contains a noun phrase that completes the message "waited 30 s for …".
+    WaitFor(String),
+    /// An earlier push is still open.
+    Blocked(BlockingPush),
+    /// The batch failed its vote. Try again alone.
+    RetryAlone,
+}
+
+impl QueueStep {
+    pub(super) fn behind_other_pushes() -> Self {
+        Self::WaitFor("other pushes to this repository".to_owned())
+    }
+
+    fn removed() -> Self {
+        Self::Done(QueueOutcome::Rejected("the repository was removed".to_owned()))
+    }
+
+    fn locked(lock: &WriteLock) -> Self {
+        Self::Done(QueueOutcome::Unavailable(write_lock_message(lock)))
+    }
+}
+
+impl From<DatabaseError> for QueueOutcome {
+    fn from(error: DatabaseError) -> Self {
+        tracing::warn!(error = &error as &dyn std::error::Error, "cannot open push");
+        Self::Unavailable(DATABASE_DOWN_MESSAGE.to_owned())
+    }
+}
+
+impl From<DatabaseError> for QueueStep {
+    fn from(error: DatabaseError) -> Self {
+        Self::Done(error.into())
+    }
+}
+
+/// The results of validating a push's commands.
+struct ValidatedPush {
+    results: RefResults,
+    /// The updates to send to replicas.
+    commands: Vec<RefCommand>,
+}
+
+/// A push that is part of a batch.
+struct Member {
+    waiter: Waiter,
+    validated: ValidatedPush,
+}
+
+/// Runs one batch. Every push taken from the queue gets a reply or is put back.
+pub(super) async fn run(coordinator: &Arc<PushCoordinator>, queue: &PushQueue) {
+    let blockers = wait_for_turn(coordinator, queue.id).await;
+    let waiters = queue.take();
+    let inputs = match &blockers {
+        Ok(_) => read_inputs(coordinator, queue.id, &waiters).await,
+        Err(step) => Err(step.clone()),
+    };
+    let (snapshot, current) = match inputs {
+        Ok(inputs) => inputs,
+        Err(step) => return waiters.into_iter().for_each(|waiter| waiter.reply(step.clone())),
+    };
+    let (mut batch, mut deferred) = (PushBatch::default(), Vec::new());
+    let mut members: Vec<Member> = Vec::new();
+    for waiter in waiters {
+        let validated = match validate(coordinator, &snapshot, &current, &waiter.push).await {
+            Ok(validated) => validated,
+            Err(step) => {
+                waiter.reply(step);
+                continue;
+            }
+        };
+        let QueuedPush { request, staged, .. } = &waiter.push;
+        let same_replicas =
+            |first: &Member| first.waiter.push.staged.ready_ids() == staged.ready_ids();
+        if members.first().is_none_or(same_replicas)
+            && batch.try_add(&request.commands, &validated.commands, &current.listing)
+        {
+            members.push(Member { waiter, validated });
+        } else {
+            deferred.push(waiter);
+        }
+    }
+    queue.put_back(deferred);
+    if !members.is_empty() {
+        open_and_commit(coordinator, queue, &current, &batch, members).await;
+    } else if blockers.is_ok_and(|blockers| blockers.next_router.is_some()) {
+        // On failure, the reservation expires.
+        let _ = turn::release(&coordinator.database, queue.id, &coordinator.router).await;
+    }
+}
+
+/// Waits briefly until no push is open and no other router is next.
+async fn wait_for_turn(
+    coordinator: &PushCoordinator,
+    id: RepositoryId,
+) -> Result<PushBlockers, QueueStep> {
+    let (db, until) = (&coordinator.database, Instant::now() + TURN_TIMEOUT);
+    loop {
+        let blockers = pushes::blockers(db, id).await?;
+        if let Some(lock) = &blockers.lock {
+            return Err(QueueStep::locked(lock));
+        }
+        let step = match (&blockers.open_push, &blockers.next_router) {
+            (Some(ahead), _) if ahead.left_ms < 0 || ahead.undecided.is_some() => {
+                return Err(QueueStep::Blocked(ahead.clone()));
+            }
+            (Some(ahead), next) => {
+                if next.is_none() {
+                    turn::reserve(db, id, &coordinator.router).await?;
+                }
+                QueueStep::Blocked(ahead.clone())
+            }
+            (None, _) if blockers.paused => return Err(QueueStep::Paused),
+            (None, Some(next)) if *next != coordinator.router => QueueStep::behind_other_pushes(),
+            (None, _) => return Ok(blockers),
+        };
+        if Instant::now() >= until {
+            return Err(step);
+        }
+        tokio::time::sleep(coordinator.rng.jitter(TURN_POLL_INTERVAL)).await;
+    }
+}
+
+/// Reads the repository's replicas, and the refs that the pushes depend on.
+async fn read_inputs(
+    coordinator: &PushCoordinator,
+    id: RepositoryId,
+    waiters: &[Waiter],
+) -> Result<(Arc<PushSnapshot>, AuthoritativeRefs), QueueStep> {
+    let client = waiters.first().ok_or_else(QueueStep::behind_other_pushes)?.push.staged.client();
+    let snapshot = PushSnapshot::read(coordinator, id).await?.ok_or_else(QueueStep::removed)?;
+    let selection =
+        RefSelection::for_commands(waiters.iter().flat_map(|waiter| &waiter.push.request.commands));
+    match snapshot.authoritative_refs(coordinator, client, &selection).await {
+        Some(current) => Ok((Arc::new(snapshot), current)),
+        None => Err(QueueStep::WaitFor("a replica with the authoritative refs".to_owned())),
+    }
+}
+
+/// Validates one push against the committed refs. Fails if it has nothing to commit now.
+async fn validate(
+    coordinator: &PushCoordinator,
+    snapshot: &Arc<PushSnapshot>,
+    current: &AuthoritativeRefs,
+    push: &QueuedPush,
+) -> Result<ValidatedPush, QueueStep> {
+    let (request, listing) = (&push.request, &current.listing);
+    if push.disconnected.is_cancelled() {
+        return Err(QueueStep::Done(QueueOutcome::ClientGone));
+    }
+    if snapshot.writable.iter().any(|replica| !push.staged.targets.contains(&replica.id)) {
+        return Err(QueueStep::NewReplicas(Arc::clone(snapshot)));
+    }
+    let mut rejected = push.rejected.clone();
+    if !request.by_server {
+        let protected = &coordinator.settings.protected;
+        rejected.extend(policy::reject_protected_via_symref(&request.commands, listing, protected));
+    }
+    if let Some(hook_checked) = &push.hook_checked {
+        let mut symref_targets = policy::symref_targets(&request.commands, listing);
+        symref_targets.retain(|name, _| !rejected.contains_key(name));
+        if symref_targets.iter().any(|(name, to)| hook_checked.get(name) != Some(to)) {
+            return Err(QueueStep::SymrefTargets(symref_targets));
+        }
+    }
+    let rules = CommandRules {
+        atomic: request.capabilities.atomic,
+        by_server: request.by_server,
+        format: snapshot.repository.object_format,
+    };
+    let mut validated =
+        validate_commands(request, &rejected, |commands| decide(commands, listing, rules));
+    if validated.commands.is_empty() {
+        return Err(QueueStep::Done(QueueOutcome::NoChange(validated.results)));
+    }
+    // HEAD is part of the checksum, so it moves in the same vote and commit as the branch.
+    if let Some(head) =
+        first_branch_head(listing, &validated.commands).filter(|_| !request.by_server)
+        && !repositories::is_head_pinned(&coordinator.database, snapshot.repository.id).await?
+    {
+        validated.commands.push(head);
+    }
+    Ok(validated)
+}
+
+/// Opens the batch, runs it to completion and replies to its members.
+async fn open_and_commit(
+    coordinator: &Arc<PushCoordinator>,
+    queue: &PushQueue,
+    current: &AuthoritativeRefs,
+    batch: &PushBatch,
+    members: Vec<Member>,
+) {
+    let result = match open(coordinator, queue.id, current, batch, &members).await {
+        Ok(open) => {
+            coordinator.metrics.batch_opened(members.len());
+            let _committing = queue.begin_commit().await;
+            let staged: Vec<_> = members.iter().map(|member| &member.waiter.push.staged).collect();
+            let (repository, commands) = (queue.id, batch.updates());
+            let transaction =
+                PushTransaction { coordinator, repository, open: &open, staged: &staged, commands };
+            Ok(transaction.run().await)
+        }
+        Err(step) => Err(step),
+    };
+    let is_shared = members.len() > 1;
+    for Member { waiter, validated } in members {
+        let step = match &result {
+            Err(step) => step.clone(),
+            Ok(CommitOutcome::VoteFailed(_)) if is_shared => QueueStep::RetryAlone,
+            Ok(outcome) => {
+                // A replica that did not commit a shared batch keeps its pushes staged.
+                if is_shared
+                    && !matches!(outcome, CommitOutcome::Committed { needs_resync: false, .. })
+                {
+                    discard_staged(coordinator, queue.id, waiter.push.staged.ready.clone());
+                }
+                QueueStep::Done(QueueOutcome::Finished(outcome.clone(), validated.results))
+            }
+        };
+        waiter.reply(step);
+    }
+}
+
+/// Tries once to open the batch in the database.
+async fn open(
+    coordinator: &PushCoordinator,
+    id: RepositoryId,
+    current: &AuthoritativeRefs,
+    batch: &PushBatch,
+    members: &[Member],
+) -> Result<OpenPush, QueueStep> {
+    let new = checksum_after(&coordinator.checksum_key, &current.base, batch.updates())
+        .ok_or_else(|| QueueStep::WaitFor("checksums under the fleet's current key".to_owned()))?;
+    let entries: Vec<_> = members
+        .iter()
+        .map(|Member { waiter, validated }| PushEntry {
+            pusher: &waiter.push.staged.client().user,
+            commands: &validated.commands,
+        })
+        .collect();
+    let (Some((push, batched)), Some(first)) = (entries.split_first(), members.first()) else {
+        return Err(QueueStep::behind_other_pushes());
+    };
+    let participants = members.iter().flat_map(|member| &member.waiter.push.staged.ready);
+    let min_epoch = participants.map(|participant| participant.highest_epoch).max().unwrap_or(0);
+    let request = OpenPushRequest {
+        repository: id,
+        router: &coordinator.router,
+        base_version: current.version,
+        push: *push,
+        batched,
+        new,
+        ready: &first.waiter.push.staged.ready_ids(),
+        lease_ms: coordinator.lease_ms(),
+        min_epoch,
+    };
+    match pushes::open(&coordinator.database, &request).await? {
+        OpenOutcome::Open(open) => Ok(open),
+        OpenOutcome::Removed => Err(QueueStep::removed()),
+        OpenOutcome::Locked(lock) => Err(QueueStep::locked(&lock)),
+        OpenOutcome::Paused => Err(QueueStep::Paused),
+        OpenOutcome::VersionChanged => Err(QueueStep::behind_other_pushes()),
+        OpenOutcome::Busy(ahead) => Err(QueueStep::Blocked(ahead)),
+        OpenOutcome::NoQuorum(error) => {
+            coordinator.metrics.quorum_missed();
+            Err(QueueStep::Done(QueueOutcome::Unavailable(format!("{error}: try again"))))
+        }
+    }
+}
+
+/// Formats the error for a write-locked repository.
+pub(super) fn write_lock_message(lock: &WriteLock) -> String {
+    let seconds = lock.remaining_ms.max(0) / 1000 + 1;
+    let reason = if lock.reason.is_empty() { "a repair is in progress" } else { &lock.reason };
+    format!("this repository is write-locked for about {seconds} s: {reason}")
+}
+
+/// Combines earlier rejections by policy and replicas with validation against the refs.
+fn validate_commands(
+    request: &ReceivePackRequest,
+    rejected: &BTreeMap<RefName, String>,
+    validation: impl FnOnce(&[RefCommand]) -> PushDecisions,
+) -> ValidatedPush {
+    let permitted: Vec<RefCommand> = request
+        .commands
+        .iter()
+        .filter(|command| !rejected.contains_key(&command.name))
+        .cloned()
+        .collect();
+    let any_rejected = permitted.len() < request.commands.len();
+    if any_rejected && request.capabilities.atomic {
+        let rejection_reason =
+            |name| rejected.get(name).cloned().unwrap_or_else(|| RejectReason::Atomic.to_string());
+        let results = request
+            .commands
+            .iter()
+            .map(|entry| (entry.name.clone(), Some(rejection_reason(&entry.name))));
+        return ValidatedPush { results: results.collect(), commands: Vec::new() };
+    }
+    let validation = validation(&permitted);
+    let mut decisions = validation.decisions.iter();
+    let results = request.commands.iter().map(|command| {
+        let reason = match rejected.get(&command.name) {
+            Some(reason) => Some(reason.clone()),
+            None => match decisions.next() {
+                Some(CommandDecision::Accept) => None,
+                Some(CommandDecision::Reject(reason)) => Some(reason.message().to_owned()),
+                None => Some("the command was not validated".to_owned()),
+            },
+        };
+        (command.name.clone(), reason)
+    });
+    ValidatedPush { results: results.collect(), commands: validation.commands }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::commands::Capabilities;
+    use super::*;
+
+    fn name(text: &str) -> RefName {
+        RefName(text.as_bytes().to_vec())
+    }
+
+    fn request(atomic: bool) -> ReceivePackRequest {
+        let commands = ["a", "b", "c"]
+            .map(|text| RefCommand { name: name(text), old: None, new: None })
+            .to_vec();
+        ReceivePackRequest {
+            commands,
+            capabilities: Capabilities { atomic, ..Capabilities::default() },
+            ..ReceivePackRequest::default()
+        }
+    }
+
+    fn reject_ref_c(commands: &[RefCommand]) -> PushDecisions {
+        let decisions = commands.iter().map(|command| {
+            if command.name == name("c") {
+                CommandDecision::Reject(RejectReason::Stale)
+            } else {
+                CommandDecision::Accept
+            }
+        });
+        PushDecisions { decisions: decisions.collect(), commands: vec![commands[0].clone()] }
+    }
+
+    #[test]
+    fn results_follow_client_order() {
+        let rejected = BTreeMap::from([(name("b"), "protected".to_owned())]);
+        let validated = validate_commands(&request(false), &rejected, reject_ref_c);
+        let result: Vec<_> = validated
+            .results
+            .iter()
+            .map(|(name, reason)| (name.to_string(), reason.as_deref()))
+            .collect();
+        let stale = Some("incorrect old value provided");
+        assert_eq!(
+            result,
+            [("a".into(), None), ("b".into(), Some("protected")), ("c".into(), stale)]
+        );
+        assert_eq!(validated.commands.len(), 1);
+    }
+
+    #[test]
+    fn atomic_push_fails_if_any_command_is_rejected() {
+        let rejected = BTreeMap::from([(name("b"), "protected".to_owned())]);
+        let validated = validate_commands(&request(true), &rejected, |_| {
+            panic!("no command should be validated")
+        });
+        assert!(validated.commands.is_empty());
+        assert!(validated.results.iter().all(|(_, reason)| reason.is_some()));
+    }
+}
