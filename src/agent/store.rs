@@ -15,6 +15,7 @@ use super::storage::pack_verifier::CheckQueue;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use trued_git::Git;
 use trued_git::io_error::is_transient;
@@ -22,6 +23,9 @@ use trued_model::checksum::ChecksumKey;
 use trued_model::grant::{Credentials, Endpoint};
 use trued_model::id::RepositoryId;
 use trued_model::wire::{OperationProgress, RpcError, RpcErrorCode};
+
+/// Maximum number of replicas whose packs are merged at the same time.
+pub(super) const MAX_MERGES: u32 = 4;
 
 /// An agent's root directory and the resources for working on it. Shared by all requests.
 #[derive(Debug)]
@@ -50,6 +54,8 @@ pub struct ReplicaStore {
     pub(super) pins: Arc<PackPins>,
     /// Replicas that served reads and need their pack checksums verified.
     pub(super) pack_checks: CheckQueue,
+    /// Limits the git processes that merge small packs.
+    pub(super) merge_permits: Semaphore,
     /// Bandwidth limit shared by all transfers.
     pub(super) bandwidth: Arc<BandwidthLimiter>,
     /// Severities of fsck messages for pushed objects, in git's syntax. Empty means git's defaults.
@@ -93,6 +99,7 @@ impl ReplicaStore {
             space,
             pins: Arc::default(),
             pack_checks: CheckQueue::default(),
+            merge_permits: Semaphore::new(MAX_MERGES as usize),
             bandwidth: Arc::new(BandwidthLimiter::new(0)),
             fsck: String::new(),
         })

@@ -42,7 +42,8 @@ pub async fn has_too_many_packs(store: &ReplicaStore, id: RepositoryId) -> Resul
 }
 
 /// Merges a replica's smallest packs. Pushes and reads continue, but the caller must exclude
-/// repairs. Flags the replica for verification if git cannot read the packs.
+/// repairs. Does nothing while too many merges are running. Flags the replica for verification if
+/// git cannot read the packs.
 ///
 /// # Errors
 /// Returns `NotFound`, `Corrupt`, `DiskFull`, `Cancelled` or `Failed`.
@@ -72,6 +73,8 @@ pub async fn merge_small_packs(
 }
 
 async fn merge(repacker: &Repacker<'_>, plan: MergePlan) -> Result<(), RpcError> {
+    // The replica's next push tries again.
+    let Ok(permit) = repacker.store.merge_permits.try_acquire() else { return Ok(()) };
     let _reservation = repacker.store.reserve(i64::try_from(plan.bytes).unwrap_or(i64::MAX))?;
     let included = plan.merged.iter().map(|stem| format!("{stem}.pack\n"));
     let input: String =
@@ -79,6 +82,7 @@ async fn merge(repacker: &Repacker<'_>, plan: MergePlan) -> Result<(), RpcError>
     let arguments = vec!["--stdin-packs".to_owned()];
     let written =
         repacker.pack_objects(arguments, &input, "merging packs", Some(MERGE_TIMEOUT)).await?;
+    drop(permit);
     repacker.install().await?;
     repacker.redirect_readers().await?;
     // If readers remain, the old packs stay and are part of the next merge.

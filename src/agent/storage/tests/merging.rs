@@ -28,6 +28,19 @@ async fn merge(fileserver: &TestFileserver) -> Result<(), RpcError> {
 }
 
 #[tokio::test]
+async fn merge_is_skipped_at_the_concurrency_limit() {
+    let fileserver = replica().await;
+    let store = &fileserver.store;
+    fragment(&fileserver).await;
+    let running = store.merge_permits.try_acquire_many(crate::store::MAX_MERGES).unwrap();
+    merge(&fileserver).await.unwrap();
+    assert!(storage::has_too_many_packs(store, ID).await.unwrap());
+    drop(running);
+    merge(&fileserver).await.unwrap();
+    assert!(!storage::has_too_many_packs(store, ID).await.unwrap());
+}
+
+#[tokio::test]
 async fn merge_keeps_every_object() {
     let fileserver = replica().await;
     let (store, path) = (&fileserver.store, fileserver.path());
