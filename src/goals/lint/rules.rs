@@ -330,7 +330,7 @@ const ENUM_COLUMNS: [(&str, &str, &[&str]); 12] = [
     ("imports", "object_format", &["sha1", "sha256"]),
     ("inventory_drift", "found", &["missing", "changed", "untracked"]),
     ("observations", "verdict", &["online", "offline"]),
-    ("pushes", "state", &["open", "committed", "aborted"]),
+    ("pushes", "state", &["open", "batched", "committed", "aborted"]),
     ("replicas", "state", &["creating", "live", "leaving", "removing"]),
     ("repositories", "object_format", &["sha1", "sha256"]),
 ];

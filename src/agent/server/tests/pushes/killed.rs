@@ -439,6 +439,9 @@ async fn lone_push_needs_few_syncs_and_processes_and_reads_few_refs() {
     }
     std::fs::write(replica.join("packed-refs"), &packed).unwrap();
     git_in(&replica, &["update-ref", "refs/pull/loose/head", &first], b"");
+    // Accept these outside changes, because a flagged replica's refs are read for every push.
+    let verified: VerifyResponse = run_operation(&fixture, Action::Verify, "verify").await;
+    assert_eq!(verified.problem, None);
     let (traced_agent, trace) = restart_traced(&mut fixture).await;
     wait_for(async || fixture.agent.status().await.inventory_complete.then_some(())).await;
     // The first push reads all refs and creates the journals.
