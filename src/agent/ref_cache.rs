@@ -2,7 +2,7 @@
 //! refs that it changes.
 //!
 //! An entry is used without reading the loose refs only if the last change was this agent's push,
-//! and a few files still look as that push left them. They include a ref that it wrote, so a
+//! and the metadata of a few files is unchanged since. They include a ref that it wrote, so a
 //! replica that was restored from a snapshot is read again and loses the vote. An outside change to
 //! any other ref is found by the inventory scan, which expires the entry. The cache is not
 //! persisted.

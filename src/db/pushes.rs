@@ -10,7 +10,7 @@
 //!
 //! A router commits or aborts its own push in one transaction, conditional on the push's epoch.
 //!
-//! In a batch, the first push is the open one and stands for all. The others have rows in state
+//! In a batch, the first push is the open one and represents all. The others have rows in state
 //! `batched`, which only record their user and ref updates, and which close together with it.
 
 use sqlx::types::Json;

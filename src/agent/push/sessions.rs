@@ -399,7 +399,7 @@ impl Drop for ReceivingPush {
 }
 
 /// The pushes that are being prepared and committed together. Their objects stay pinned until this
-/// is dropped. They then become ready again, unless they were committed or aborted for good.
+/// is dropped. They then become ready again, unless they were committed or finally aborted.
 #[derive(Debug)]
 pub(super) struct ActiveBatch {
     pushes: Arc<PushSessions>,

@@ -13,7 +13,7 @@ use std::time::Duration;
 use trued_model::id::RepositoryId;
 use trued_model::wire::{RpcError, RpcErrorCode};
 
-/// Number of packs above which a merge starts. Each pack adds about 1% to a short git command.
+/// Number of packs above which a merge starts.
 const MAX_PACKS: usize = 12;
 /// Fewest packs that are worth a merge.
 const MIN_MERGED_PACKS: usize = MAX_PACKS / 2;
