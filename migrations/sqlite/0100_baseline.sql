@@ -20,6 +20,8 @@ CREATE TABLE fleet (
 -- Fleet-wide settings that operators change at run time (one row).
 CREATE TABLE fleet_settings (
     id                         BIGINT PRIMARY KEY CHECK (id = 1),  -- always 1
+    backup_store               TEXT,                             -- the controllers' backup.url, or NULL if backups are disabled
+    backup_store_since         BIGINT NOT NULL DEFAULT 0,        -- when backup_store last changed
     default_replication_factor BIGINT NOT NULL                   -- for new repositories
         CHECK (default_replication_factor BETWEEN 1 AND 64)
 );
@@ -320,10 +322,17 @@ CREATE TABLE repositories (
     write_barrier_until BIGINT,                           -- new pushes wait for a repair's last step until this time
     next_router         TEXT,                             -- router that has reserved the next push
     next_router_until   BIGINT,                           -- end of that reservation
+    -- Time of the first change since the last backup, or NULL. 0 before the first backup, and negative
+    -- while one is requested. Later pushes keep the value, so they do not touch the index.
+    backup_due_since    BIGINT DEFAULT 0,
+    backup_changes      BIGINT NOT NULL DEFAULT 0,        -- counts changes, to detect one during a backup
+    full_backup_from    BIGINT NOT NULL DEFAULT 0,        -- chains begun at a lower backup_changes are not extended
     CHECK ((checksum IS NULL) = (checksum_key IS NULL))
 );
 CREATE INDEX repositories_miscounted ON repositories (id) WHERE miscounted;
 CREATE INDEX repositories_shares_rack ON repositories (id) WHERE shares_rack;
+CREATE INDEX repositories_backup_due ON repositories (backup_due_since)
+    WHERE backup_due_since IS NOT NULL;
 CREATE INDEX repositories_removed ON repositories (id) WHERE removed_at IS NOT NULL;
 CREATE INDEX repositories_removed_name ON repositories (removed_name) WHERE removed_name IS NOT NULL;
 -- Gives the replication factor without reading the row: it is 3 unless listed here.
@@ -364,8 +373,28 @@ CREATE TABLE tombstones (
     repository_id BIGINT PRIMARY KEY,        -- former repository ID
     name          TEXT NOT NULL,             -- last name
     removed_at    BIGINT NOT NULL,           -- when the repository was removed or the import abandoned
+    backup_due_since BIGINT,                 -- set until the backup store records the removal
     repair_epoch  BIGINT NOT NULL DEFAULT 0  -- highest epoch issued to a repair
 );
+CREATE INDEX tombstones_backup_due ON tombstones (backup_due_since) WHERE backup_due_since IS NOT NULL;
+
+-- Chains in the backup store: a full backup and its increments. They outlive their repository.
+CREATE TABLE backup_chains (
+    id            INTEGER PRIMARY KEY AUTOINCREMENT,  -- higher for newer chains
+    repository_id BIGINT NOT NULL,            -- repository
+    chain         BIGINT NOT NULL,            -- ID in the store: the time of the full backup
+    base_changes  BIGINT NOT NULL DEFAULT 0,  -- repositories.backup_changes at the full backup
+    points        BIGINT NOT NULL DEFAULT 0,  -- backup points, or 0 if the chain was found in the store
+    bytes         BIGINT NOT NULL DEFAULT 0,  -- size of all points, without LFS objects
+    version       BIGINT NOT NULL DEFAULT 0,  -- repository version at the last point
+    backed_up_at  BIGINT NOT NULL DEFAULT 0,  -- time of the last point
+    verified_at   BIGINT NOT NULL DEFAULT 0,  -- last trial restore, or 0 if none has run or it failed
+    error         TEXT,                       -- why the last trial restore failed
+    superseded_at BIGINT,                     -- start of the retention, or NULL for the current chain
+    UNIQUE (repository_id, chain)
+);
+CREATE INDEX backup_chains_verify_order ON backup_chains (verified_at) WHERE superseded_at IS NULL;
+CREATE INDEX backup_chains_superseded ON backup_chains (superseded_at) WHERE superseded_at IS NOT NULL;
 
 -- Removals and undeletes that have yet to be recorded next to a replica on disk.
 CREATE TABLE removal_markers (
@@ -468,11 +497,47 @@ CREATE TABLE replicas_ahead (
     PRIMARY KEY (repository_id, fileserver_id)
 );
 
+-- Repositories that are pulled from an upstream and refuse client pushes.
+CREATE TABLE mirrors (
+    repository_id BIGINT PRIMARY KEY REFERENCES repositories (id) ON DELETE CASCADE,  -- repository
+    url           TEXT NOT NULL,              -- upstream URL, without credentials
+    refs          TEXT NOT NULL,              -- patterns of the mirrored refs, separated by spaces
+    interval_ms   BIGINT NOT NULL,            -- time between pulls
+    due_at        BIGINT NOT NULL,            -- when the next pull is due
+    generation    BIGINT NOT NULL DEFAULT 0,  -- raised by each change and each requested pull
+    created_at    BIGINT NOT NULL,            -- when the repository became a mirror
+    pulled_at     BIGINT,                     -- start of the last successful pull
+    error         TEXT,                       -- why the last pull failed; NULL after a success
+    lfs_warning   TEXT                        -- describes LFS objects that could not be copied
+);
+CREATE INDEX mirrors_due ON mirrors (due_at);
+
+-- Credentials for the upstreams of mirrors.
+CREATE TABLE mirror_credentials (
+    repository_id BIGINT PRIMARY KEY REFERENCES mirrors (repository_id) ON DELETE CASCADE,  -- mirror
+    credentials   TEXT NOT NULL  -- JSON with the secrets in plain text
+);
+
 -- Pending operator requests to make one replica authoritative.
 CREATE TABLE adoptions (
     repository_id BIGINT PRIMARY KEY,  -- repository
     fileserver_id BIGINT NOT NULL,     -- fileserver of the chosen replica
     requested_at  BIGINT NOT NULL      -- request time
+);
+
+-- The latest request to purge each repository's unreachable objects.
+CREATE TABLE prune_requests (
+    repository_id  BIGINT PRIMARY KEY REFERENCES repositories (id) ON DELETE CASCADE,  -- repository
+    requested_at   BIGINT NOT NULL,  -- request time
+    version        BIGINT NOT NULL,  -- repository version at that time
+    backup_changes BIGINT NOT NULL   -- backup chains with lower base_changes predate the request
+);
+
+-- Fileservers that may still store the unreachable objects of a repository in prune_requests.
+CREATE TABLE pending_prunes (
+    repository_id BIGINT NOT NULL REFERENCES repositories (id) ON DELETE CASCADE,  -- repository
+    fileserver_id BIGINT NOT NULL REFERENCES fileservers (id) ON DELETE CASCADE,  -- fileserver
+    PRIMARY KEY (repository_id, fileserver_id)
 );
 
 -- Open and recently closed pushes. The pushes of one batch have the same base_version.
@@ -483,7 +548,7 @@ CREATE TABLE pushes (
     base_version  BIGINT NOT NULL,                  -- repository version before the push
     epoch         BIGINT NOT NULL,                  -- push epoch, raised by recovery
     router        TEXT NOT NULL,                    -- coordinating router
-    pusher        TEXT NOT NULL DEFAULT '',         -- user who pushed; empty for an update by the server
+    pusher        TEXT NOT NULL DEFAULT '',         -- user who pushed, or operator who changed the refs
     commands      TEXT NOT NULL,                    -- ref updates, with old and new values
     new_checksum  BLOB,                             -- expected checksum after the push
     voters        TEXT NOT NULL,                    -- IDs of the voting fileservers
@@ -496,8 +561,32 @@ CREATE TABLE pushes (
 );
 CREATE UNIQUE INDEX pushes_one_open ON pushes (repository_id) WHERE state = 'open';
 CREATE INDEX pushes_batched ON pushes (repository_id) WHERE state = 'batched';
-CREATE INDEX pushes_by_repository ON pushes (repository_id);
+CREATE INDEX pushes_by_repository ON pushes (repository_id, id);
 CREATE INDEX pushes_by_closed ON pushes (closed_at) WHERE closed_at IS NOT NULL;
+
+-- Webhooks that get push events. Controllers add rows, and only an operator deletes them.
+CREATE TABLE push_subscriptions (
+    webhook TEXT PRIMARY KEY  -- name in the configuration
+);
+
+-- Undelivered push events. They outlive the push and the repository, so there are no foreign keys.
+CREATE TABLE push_events (
+    id            INTEGER PRIMARY KEY AUTOINCREMENT,  -- orders a repository's events
+    webhook       TEXT NOT NULL,              -- receiver
+    repository_id BIGINT NOT NULL,            -- repository
+    repository    TEXT NOT NULL,              -- its name at the time of the push
+    push_id       BIGINT,                     -- push, or NULL for an adoption
+    version       BIGINT NOT NULL,            -- repository version after the push
+    pusher        TEXT NOT NULL,              -- user who pushed; empty for an update by the server
+    commands      TEXT NOT NULL,              -- the first 1,000 ref updates, as JSON
+    truncated     BOOLEAN NOT NULL,           -- commands omits some updates
+    created_at    BIGINT NOT NULL,            -- commit time
+    due_at        BIGINT,                     -- next attempt; NULL behind an earlier event of the repository
+    failures      BIGINT NOT NULL DEFAULT 0,  -- failed attempts
+    error         TEXT                        -- cause of the last failure
+);
+CREATE INDEX push_events_by_repository ON push_events (webhook, repository_id, id);
+CREATE INDEX push_events_due ON push_events (webhook, due_at, id) WHERE due_at IS NOT NULL;
 
 -- == Row counts ==
 
@@ -867,6 +956,24 @@ CREATE VIEW fileserver_usage AS
     FROM fileservers f
     JOIN racks k ON k.id = f.rack_id
     JOIN fileserver_flows w ON w.fileserver_id = f.id;
+
+-- Repositories whose backup is out of date, including removed and purged ones.
+CREATE VIEW due_backups AS
+  SELECT id AS repository_id, backup_due_since AS due_since, bytes
+    FROM repositories WHERE backup_due_since IS NOT NULL
+  UNION ALL
+  SELECT repository_id, backup_due_since, CAST(0 AS BIGINT)
+    FROM tombstones WHERE backup_due_since IS NOT NULL;
+
+-- Chains that may be deleted: those with a newer verified chain, and those of removed repositories.
+CREATE VIEW expirable_backup_chains AS
+  SELECT c.id, c.repository_id, c.chain, c.bytes, c.superseded_at
+    FROM backup_chains c
+   WHERE c.superseded_at IS NOT NULL
+     AND (EXISTS (SELECT 1 FROM backup_chains n
+                   WHERE n.repository_id = c.repository_id AND n.id > c.id AND n.verified_at + 0 > 0)
+          OR (SELECT p.id FROM repositories p
+               WHERE p.id = c.repository_id AND p.removed_at IS NULL) IS NULL);
 
 -- Replicas that count towards the replication factor.
 CREATE VIEW countable_replicas AS

@@ -1,15 +1,10 @@
-//! Operations for push history and the audit log. Both list the newest entries first and paginate
-//! by ID.
+//! Operations for the audit log, and pagination of lists that start with the newest entry.
 
 use super::error::AdminError;
-use super::repositories::find;
 use super::state::Admin;
 use serde::Deserialize;
-use trued_api_types::{AuditList, AuditLogEntry, PushDetails, PushList, RefChange};
+use trued_api_types::{AuditList, AuditLogEntry};
 use trued_db::audit::{self, AuditFilter, AuditRecord};
-use trued_db::pushes::{self, PushRecord};
-use trued_model::checksum::RefTarget;
-use trued_model::wire::push::RefCommand;
 use utoipa::ToSchema;
 
 /// Default page size.
@@ -21,9 +16,9 @@ const MAX_PAGE_SIZE: i64 = 10_000;
 #[serde(deny_unknown_fields)]
 pub struct HistoryQuery {
     /// Return only entries with an ID below this one.
-    before: Option<i64>,
+    pub(super) before: Option<i64>,
     /// Maximum number of entries to return.
-    limit: Option<i64>,
+    pub(super) limit: Option<i64>,
 }
 
 impl HistoryQuery {
@@ -47,55 +42,6 @@ pub fn truncate_page<T>(mut rows: Vec<T>, limit: i64) -> (Vec<T>, bool) {
     let more = rows.len() > limit;
     rows.truncate(limit);
     (rows, more)
-}
-
-/// Lists a repository's pushes, newest first.
-///
-/// # Errors
-/// Fails if the repository does not exist, or on a database error.
-pub async fn pushes(
-    admin: &Admin,
-    name: String,
-    query: HistoryQuery,
-) -> Result<PushList, AdminError> {
-    let repository = find(admin, &name).await?;
-    let limit = query.limit();
-    let (rows, more) = truncate_page(
-        pushes::list_history(&admin.db, repository.id, query.before(), limit + 1).await?,
-        limit,
-    );
-    let next = rows.last().filter(|_| more).map(|row| row.id);
-    Ok(PushList {
-        now: admin.db.now().await?,
-        pushes: rows.into_iter().map(push_details).collect(),
-        next,
-    })
-}
-
-fn push_details(row: PushRecord) -> PushDetails {
-    PushDetails {
-        id: row.id,
-        state: row.state,
-        base_version: row.base_version,
-        router: row.router,
-        recovered_by: row.recovered_by,
-        undecided: row.undecided,
-        refs: row.commands.into_iter().map(ref_change).collect(),
-        changes: row.changes,
-        opened_at: row.opened_at,
-        closed_at: row.closed_at,
-    }
-}
-
-fn ref_change(command: RefCommand) -> RefChange {
-    let target_name = |target| match target {
-        RefTarget::Object(name) | RefTarget::Symbolic(name) => name,
-    };
-    RefChange {
-        name: command.name.to_string(),
-        old: command.old.map(target_name),
-        new: command.new.map(target_name),
-    }
 }
 
 /// Filter and pagination parameters of the audit log.

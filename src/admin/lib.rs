@@ -10,6 +10,7 @@
 
 pub mod adopt;
 pub mod backlog;
+pub mod backups;
 pub mod circuit_breakers;
 pub mod compare;
 pub mod components;
@@ -26,12 +27,16 @@ pub mod history;
 pub mod imports;
 pub mod inventory;
 pub mod labels;
+pub mod lfs;
 pub mod limits;
 pub mod maintenance_leases;
+pub mod mirrors;
 pub mod mutes;
 pub mod names;
 pub mod overrides;
 pub mod populate;
+pub mod prunes;
+pub mod push_log;
 pub mod quotas;
 pub mod refs;
 pub mod removals;
@@ -45,6 +50,7 @@ pub mod status;
 pub mod tokens;
 pub mod top;
 pub mod upload;
+pub mod webhooks;
 pub mod why;
 pub mod work;
 

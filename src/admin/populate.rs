@@ -51,7 +51,7 @@ pub async fn populate(
     };
     let count = listing.refs.len();
     let pack = futures::stream::iter((!rest.is_empty()).then_some(Ok(rest))).chain(pack).boxed();
-    let result = (admin.hooks.populate)(repository.id, listing, pack).await;
+    let result = (admin.hooks.populate)(repository.id, operator.name.clone(), listing, pack).await;
     let error = result.as_ref().err().map(ToString::to_string);
     let detail = serde_json::json!({ "id": repository.id, "refs": count, "error": error });
     record_audit(

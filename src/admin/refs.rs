@@ -42,7 +42,7 @@ pub async fn set_head(
         let message = format!("HEAD of {} would point at {branch}", repository.name);
         return Ok(ChangeResponse { message, changed: false });
     }
-    let result = (admin.hooks.set_head)(repository.id, branch.clone()).await;
+    let result = (admin.hooks.set_head)(repository.id, operator.name.clone(), branch.clone()).await;
     // Audit failures too: the update may have been committed despite the error.
     let error = result.as_ref().err().map(ToString::to_string);
     let detail = serde_json::json!({ "id": repository.id, "branch": branch, "error": error });
@@ -81,12 +81,14 @@ pub async fn change(
     let commands: Vec<RefCommand> =
         request.changes.iter().map(to_command).collect::<Result<_, AdminError>>()?;
     let result =
-        (admin.hooks.update_refs)(repository.id, commands, request.atomic).await.map(|result| {
-            let updates = result
-                .into_iter()
-                .map(|(name, refused)| RefChangeResult { name: name.to_string(), refused });
-            updates.collect::<Vec<_>>()
-        });
+        (admin.hooks.update_refs)(repository.id, operator.name.clone(), commands, request.atomic)
+            .await
+            .map(|result| {
+                let updates = result
+                    .into_iter()
+                    .map(|(name, refused)| RefChangeResult { name: name.to_string(), refused });
+                updates.collect::<Vec<_>>()
+            });
     let (done, error) = (result.as_ref().ok(), result.as_ref().err().map(ToString::to_string));
     let detail = serde_json::json!({ "id": repository.id, "asked": request.changes, "ended": done, "error": error });
     record_audit(

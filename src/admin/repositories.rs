@@ -171,7 +171,11 @@ pub async fn details(
         version: repository.version,
         checksum: repository.checksum.map(|checksum| checksum.display_hash()),
         removed_at: repository.removed_at,
+        mirror: trued_db::mirrors::by_id(&admin.db, repository.id)
+            .await?
+            .map(super::mirrors::details),
         push_wait_reason: push_block_reason(&pushes::blockers(&admin.db, repository.id).await?),
+        backup: crate::backups::status(admin, repository.id).await?,
         replicas,
         quarantined: quarantined(admin, repository.id).await?,
     })
@@ -343,7 +347,7 @@ pub async fn scrub(
     if removed_at.is_some() {
         return Err(AdminError::refused(format!("cannot scrub repository {id}: it was removed")));
     }
-    let goals = scrub_goals(admin);
+    let goals = goals_with_step(admin, Step::Scrub);
     if goals.is_empty() {
         return Err(AdminError::refused(format!("cannot scrub {name}: no goal runs scrubs"))
             .hint("install a goal whose repair has the step `scrub`"));
@@ -367,13 +371,13 @@ pub async fn scrub(
     Ok(ChangeResponse { message, changed: true })
 }
 
-/// Returns the names of the running goals whose repair is a scrub.
-fn scrub_goals(admin: &Admin) -> Vec<String> {
+/// Returns the names of the running goals whose repair has this step.
+pub(super) fn goals_with_step(admin: &Admin, step: Step) -> Vec<String> {
     let repairs = admin.limits.repairs.snapshot();
-    let is_scrub = |name: &str| repairs.get(name).is_some_and(|repair| repair.step == Step::Scrub);
+    let has_step = |name: &str| repairs.get(name).is_some_and(|repair| repair.step == step);
     let running = (admin.hooks.goals)().into_iter().filter_map(|entry| entry.running);
     running
-        .filter(|goal| goal.repair.as_deref().is_some_and(is_scrub))
+        .filter(|goal| goal.repair.as_deref().is_some_and(has_step))
         .map(|goal| goal.name.clone())
         .collect()
 }

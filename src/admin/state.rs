@@ -17,8 +17,9 @@ use trued_model::fleet::Fileserver;
 use trued_model::goal::GoalEvent;
 use trued_model::id::RepositoryId;
 use trued_model::key::PublicKey;
-use trued_model::push::{RefListing, RefUpdateError};
+use trued_model::push::{RefListing, RefUpdateError, UndoError, UndoOrder, UndoPlan};
 use trued_model::wire::push::{RefCommand, RefName};
+use trued_object_store::lfs::LfsStore;
 use trued_planner::RepairRegistry;
 use trued_queue::{Outbox, TransportStatus};
 
@@ -38,14 +39,26 @@ pub type ReplicaPathHook = dyn Fn(&Fileserver, RepositoryId) -> String + Send + 
 /// Each ref's name and rejection reason in request order, or an error for the whole request.
 pub type RefUpdateResults = Result<Vec<(RefName, Option<String>)>, RefUpdateError>;
 
-/// Updates refs if they have their expected old values. The flag makes the update atomic.
-pub type UpdateRefsHook = dyn Fn(RepositoryId, Vec<RefCommand>, bool) -> BoxFuture<'static, RefUpdateResults>
+/// Updates refs as the named operator if they have their expected old values. The flag makes the
+/// update atomic.
+pub type UpdateRefsHook = dyn Fn(RepositoryId, String, Vec<RefCommand>, bool) -> BoxFuture<'static, RefUpdateResults>
     + Send
     + Sync;
 
-/// Points a repository's HEAD at a branch, given by its full name.
-pub type SetHeadHook =
-    dyn Fn(RepositoryId, String) -> BoxFuture<'static, Result<(), RefUpdateError>> + Send + Sync;
+/// Points a repository's HEAD at a branch. Takes the operator's name and the branch's full name.
+pub type SetHeadHook = dyn Fn(RepositoryId, String, String) -> BoxFuture<'static, Result<(), RefUpdateError>>
+    + Send
+    + Sync;
+
+/// Reverts a push.
+pub type UndoHook = dyn Fn(RepositoryId, UndoOrder) -> BoxFuture<'static, Result<UndoPlan, UndoError>>
+    + Send
+    + Sync;
+
+/// Returns whether each update from an old to a new object ID was forced, as far as is known.
+pub type FindForcedHook = dyn Fn(RepositoryId, Vec<(String, String)>) -> BoxFuture<'static, Vec<Option<bool>>>
+    + Send
+    + Sync;
 
 /// Delivers a repository's pending removal markers, best effort.
 pub type DeliverMarkersHook = dyn Fn(RepositoryId) -> BoxFuture<'static, ()> + Send + Sync;
@@ -54,9 +67,10 @@ pub type DeliverMarkersHook = dyn Fn(RepositoryId) -> BoxFuture<'static, ()> + S
 pub type IsEmptyHook =
     dyn Fn(RepositoryId) -> BoxFuture<'static, Result<bool, RefUpdateError>> + Send + Sync;
 
-/// Populates an empty repository with refs and a pack of all reachable objects.
+/// Populates an empty repository as the named operator, with refs and a pack of their objects.
 pub type PopulateHook = dyn Fn(
         RepositoryId,
+        String,
         RefListing,
         BoxStream<'static, std::io::Result<Bytes>>,
     ) -> BoxFuture<'static, Result<(), RefUpdateError>>
@@ -80,6 +94,10 @@ pub struct AdminHooks {
     pub update_refs: Arc<UpdateRefsHook>,
     /// Updates HEAD through a quorum vote.
     pub set_head: Arc<SetHeadHook>,
+    /// Reverts a push through a quorum vote.
+    pub undo: Arc<UndoHook>,
+    /// Classifies ref updates on one replica.
+    pub find_forced: Arc<FindForcedHook>,
     /// Records a removal or undelete on the fileservers. The controller retries failures.
     pub deliver_markers: Arc<DeliverMarkersHook>,
     /// Returns whether a repository is empty and can be populated.
@@ -124,6 +142,8 @@ pub struct Admin {
     pub clone_base: String,
     /// Base URL of the routers' SSH servers; empty if not configured.
     pub ssh_base: String,
+    /// The store of Git LFS objects, if configured.
+    pub lfs: Option<LfsStore>,
     /// Maximum disk utilization for placing new replicas, in percent.
     pub max_utilization: i64,
     /// Outbox for notifications between processes, if configured.

@@ -111,6 +111,7 @@ fn status_without_database(admin: &Admin, db_error: &str) -> FleetStatus {
         now: 0,
     };
     FleetStatus {
+        fleet_id: admin.fleet.clone(),
         goals: Vec::new(),
         backlog: backlog_summary(inputs.backlog, 0),
         forecasts: Vec::new(),
@@ -178,6 +179,7 @@ async fn read_all(admin: &Admin, db_error: Option<&str>) -> Result<FleetStatus, 
         goal_summary(status, &pauses, running_goal)
     };
     Ok(FleetStatus {
+        fleet_id: admin.fleet.clone(),
         goals: states.into_iter().map(summary).collect(),
         backlog: backlog_summary(&counts, now),
         forecasts: forecasts::rows(admin, now).await?,

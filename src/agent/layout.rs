@@ -82,6 +82,12 @@ impl RootLayout {
         self.root.join("journal")
     }
 
+    /// The directory for the refs that resyncs overwrote, with one subdirectory per day.
+    #[must_use]
+    pub fn ref_backups(&self) -> PathBuf {
+        self.journal().join("overwritten")
+    }
+
     /// The directory of the operation log.
     #[must_use]
     pub fn log(&self) -> PathBuf {

@@ -194,6 +194,7 @@ fn routes(agent: &Arc<AgentState>) -> Router {
         .route("/v1/traffic", get(metadata::traffic))
         .route("/v1/quarantine", get(repairs::list_quarantine))
         .route("/v1/repositories/{id}/refs", get(objects::list_refs).post(objects::select_refs))
+        .route("/v1/repositories/{id}/inspect", post(objects::inspect))
         .route("/v1/repositories/{id}/pins", post(objects::pin))
         .route("/v1/repositories/{id}/pins/{pin}", delete(objects::release))
         .layer(middleware::from_fn(call_timeout));
@@ -202,6 +203,7 @@ fn routes(agent: &Arc<AgentState>) -> Router {
         .route("/v1/repositories/{id}/verify", post(repairs::verify))
         .route("/v1/repositories/{id}/scrub", post(repairs::scrub))
         .route("/v1/repositories/{id}/repack", post(repairs::repack))
+        .route("/v1/repositories/{id}/prune", post(repairs::prune))
         .route("/v1/repositories/{id}/salvage", post(repairs::salvage))
         .route("/v1/repositories/{id}/resync", post(repairs::resync))
         .route("/v1/repositories/{id}/replicate", post(repairs::replicate))

@@ -8,12 +8,14 @@ mod derived;
 mod disk;
 pub(super) mod identity;
 mod import;
+mod inspect;
 mod manifest;
 mod objects;
 mod pack_moves;
 pub(super) mod pack_verifier;
 mod packs;
 mod peer;
+mod prune;
 mod push;
 mod quarantine;
 mod ref_writer;
@@ -27,7 +29,9 @@ mod scrub;
 mod staging;
 mod verify;
 
+pub use self::inspect::inspect;
 pub use self::manifest::PinOwner;
+pub use self::prune::prune;
 pub use self::push::{
     PreparedPush, SeverityError, StagedObjects, ingest, interrupted_pushes, pack_loose_refs,
     prepare, recover_push, severities,
@@ -110,7 +114,7 @@ pub async fn repack(
     id: RepositoryId,
     work: &OperationContext,
 ) -> Result<RepackResponse, RpcError> {
-    repack::repack(store, id, work).await
+    repack::repack(store, id, None, work).await
 }
 
 /// Makes a replica match the source. Quarantines and rebuilds it if it cannot be repaired in place.

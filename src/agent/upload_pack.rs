@@ -102,6 +102,8 @@ pub(super) enum ReadCaller {
     Router,
     /// Another agent that fetches for a repair.
     Peer,
+    /// A worker that fetches for a backup. It may pause for as long as its store does.
+    Worker,
     /// Any other git client with a grant, such as a pre-receive hook.
     Direct,
 }
@@ -128,7 +130,12 @@ impl ReadOptions {
     /// Returns whether the read is a client's. Repairs and pre-receive hooks are not cached, queued
     /// or logged.
     fn is_client_traffic(&self) -> bool {
-        self.caller != ReadCaller::Peer && self.staged_objects.is_none()
+        !self.is_repair() && self.staged_objects.is_none()
+    }
+
+    /// Returns whether trued itself chose the request.
+    pub(super) const fn is_repair(&self) -> bool {
+        matches!(self.caller, ReadCaller::Peer | ReadCaller::Worker)
     }
 
     fn is_version_2(&self) -> bool {

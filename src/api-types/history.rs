@@ -21,7 +21,7 @@ pub struct FinishedAttemptList {
 pub struct PushList {
     /// Time of the request.
     pub now: Timestamp,
-    /// Pushes, newest first.
+    /// Pushes, newest first. A page of one ref's updates may be short even if another follows.
     pub pushes: Vec<PushDetails>,
     /// Value of `before` for the next page; null on the last page.
     pub next: Option<i64>,
@@ -38,18 +38,70 @@ pub struct PushDetails {
     pub base_version: i64,
     /// The router that handled it.
     pub router: String,
+    /// The user who pushed, or the operator who changed the refs.
+    pub pusher: String,
     /// The component that recovered it, if its router did not close it.
     pub recovered_by: Option<String>,
     /// Why the push needs manual recovery; null if it does not.
     pub undecided: Option<String>,
     /// The ref updates, truncated for a large push. `changes` is the full count.
-    pub refs: Vec<RefChange>,
+    pub refs: Vec<LoggedRefChange>,
     /// Total number of ref updates.
     pub changes: i64,
     /// When the push started.
     pub opened_at: Timestamp,
     /// When the push finished.
     pub closed_at: Option<Timestamp>,
+}
+
+/// A ref update in the push log.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct LoggedRefChange {
+    /// Full ref name, or `HEAD`.
+    pub name: String,
+    /// Value before the push; null if the push created the ref.
+    pub old: Option<String>,
+    /// Value after the push; null if the push deleted the ref.
+    pub new: Option<String>,
+    /// Whether the update rewrote history or moved a tag; null if unknown or for a symbolic ref.
+    pub forced: Option<bool>,
+}
+
+/// Request to revert a push.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct UndoPushRequest {
+    /// Push ID. Defaults to the latest committed push.
+    #[serde(default)]
+    pub push: Option<i64>,
+    /// Revert the other refs even if some have moved since the push.
+    #[serde(default)]
+    pub skip_moved: bool,
+    /// Reason for the audit log.
+    #[serde(default)]
+    pub reason: Option<String>,
+    /// Report the change without applying it.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// The result or preview of an undo.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct UndoPushResponse {
+    /// Human-readable summary.
+    pub message: String,
+    /// Whether any ref was changed.
+    pub changed: bool,
+    /// ID of the reverted push.
+    pub push: i64,
+    /// Its user.
+    pub pusher: String,
+    /// When it started.
+    pub pushed_at: Timestamp,
+    /// The updates that revert it.
+    pub refs: Vec<RefChange>,
+    /// Refs that are left unchanged because they have moved since.
+    pub skipped: Vec<String>,
 }
 
 /// A page of the audit log.

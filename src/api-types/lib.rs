@@ -2,6 +2,7 @@
 //! since the Unix epoch, and durations in milliseconds, unless the field name says otherwise. Sizes
 //! are in bytes.
 
+mod backups;
 mod changes;
 mod components;
 mod debug_rules;
@@ -13,7 +14,9 @@ mod git_tokens;
 mod goals;
 mod health;
 mod history;
+mod mirrors;
 pub mod mutes;
+mod prunes;
 mod quotas;
 mod refs;
 mod removals;
@@ -24,6 +27,7 @@ mod tokens;
 mod traffic;
 mod work;
 
+pub use backups::{BackupRequest, BackupStatus};
 pub use changes::{
     AddComponentRequest, AddFileserverRequest, ApproveRequest, ChangeResponse,
     DefaultReplicationFactor, FinishImportRequest, FleetMembership, ImportPlan, ImportTarget,
@@ -51,7 +55,15 @@ pub use git_tokens::{
 pub use goals::{GoalDetails, GoalList, RunningVersion};
 pub use goals::{GoalDiffRow, LintWarning, QueryPlan, SuppressedWarning, TableScan};
 pub use health::{HealthCode, HealthReport, MuteRequest, MutedCode};
-pub use history::{AuditList, AuditLogEntry, FinishedAttemptList, PushDetails, PushList};
+pub use history::{
+    AuditList, AuditLogEntry, FinishedAttemptList, LoggedRefChange, PushDetails, PushList,
+    UndoPushRequest, UndoPushResponse,
+};
+pub use mirrors::{
+    AddMirrorRequest, AddMirrorResponse, MirrorDetails, MirrorList, RemoveMirrorRequest,
+    SetMirrorRequest,
+};
+pub use prunes::{PendingFileserver, PurgeProgress, PurgeUnreachableRequest};
 pub use quotas::{QuotaList, QuotaOverrideDetails, SetQuotaRequest, UnsetQuotaRequest};
 pub use refs::{RefChange, RefChangeResult, SetHeadRequest, UpdateRefsRequest, UpdateRefsResponse};
 pub use routing::{
@@ -81,15 +93,20 @@ use trued_model::{DurationMs, Timestamp};
 use utoipa::ToSchema;
 
 mod overrides;
+mod webhooks;
 
 pub use overrides::{
     DiffGoalRequest, GoalDiff, GoalHistory, GoalPause, GoalPlan, OverrideDetails, PauseGoalRequest,
     ResumeGoalRequest, SetOverridesRequest, needs_attention,
 };
+pub use webhooks::UnsubscribeWebhookRequest;
 
 /// Summary of the fleet's state.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct FleetStatus {
+    /// The fleet's ID, which also identifies its backups.
+    #[serde(default)]
+    pub fleet_id: String,
     /// State of each goal.
     pub goals: Vec<GoalSummary>,
     /// Counts of pending repair work.
@@ -280,6 +297,12 @@ pub struct RepositoryDetails {
     /// Why pushes are currently blocked; absent if they are not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub push_wait_reason: Option<String>,
+    /// The upstream and the lag; absent unless the repository is a mirror.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mirror: Option<MirrorDetails>,
+    /// The state of its backup; absent if backups are disabled.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup: Option<BackupStatus>,
     /// The repository's replicas.
     pub replicas: Vec<ReplicaDetails>,
     /// Quarantined replicas, which serve no requests.

@@ -65,15 +65,19 @@ fn fixture_on(scratch: ScratchDatabase) -> ApiFixture {
             },
             config_overrides: Arc::default(),
             hooks: AdminHooks {
-                update_refs: Arc::new(|_, commands, _| {
+                update_refs: Arc::new(|_, _, commands, _| {
                     Box::pin(async move {
                         Ok(commands.into_iter().map(|command| (command.name, None)).collect())
                     })
                 }),
                 deliver_markers: Arc::new(|_| Box::pin(async {})),
-                set_head: Arc::new(|_, _| Box::pin(async { Ok(()) })),
+                undo: Arc::new(|_, _| {
+                    Box::pin(async { Ok(trued_model::push::UndoPlan::default()) })
+                }),
+                find_forced: Arc::new(|_, _| Box::pin(async { Vec::new() })),
+                set_head: Arc::new(|_, _, _| Box::pin(async { Ok(()) })),
                 is_empty: Arc::new(|_| Box::pin(async { Ok(false) })),
-                populate: Arc::new(|_, _, _| Box::pin(async { Ok(()) })),
+                populate: Arc::new(|_, _, _, _| Box::pin(async { Ok(()) })),
                 sign_import: Arc::new(|id, to, holder, _| {
                     assert_eq!(holder, CLIENT_KEY);
                     format!("grant of {id} for {}", to.name)
@@ -93,6 +97,7 @@ fn fixture_on(scratch: ScratchDatabase) -> ApiFixture {
             checksum_key: ChecksumKey { id: 1, secret: [1; 32] },
             clone_base: "http://git.example".into(),
             ssh_base: "ssh://git@git.example".into(),
+            lfs: None,
             max_utilization: 90,
             outbox: None,
             rate_percent: Arc::new(std::sync::atomic::AtomicU32::new(100)),
@@ -347,8 +352,8 @@ async fn responses_have_exactly_the_documented_fields() {
         "counts_for_replication disk_free disk_used health intent labels name rack replicas weight"
     );
     let (_, status) = fixture.send("GET", "/api/v1/status", None).await;
-    let all =
-        "backlog backpressure breakers components drains fileservers forecasts goals health notes";
+    let all = "backlog backpressure breakers components drains fileservers fleet_id forecasts \
+               goals health notes";
     assert_eq!(keys(&status), all);
     assert_eq!(keys(&status["backlog"]), "held oldest_seconds ready running stuck total waiting");
     fixture.scratch.close().await;

@@ -2,9 +2,9 @@
 
 use super::handlers::{
     adopt, backlog, circuit_breakers, compare, components, debug_rules, drains, dry_run,
-    fileservers, git_tokens, goals, history, imports, labels, limits, maintenance_leases, mutes,
-    overrides, populate, quotas, refs, removals, repositories, routing, ssh_keys, status, tokens,
-    top, why, work,
+    fileservers, git_tokens, goals, history, imports, labels, lfs, limits, maintenance_leases,
+    mirrors, mutes, overrides, populate, prunes, push_log, quotas, refs, removals, repositories,
+    routing, ssh_keys, status, tokens, top, webhooks, why, work,
 };
 use super::routes::RouteTable;
 use trued_model::operator::OperatorRole::{Admin, Operator, Viewer};
@@ -13,7 +13,19 @@ use trued_model::operator::OperatorRole::{Admin, Operator, Viewer};
 #[must_use]
 pub fn routes() -> RouteTable {
     let routes = add_fleet_routes(add_goal_routes(add_work_routes(RouteTable::default())));
-    add_access_routes(add_policy_routes(add_repository_routes(routes)))
+    add_access_routes(add_policy_routes(add_purge_routes(add_repository_routes(
+        add_mirror_routes(routes),
+    ))))
+}
+
+fn add_purge_routes(routes: RouteTable) -> RouteTable {
+    let path = "/repositories/{name}/purge-unreachable";
+    routes.get(path, Viewer, "Get the progress of the last purge", prunes::progress).post(
+        path,
+        Admin,
+        "Permanently delete unreachable objects",
+        prunes::request,
+    )
 }
 
 fn add_work_routes(routes: RouteTable) -> RouteTable {
@@ -159,8 +171,9 @@ fn add_repository_routes(routes: RouteTable) -> RouteTable {
             "/repositories/{name}/pushes",
             Viewer,
             "List a repository's pushes, newest first",
-            history::pushes,
+            push_log::list,
         )
+        .post("/repositories/{name}/undo", Operator, "Revert a push", push_log::undo)
         .put(
             "/repositories/{name}/replication-factor",
             Operator,
@@ -187,6 +200,7 @@ fn add_repository_routes(routes: RouteTable) -> RouteTable {
             "Compare a repository with a ref list",
             compare::compare,
         )
+        .post("/repositories/{name}/backup", Operator, "Back up now", repositories::back_up)
         .post("/repositories/{name}/scrub", Operator, "Scrub all replicas now", repositories::scrub)
         .post(
             "/repositories/{name}/remove",
@@ -206,6 +220,7 @@ fn add_repository_routes(routes: RouteTable) -> RouteTable {
             "Make one replica authoritative",
             adopt::adopt,
         )
+        .put("/repositories/{name}/lfs-objects", Operator, "Store a Git LFS object", lfs::upload)
         .post("/imports", Operator, "Plan an import and get its grants", imports::plan)
         .post(
             "/imports/{id}/finish",
@@ -214,6 +229,17 @@ fn add_repository_routes(routes: RouteTable) -> RouteTable {
             imports::finish,
         )
         .post("/imports/{id}/abandon", Operator, "Abandon an unfinished import", imports::abandon)
+}
+
+fn add_mirror_routes(routes: RouteTable) -> RouteTable {
+    routes
+        .get("/mirrors", Viewer, "List mirrors with their lag", mirrors::list)
+        .post("/mirrors", Admin, "Make a repository a mirror", mirrors::add)
+        .get("/mirrors/{name}", Viewer, "Get a mirror with its lag", mirrors::show)
+        .put("/mirrors/{name}", Admin, "Change a mirror or its credentials", mirrors::set)
+        // A forge stores the token for this route, so the route needs the least role.
+        .post("/mirrors/{name}/sync", Viewer, "Pull a mirror now", mirrors::sync)
+        .post("/mirrors/{name}/remove", Admin, "Stop mirroring and accept pushes", mirrors::remove)
 }
 
 fn add_policy_routes(routes: RouteTable) -> RouteTable {
@@ -281,4 +307,5 @@ fn add_access_routes(routes: RouteTable) -> RouteTable {
         .get("/ssh-keys", Admin, "List the SSH keys of Git clients", ssh_keys::list)
         .post("/ssh-keys", Admin, "Add an SSH key", ssh_keys::add)
         .post("/ssh-keys/remove", Admin, "Remove an SSH key", ssh_keys::remove)
+        .post("/webhooks/unsubscribe", Admin, "Discard push events", webhooks::unsubscribe)
 }

@@ -1,14 +1,19 @@
 //! Commands, flags and their help text.
 
+mod backup;
 mod blank;
 mod debug_rule;
 pub mod examples;
 mod goal;
+mod mirror;
+mod purge;
+mod push_log;
 mod quota;
 mod resources;
 mod route;
 mod ssh_key;
 mod top;
+mod webhook;
 mod work;
 
 use std::ffi::OsString;
@@ -22,8 +27,12 @@ use trued_runtime::telemetry::LogFormat;
 
 use goal::validate_timestamp;
 
+pub use backup::{BackupCommand, BackupSourceArgs, BackupSubcommand, RestoreArgs};
 pub use debug_rule::{AddDebugRuleArgs, DebugRuleCommand, DebugRuleSubcommand};
 pub use goal::{GoalCommand, GoalOverrideArgs, GoalSubcommand, NewGoalArgs};
+pub use mirror::{MirrorCommand, MirrorSettingsArgs, MirrorSubcommand};
+pub use purge::PurgeUnreachableArgs;
+pub use push_log::{PushLogArgs, UndoArgs};
 pub use quota::{AccountArgs, QuotaCommand, QuotaSubcommand};
 pub use resources::{
     AcceptEmptyArgs, ChangeArgs, ComponentCommand, ComponentRoleArg, ComponentSubcommand,
@@ -33,6 +42,7 @@ pub use resources::{
 pub use route::{RouteCommand, RouteSubcommand};
 pub use ssh_key::{SshKeyCommand, SshKeySubcommand};
 pub use top::TopArgs;
+pub use webhook::{WebhookCommand, WebhookSubcommand};
 pub use work::{
     AttemptSubcommand, AttemptsArgs, BacklogArgs, BacklogSubcommand, FindingFilterArgs,
     FindingSelectionArgs, LimitSubcommand, LimitsCommand, RepairCommand, RepairSubcommand,
@@ -134,8 +144,14 @@ pub enum Command {
     GitToken(GitTokenCommand),
     /// Manage the SSH keys of Git clients.
     SshKey(SshKeyCommand),
+    /// Unsubscribe a removed webhook from push events.
+    Webhook(WebhookCommand),
     /// Manage repositories.
     Repo(RepoCommand),
+    /// Manage read-only mirrors of remote repositories.
+    Mirror(MirrorCommand),
+    /// List, request and restore backups of repositories.
+    Backup(BackupCommand),
     /// Manage fileservers.
     Fileserver(FileserverCommand),
     /// Manage goals.

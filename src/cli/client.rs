@@ -158,12 +158,23 @@ impl ApiClient {
         query: &[(&str, String)],
         bytes: Body,
     ) -> anyhow::Result<T> {
+        self.send_stream(Method::POST, path, query, bytes).await
+    }
+
+    /// Sends a request with a streamed binary body.
+    pub(crate) async fn send_stream<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &[&str],
+        query: &[(&str, String)],
+        bytes: Body,
+    ) -> anyhow::Result<T> {
         let content = RequestBody {
             content_type: "application/octet-stream",
             body: bytes,
             timeout: UPLOAD_TIMEOUT,
         };
-        self.send(Method::POST, self.endpoint_url(path, query)?, content).await
+        self.send(method, self.endpoint_url(path, query)?, content).await
     }
 
     fn endpoint_url(&self, path: &[&str], query: &[(&str, String)]) -> anyhow::Result<Url> {

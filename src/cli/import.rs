@@ -4,9 +4,15 @@
 //! The source is read once and streamed to all agents concurrently. A stalled agent is dropped. The
 //! import continues while a quorum remains, and missing replicas become findings. Running the
 //! command again resumes the import. An unusable source is rejected without affecting the others.
+//!
+//! A URL is cloned to a temporary directory first. LFS objects are copied last.
+
+mod lfs;
+mod remote;
 
 use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use axum::body::Body;
 use futures::stream::BoxStream;
@@ -21,17 +27,20 @@ use trued_api_types::{
 use trued_model::fleet::ObjectFormat;
 use trued_model::humanize::format_count;
 use trued_rpc::{CallError, Importer};
+use trued_upstream::lfs::find_pointers;
+use trued_upstream::{Upstream, UpstreamUrl};
 
 use super::args::{ChangeArgs, GlobalArgs, ImportArgs, OutputFormat};
 use super::client::ApiClient;
 use super::failure::{CliError, Exit, format_chain};
 use super::output::{self, size};
 use crate::remedy;
+use remote::RemoteAccess;
 
 /// Result of importing one source.
 #[derive(Debug, Clone, Serialize)]
 pub struct ImportOutcome {
-    /// Path of the source.
+    /// Path or URL of the source.
     pub source: String,
     /// Repository name. Empty for a path that was skipped.
     pub name: String,
@@ -50,7 +59,7 @@ pub struct ImportOutcome {
     pub eligible_fileservers: Option<u32>,
     /// Additional details.
     pub message: String,
-    /// Data that the import leaves behind, such as Git LFS objects.
+    /// Why the repository lacks some of its Git LFS objects.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
 }
@@ -59,35 +68,77 @@ pub struct ImportOutcome {
 struct ImportSession<'a> {
     client: ApiClient,
     importer: Importer,
-    git: source::SourceGit,
-    args: &'a ImportArgs,
+    git: &'a source::SourceGit,
+    replicas: Option<u32>,
+    change: &'a ChangeArgs,
+    skip_lfs: bool,
 }
 
-/// Imports all repositories under the given paths.
+/// Imports one local repository as `name`, without its LFS objects. Prints only progress.
 ///
 /// # Errors
-/// Fails if the API is unreachable. A rejected or skipped source only sets exit code 1.
+/// Fails if the source is unusable, `name` exists with other content, or the API is unreachable.
+pub(crate) async fn import_local(
+    client: &ApiClient,
+    path: &Path,
+    name: &str,
+    replicas: Option<u32>,
+    change: &ChangeArgs,
+) -> anyhow::Result<ImportOutcome> {
+    let (client, importer, git) = (client.clone(), Importer::new()?, source::SourceGit::new()?);
+    let session = ImportSession { client, importer, git: &git, replicas, change, skip_lfs: true };
+    session.import_path(path, name, None).await
+}
+
+/// Imports the given URLs and all repositories under the given paths.
+///
+/// # Errors
+/// Fails if the API is unreachable. A rejected or skipped source, or a missing LFS object, only
+/// sets exit code 1.
 pub async fn run(global: &GlobalArgs, args: ImportArgs) -> anyhow::Result<Exit> {
-    let find::FoundRepositories { repositories, skipped } = find::search(&args.paths)?;
-    if args.name.is_some() && repositories.len() > 1 {
+    let (paths, urls) = remote::split_sources(&args.paths)?;
+    let git = source::SourceGit::new()?;
+    // Git has its own process group, so a signal would leave it and its clone behind.
+    let result = tokio::select! {
+        biased;
+        Ok(()) = remote::interrupted(), if !urls.is_empty() => {
+            Err(CliError::new(Exit::Failed, "interrupted; repeat the command to resume").into())
+        }
+        result = Box::pin(import_all(global, &args, &git, &paths, &urls)) => result,
+    };
+    // The wait is limited because a persistent SSH connection can keep git's stderr open.
+    let _ = tokio::time::timeout(Duration::from_secs(5), git.git().wait_for_reaper()).await;
+    result
+}
+
+async fn import_all(
+    global: &GlobalArgs,
+    args: &ImportArgs,
+    git: &source::SourceGit,
+    paths: &[PathBuf],
+    urls: &[UpstreamUrl],
+) -> anyhow::Result<Exit> {
+    let find::FoundRepositories { repositories, skipped } = find::search(paths)?;
+    let local = repositories.iter().map(|path| (path.clone(), find::name_of(path)));
+    let remote =
+        urls.iter().map(|url| (PathBuf::from(url.as_str()), url.default_name().to_owned()));
+    let full_name = |name| format!("{}{}", args.prefix, args.name.clone().unwrap_or(name));
+    let named: Vec<(PathBuf, String)> =
+        local.chain(remote).map(|(source, name)| (source, full_name(name))).collect();
+    if args.name.is_some() && named.len() > 1 {
         let message =
-            format!("--name requires a single repository, but {} were found", repositories.len());
+            format!("--name requires a single repository, but {} were found", named.len());
         return Err(CliError::usage(message).into());
     }
     let imports = ImportSession {
         client: ApiClient::new(global)?,
         importer: Importer::new()?,
-        git: source::SourceGit::new()?,
-        args: &args,
+        git,
+        replicas: args.replicas,
+        change: &args.change,
+        skip_lfs: args.skip_lfs,
     };
-    let name_of = |path: &Path| args.name.clone().unwrap_or_else(|| find::name_of(path));
-    let named: Vec<(PathBuf, String)> = repositories
-        .into_iter()
-        .map(|path| {
-            let name = format!("{}{}", args.prefix, name_of(&path));
-            (path, name)
-        })
-        .collect();
+    let access = (!urls.is_empty()).then(|| RemoteAccess::new(global, args, git)).transpose()?;
     let collisions = find::name_collisions(&named);
     let mut outcomes = Vec::new();
     for (path, reason) in skipped {
@@ -98,10 +149,12 @@ pub async fn run(global: &GlobalArgs, args: ImportArgs) -> anyhow::Result<Exit> 
         outcomes.push(outcome);
     }
     let mut api_error = None;
-    for (path, name) in &named {
-        let outcome = match collisions.get(path.as_path()) {
-            Some(other) => Err(name_collision_error(name, other).into()),
-            None => imports.import_path(path, name).await,
+    for (index, (path, name)) in named.iter().enumerate() {
+        let url = index.checked_sub(repositories.len()).and_then(|index| urls.get(index));
+        let outcome = match (collisions.get(path.as_path()), url.zip(access.as_ref())) {
+            (Some(other), _) => Err(name_collision_error(name, other).into()),
+            (None, Some((url, access))) => imports.import_url(url, name, access).await,
+            (None, None) => imports.import_path(path, name, None).await,
         };
         let outcome = match outcome {
             Ok(outcome) => outcome,
@@ -131,7 +184,8 @@ pub async fn run(global: &GlobalArgs, args: ImportArgs) -> anyhow::Result<Exit> 
         eprintln!("{failed} of {} were rejected", outcomes.len());
         return Ok(Exit::Failed);
     }
-    Ok(Exit::Done)
+    let is_complete = outcomes.iter().all(|entry| entry.warning.is_none());
+    Ok(if is_complete { Exit::Done } else { Exit::Failed })
 }
 
 /// Creates an empty repository by importing empty content.
@@ -145,6 +199,20 @@ pub async fn create(
     replication_factor: Option<u32>,
     change: &ChangeArgs,
 ) -> anyhow::Result<Exit> {
+    if let Some(created) = create_empty(global, name, format, replication_factor, change).await? {
+        output::print_value(global.output, &created, || super::repo::render(&created))?;
+    }
+    Ok(Exit::Done)
+}
+
+/// Creates an empty repository and returns it. A dry run prints the plan instead.
+pub(crate) async fn create_empty(
+    global: &GlobalArgs,
+    name: &str,
+    format: ObjectFormat,
+    replication_factor: Option<u32>,
+    change: &ChangeArgs,
+) -> anyhow::Result<Option<RepositoryDetails>> {
     let client = ApiClient::new(global)?;
     let importer = Importer::new()?;
     let content = RefSnapshot::empty(format);
@@ -164,7 +232,7 @@ pub async fn create(
             global.output,
             &format!("{} would be created on {}", request.name, format_planned_fileservers(&plan)),
         )?;
-        return Ok(Exit::Done);
+        return Ok(None);
     }
     let mut retry_state = ImportRetryState::from(request);
     let repository = loop {
@@ -176,19 +244,65 @@ pub async fn create(
             Err(error) => plan = replan(&client, &mut retry_state, error).await?,
         }
     };
-    output::print_value(global.output, &repository, || super::repo::render(&repository))?;
-    Ok(Exit::Done)
+    Ok(Some(repository))
 }
 
 impl ImportSession<'_> {
-    async fn import_path(&self, path: &Path, name: &str) -> anyhow::Result<ImportOutcome> {
-        let source = ImportSource::open(&self.git, path).await?;
-        let imported = self.import(path, name, &source).await?;
-        let warning = source.lfs_warning().await;
+    async fn import_url(
+        &self,
+        url: &UpstreamUrl,
+        name: &str,
+        access: &RemoteAccess,
+    ) -> anyhow::Result<ImportOutcome> {
+        // Report an unreachable API or a rejected API token before a long download.
+        let empty = RefSnapshot::empty(ObjectFormat::Sha1);
+        self.compare(name, &empty).await?;
+        eprintln!("{name}: cloning {url}");
+        let (upstream, clone) = access.clone_mirror(url).await?;
+        let outcome = self.import_path(clone.path(), name, Some(&upstream)).await?;
+        Ok(ImportOutcome { source: url.to_string(), ..outcome })
+    }
+
+    /// Imports a local repository. Its LFS objects come from `upstream`, if it is a clone of one.
+    async fn import_path(
+        &self,
+        path: &Path,
+        name: &str,
+        upstream: Option<&Upstream>,
+    ) -> anyhow::Result<ImportOutcome> {
+        let source = ImportSource::open(self.git, path).await?;
+        let content = source.content().await?;
+        let imported = self.import(path, name, &source, &content).await?;
+        if self.skip_lfs || self.change.dry_run {
+            return Ok(imported);
+        }
+        let copied = self.copy_lfs(name, source.directory(), &content.tips, upstream).await;
+        let warning = copied.err().map(|error| {
+            format!(
+                "LFS objects were left behind: {}. Repeat the import to copy them, or pass \
+                 --skip-lfs",
+                output::escape_control_chars(&format_chain(&error))
+            )
+        });
         if let Some(warning) = &warning {
-            eprintln!("warning: {}: {warning}", path.display());
+            eprintln!("warning: {name}: {warning}");
         }
         Ok(ImportOutcome { warning, ..imported })
+    }
+
+    async fn copy_lfs(
+        &self,
+        name: &str,
+        directory: &Path,
+        tips: &[String],
+        upstream: Option<&Upstream>,
+    ) -> anyhow::Result<()> {
+        let objects = find_pointers(self.git.git(), directory, tips, &[], &|| {}).await?;
+        if !objects.is_empty() {
+            let count = i64::try_from(objects.len()).unwrap_or(i64::MAX);
+            eprintln!("{name}: copying {}", format_count(count, "LFS object"));
+        }
+        Box::pin(lfs::copy(&self.client, name, &objects, directory, upstream)).await
     }
 
     async fn import(
@@ -196,21 +310,21 @@ impl ImportSession<'_> {
         path: &Path,
         name: &str,
         source: &ImportSource,
+        content: &RefSnapshot,
     ) -> anyhow::Result<ImportOutcome> {
-        let content = source.content().await?;
-        match self.compare_existing(path, name, &content).await? {
+        match self.compare_existing(path, name, content).await? {
             ExistingRepository::Absent => {}
             ExistingRepository::Same(existing) => return Ok(existing),
-            ExistingRepository::Empty => return self.populate(path, name, source, &content).await,
+            ExistingRepository::Empty => return self.populate(path, name, source, content).await,
         }
         let request = PlanImportRequest {
             name: name.to_owned(),
             object_format: content.format,
-            replication_factor: self.args.replicas,
+            replication_factor: self.replicas,
             bytes: source.bytes(),
             client_key: self.importer.public_key(),
             full: Vec::new(),
-            dry_run: self.args.change.dry_run,
+            dry_run: self.change.dry_run,
         };
         let mut plan: ImportPlan = self.client.post(&["imports"], &request).await?;
         let base = ImportOutcome {
@@ -224,13 +338,13 @@ impl ImportSession<'_> {
             warning: None,
             message: format!("{}, on {}", size(source.bytes()), format_planned_fileservers(&plan)),
         };
-        if self.args.change.dry_run {
+        if self.change.dry_run {
             return Ok(base);
         }
         let mut retry_state = ImportRetryState::from(request);
         let progress = ImportProgress::new(name, source.bytes());
         let repository = loop {
-            match self.upload_and_publish(source, &content, &plan, &progress).await {
+            match self.upload_and_publish(source, content, &plan, &progress).await {
                 Ok(repository) => break repository,
                 Err(error) => {
                     plan = replan(&self.client, &mut retry_state, error).await?;
@@ -270,7 +384,7 @@ impl ImportSession<'_> {
             plan,
             content,
             &staged,
-            self.args.change.reason.clone(),
+            self.change.reason.clone(),
         )
         .await
     }
@@ -307,7 +421,7 @@ impl ImportSession<'_> {
             warning: None,
             message: format!("{}, into the existing empty repository", size(source.bytes())),
         };
-        if self.args.change.dry_run {
+        if self.change.dry_run {
             return Ok(base);
         }
         let progress = ImportProgress::new(name, source.bytes());
@@ -316,7 +430,7 @@ impl ImportSession<'_> {
                 let length = content.text.len().to_string();
                 let mut query =
                     vec![("object_format", content.format.to_string()), ("refs", length)];
-                query.extend(self.args.change.reason.clone().map(|reason| ("reason", reason)));
+                query.extend(self.change.reason.clone().map(|reason| ("reason", reason)));
                 self.client
                     .stream(&["repositories", name, "populate"], &query, Body::from_stream(chunks))
                     .await
@@ -334,6 +448,12 @@ impl ImportSession<'_> {
         })
     }
 
+    async fn compare(&self, name: &str, content: &RefSnapshot) -> anyhow::Result<CompareResponse> {
+        let query = [("object_format", content.format.to_string())];
+        let text = content.text.clone();
+        self.client.post_bytes(&["repositories", name, "compare"], &query, text).await
+    }
+
     /// Compares the source with an existing repository of the same name. Identical content is
     /// skipped.
     async fn compare_existing(
@@ -342,10 +462,7 @@ impl ImportSession<'_> {
         name: &str,
         content: &RefSnapshot,
     ) -> anyhow::Result<ExistingRepository> {
-        let query = [("object_format", content.format.to_string())];
-        let text = content.text.clone();
-        let compared: CompareResponse =
-            self.client.post_bytes(&["repositories", name, "compare"], &query, text).await?;
+        let compared = self.compare(name, content).await?;
         if !compared.exists {
             return Ok(ExistingRepository::Absent);
         }

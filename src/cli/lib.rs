@@ -22,6 +22,7 @@ pub mod args;
 pub mod attempts;
 pub mod audit;
 pub mod backlog;
+pub mod backup;
 pub mod client;
 pub mod command_hint;
 pub mod component;
@@ -37,9 +38,11 @@ pub mod health;
 pub mod import;
 pub mod inventory;
 pub mod label;
+pub mod lfs;
 pub mod limits;
 pub mod manual;
 pub mod migrate;
+pub mod mirror;
 pub mod output;
 pub mod quota;
 pub mod remedy;
@@ -54,6 +57,7 @@ pub mod token;
 pub mod top;
 pub mod up;
 pub mod watch;
+pub mod webhook;
 pub mod why;
 
 use args::{Arguments, Command};
@@ -145,7 +149,10 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<Exit> {
         Command::Token(options) => token::run(&global, options).await,
         Command::GitToken(options) => git_token::run(&global, options).await,
         Command::SshKey(options) => ssh_key::run(&global, options).await,
+        Command::Webhook(options) => webhook::run(&global, options).await,
         Command::Repo(options) => repo::run(&global, options).await,
+        Command::Mirror(options) => Box::pin(mirror::run(&global, options)).await,
+        Command::Backup(options) => Box::pin(backup::run(&global, options)).await,
         Command::Fileserver(options) => fileserver::run(&global, options).await,
         Command::Goal(options) => goal::run(&global, options).await,
         Command::Repair(options) => repair::run(&global, options).await,

@@ -21,6 +21,8 @@ use crate::confirm::confirm_by_name;
 use crate::failure::CliError;
 use crate::output::counted;
 
+mod purge;
+mod push_log;
 mod scrub;
 
 /// Repositories per API request.
@@ -50,9 +52,12 @@ pub async fn run(global: &GlobalArgs, args: RepoCommand) -> anyhow::Result<Exit>
             rename(global, &name, new_name, change).await
         }
         RepoSubcommand::Show { name } => show(global, &name).await,
+        RepoSubcommand::Log(args) => push_log::log(global, args).await,
+        RepoSubcommand::Undo(args) => push_log::undo(global, args).await,
         RepoSubcommand::Scrub { name, wait, timeout, change } => {
             scrub::run(global, &name, wait, timeout.as_deref(), change).await
         }
+        RepoSubcommand::PurgeUnreachable(args) => purge::run(global, args).await,
         RepoSubcommand::SetHead { name, branch, change } => {
             set_head(global, &name, branch, change).await
         }
@@ -139,14 +144,16 @@ pub fn render(repository: &RepositoryDetails) -> String {
     });
     let columns =
         ["FILESERVER", "RACK", "STATE", "IN SYNC", "CHECKSUM", "VERIFIED", "SCRUBBED", "PATH"];
+    let backup = repository.backup.as_ref().map(|backup| format_backup(backup, now));
     let labels = if repository.labels.is_empty() {
         String::new()
     } else {
         format!("labels {}\n", repository.labels)
     };
+    let mirror = repository.mirror.as_ref().map_or_else(String::new, super::mirror::render);
     format!(
-        "{} (repository {}{})\n{}{labels}target {}; {}, write quorum {}; version {}; \
-         checksum {}\n{}\n{}{}",
+        "{} (repository {}{})\n{}{labels}{mirror}target {}; {}, write quorum {}; version {}; \
+         checksum {}\n{}{}\n{}{}",
         repository.name,
         repository.id,
         repository
@@ -161,6 +168,7 @@ pub fn render(repository: &RepositoryDetails) -> String {
         quorum(repository.voter_count),
         repository.version,
         repository.checksum.as_deref().unwrap_or("-"),
+        backup.unwrap_or_default(),
         repository
             .push_wait_reason
             .as_ref()
@@ -168,6 +176,17 @@ pub fn render(repository: &RepositoryDetails) -> String {
         output::table(&columns, rows),
         quarantine_table(&repository.quarantined, now),
     )
+}
+
+fn format_backup(backup: &trued_api_types::BackupStatus, now: Timestamp) -> String {
+    let time =
+        |at: Option<Timestamp>| at.map_or_else(|| "never".into(), |at| format_timestamp(at, now));
+    let verification = match &backup.error {
+        Some(error) => format!("trial restore failed: {error}"),
+        None => format!("verified {}", time(backup.verified_at)),
+    };
+    let due = if backup.due { " (next backup due)" } else { "" };
+    format!("backed up {}{due}; {verification}\n", time(backup.backed_up_at))
 }
 
 async fn set_head(

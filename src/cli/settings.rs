@@ -40,6 +40,16 @@ pub fn layers(global: &GlobalArgs) -> anyhow::Result<ConfigLayers> {
     Ok(layers)
 }
 
+/// Reads only `outbound.ca_file`, because the user may lack access to the servers' other files.
+pub(crate) fn trusted_roots(global: &GlobalArgs) -> anyhow::Result<TrustedRoots> {
+    let Ok(layers) = layers(global) else { return Ok(TrustedRoots::default()) };
+    let setting = layers.display_values().into_iter().find(|(key, ..)| key == "outbound.ca_file");
+    match setting {
+        Some((_, path, _)) if !path.is_empty() => TrustedRoots::with_ca_file(path.as_ref()),
+        _ => Ok(TrustedRoots::default()),
+    }
+}
+
 /// Returns the trace collector's URL and the roots that verify it. Returns `None` if there is no
 /// collector, and for an invalid configuration, which the command reports later.
 #[must_use]

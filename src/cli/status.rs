@@ -73,7 +73,8 @@ fn exit_code(status: &FleetStatus) -> Exit {
 /// Whether the goal is unmet and its warning can be muted but is not.
 fn has_mutable_warning(status: &FleetStatus, goal: &GoalSummary) -> bool {
     let warning = mutes::goal_mute_name(&goal.name);
-    let is_muted = status.health.muted.iter().any(|mute| mute.code == warning);
+    let is_muted = goal.health == Some(trued_model::goal::GoalHealthCode::Routine)
+        || status.health.muted.iter().any(|mute| mute.code == warning);
     goal.state == GoalState::Unmet && !is_muted && mutes::unmutable_code(goal.health).is_none()
 }
 

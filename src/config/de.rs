@@ -10,6 +10,7 @@ use trued_model::DurationMs;
 use trued_model::hidden_refs::HiddenRefs;
 use trued_model::traffic::AdmissionMode;
 use trued_model::wire::read::CloneFilter;
+use trued_object_store::StoreUrl;
 use trued_runtime::listener::TrustedProxies;
 
 use crate::value;
@@ -46,6 +47,11 @@ pub fn text<'de, D: Deserializer<'de>, T: From<String>>(input: D) -> Result<T, D
 /// A path, or `None` for an empty string.
 pub fn optional_path<'de, D: Deserializer<'de>>(input: D) -> Result<Option<PathBuf>, D::Error> {
     parse(input, "a string", |text| Ok((!text.is_empty()).then(|| text.into())))
+}
+
+/// A directory or an S3 prefix, or `None` for an empty string.
+pub fn store_url<'de, D: Deserializer<'de>>(input: D) -> Result<Option<StoreUrl>, D::Error> {
+    parse(input, "a string", |text| (!text.is_empty()).then(|| text.parse()).transpose())
 }
 
 /// A list separated by whitespace.

@@ -434,7 +434,9 @@ fn is_reserved_variable(suffix: &str, value: &str) -> bool {
     let is_service_link = suffix.starts_with("SERVICE_")
         || suffix.starts_with("PORT_")
         || (suffix == "PORT" && value.contains("://"));
-    is_service_link || matches!(suffix, "URL" | "TOKEN") || suffix.starts_with("TEST_")
+    is_service_link
+        || matches!(suffix, "URL" | "TOKEN" | "SOURCE_TOKEN")
+        || suffix.starts_with("TEST_")
 }
 
 fn unknown_key_error(name: &str, origin: &ConfigOrigin) -> ConfigError {

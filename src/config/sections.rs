@@ -15,6 +15,7 @@ use trued_model::DurationMs;
 use trued_model::hidden_refs::HiddenRefs;
 use trued_model::traffic::AdmissionMode;
 use trued_model::wire::read::CloneFilter;
+use trued_object_store::StoreUrl;
 use trued_runtime::http::TrustedRoots;
 use trued_runtime::listener::TrustedProxies;
 
@@ -60,6 +61,8 @@ pub struct Config {
     pub fetch_cache: FetchCacheConfig,
     pub admission: AdmissionConfig,
     pub operation_log: OperationLogConfig,
+    pub backup: BackupConfig,
+    pub lfs: LfsConfig,
     /// The `[webhooks.NAME]` sections.
     #[serde(skip)]
     pub webhooks: Vec<WebhookConfig>,
@@ -194,7 +197,7 @@ pub struct DispatchConfig {
 }
 
 /// The `worker.*` keys.
-#[derive(Debug, Clone, Copy, Deserialize)]
+#[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct WorkerConfig {
     #[serde(deserialize_with = "de::count::<_, _, 1, 256>")]
@@ -207,6 +210,28 @@ pub struct WorkerConfig {
     pub metrics_listen: Option<SocketAddr>,
     #[serde(deserialize_with = "de::boolean")]
     pub exec: bool,
+    #[serde(deserialize_with = "de::optional_path")]
+    pub scratch_directory: Option<PathBuf>,
+    #[serde(deserialize_with = "de::size")]
+    pub mirror_cache_size: i64,
+}
+
+/// The `backup.*` keys.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct BackupConfig {
+    #[serde(deserialize_with = "de::store_url")]
+    pub url: Option<StoreUrl>,
+}
+
+/// The `lfs.*` keys.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LfsConfig {
+    #[serde(deserialize_with = "de::store_url")]
+    pub url: Option<StoreUrl>,
+    #[serde(deserialize_with = "de::size")]
+    pub max_object_size: i64,
 }
 
 /// The `queue.*` keys.
@@ -263,8 +288,6 @@ pub struct RetentionConfig {
     pub maintenance: Duration,
     #[serde(deserialize_with = "de::duration")]
     pub evaluations: Duration,
-    #[serde(deserialize_with = "de::duration")]
-    pub pushes: Duration,
     #[serde(deserialize_with = "de::duration")]
     pub audit: Duration,
     #[serde(deserialize_with = "de::duration")]

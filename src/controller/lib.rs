@@ -114,8 +114,6 @@ pub struct Retention {
     pub routine: Duration,
     /// Evaluations. Default 30 days.
     pub evaluations: Duration,
-    /// Closed pushes. Default 7 days.
-    pub pushes: Duration,
     /// Audit log entries. Default 400 days.
     pub audit_log: Duration,
     /// Per-minute traffic totals. Default 1 day.
@@ -128,14 +126,12 @@ impl Default for Retention {
     fn default() -> Self {
         const DAY: Duration = Duration::from_hours(24);
         let (findings, attempts, routine, evaluations) = (90 * DAY, 90 * DAY, 3 * DAY, 30 * DAY);
-        let (pushes, audit_log) = (7 * DAY, 400 * DAY);
         Self {
             findings,
             attempts,
             routine,
             evaluations,
-            pushes,
-            audit_log,
+            audit_log: 400 * DAY,
             traffic: DAY,
             prune_interval: Duration::from_mins(5),
         }

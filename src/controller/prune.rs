@@ -10,6 +10,7 @@ use tokio_util::sync::CancellationToken;
 use trued_db::history::{self, HistoryTable, RoutineHistory};
 use trued_db::removal_markers;
 use trued_model::Timestamp;
+use trued_model::push::UNDO_RETENTION_DAYS;
 
 /// Time after which another controller takes over from a dead one. Longer than one batch takes.
 const LEASE_TTL: Duration = Duration::from_mins(1);
@@ -114,7 +115,7 @@ fn retention_for(retention: &Retention, history: HistoryTable) -> Duration {
         HistoryTable::Findings => retention.findings,
         HistoryTable::Attempts => retention.attempts.max(MIN_ATTEMPT_RETENTION),
         HistoryTable::Evaluations => retention.evaluations,
-        HistoryTable::Pushes => retention.pushes,
+        HistoryTable::Pushes => Duration::from_hours(24) * UNDO_RETENTION_DAYS,
         HistoryTable::Audit => retention.audit_log,
         HistoryTable::Observations => OBSERVATION_RETENTION,
         HistoryTable::Traffic => retention.traffic,

@@ -5,8 +5,11 @@
 //! order, one at a time, and retries a failed event for an hour. The queue is bounded, and the next
 //! event reports how many were dropped. It exists only in memory: events queued at shutdown are not
 //! resent, but the underlying data remains in the database.
+//!
+//! Push events must not be lost, so they bypass the queue; see the `pushes` module.
 
 mod cursor;
+mod pushes;
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -27,6 +30,7 @@ use trued_runtime::http::{TrustedRoots, client_builder, describe_error};
 use trued_runtime::shutdown::Shutdown;
 
 use cursor::EventCursor;
+use pushes::PushSender;
 
 /// Polling interval for new events.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -79,9 +83,15 @@ impl WebhookDispatcher {
         if self.webhooks.is_empty() {
             return Ok(());
         }
-        let mut queues = Vec::new();
-        for webhook in &self.webhooks {
-            let queue = Arc::new(WebhookQueue::new(webhook, &self.fleet, Arc::clone(&self.rng))?);
+        let (dispatcher, mut queues) = (Arc::new(self), Vec::new());
+        for webhook in &dispatcher.webhooks {
+            let rng = Arc::clone(&dispatcher.rng);
+            let queue = Arc::new(WebhookQueue::new(webhook, &dispatcher.fleet, rng)?);
+            if webhook.events.contains(&FleetEventKind::Push) {
+                let client = queue.client.clone();
+                let sender = PushSender { dispatcher: Arc::clone(&dispatcher), client };
+                tasks.spawn("push-events", move |stop| sender.clone().run(stop));
+            }
             let handle = Arc::clone(&queue);
             tasks.spawn("webhook", move |stop| {
                 let handle = Arc::clone(&handle);
@@ -89,7 +99,7 @@ impl WebhookDispatcher {
             });
             queues.push(queue);
         }
-        let (dispatcher, queues) = (Arc::new(self), Arc::new(queues));
+        let queues = Arc::new(queues);
         tasks.spawn("webhooks", move |stop| {
             let (dispatcher, queues) = (Arc::clone(&dispatcher), Arc::clone(&queues));
             async move { dispatcher.poll(&queues, stop).await }
@@ -173,14 +183,20 @@ struct QueueState {
     sequence: u64,
 }
 
-/// Delivery queue of one webhook.
-struct WebhookQueue {
+/// Signs and posts requests to one webhook.
+#[derive(Clone)]
+struct WebhookClient {
     name: String,
     url: reqwest::Url,
     secret_file: PathBuf,
+    http: reqwest::Client,
+}
+
+/// Delivery queue of one webhook.
+struct WebhookQueue {
+    client: WebhookClient,
     events: Vec<FleetEventKind>,
     fleet: String,
-    http: reqwest::Client,
     rng: Arc<Rng>,
     initial_backoff: Duration,
     state: Mutex<QueueState>,
@@ -213,13 +229,11 @@ impl WebhookQueue {
         let http = client_builder(&url, &webhook.roots)
             .and_then(|builder| Ok(builder.timeout(REQUEST_TIMEOUT).build()?))
             .map_err(|error| invalid("", &error))?;
+        let (name, secret_file) = (webhook.name.clone(), webhook.secret_file.clone());
         Ok(Self {
-            url,
-            name: webhook.name.clone(),
-            secret_file: webhook.secret_file.clone(),
+            client: WebhookClient { name, url, secret_file, http },
             events: webhook.events.clone(),
             fleet: fleet.to_owned(),
-            http,
             rng,
             initial_backoff: INITIAL_BACKOFF,
             state: Mutex::default(),
@@ -277,12 +291,12 @@ impl WebhookQueue {
         let message = WebhookPayload { id, fleet: &self.fleet, event, missed };
         let Ok(body) = serde_json::to_vec(&message) else { return };
         let (start, mut backoff) = (Instant::now(), self.initial_backoff);
-        let mut is_first_failure = true;
+        let (webhook, mut is_first_failure) = (&self.client.name, true);
         loop {
-            let Err(error) = self.post(&message.id, &body).await else { return };
+            let Err(error) = self.client.post(&message.id, &body).await else { return };
             if start.elapsed() > RETRY_PERIOD {
                 tracing::warn!(
-                    webhook = self.name,
+                    webhook,
                     error,
                     "webhook delivery failed for an hour; dropping the event"
                 );
@@ -290,15 +304,17 @@ impl WebhookQueue {
                 return;
             }
             if std::mem::take(&mut is_first_failure) {
-                tracing::warn!(webhook = self.name, error, "webhook delivery failed; retrying");
+                tracing::warn!(webhook, error, "webhook delivery failed; retrying");
             } else {
-                tracing::debug!(webhook = self.name, error, "webhook delivery failed again");
+                tracing::debug!(webhook, error, "webhook delivery failed again");
             }
             tokio::time::sleep(self.rng.jitter(backoff)).await;
             backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
+}
 
+impl WebhookClient {
     /// Makes one delivery attempt. Rereads the key, because its file may have changed.
     async fn post(&self, id: &str, body: &[u8]) -> Result<(), String> {
         let path = &self.secret_file;

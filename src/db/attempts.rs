@@ -250,12 +250,12 @@ async fn try_claim(
     if selected.is_empty() {
         return Ok(Vec::new());
     }
-    let purges =
-        selected.iter().filter(|(_, step)| step == Step::Purge.as_str()).map(|(id, _)| *id);
-    let purges = Ids(purges.collect());
+    let outlives = |step: &str| step.parse().is_ok_and(Step::outlives_repository);
+    let outliving = selected.iter().filter(|(_, step)| outlives(step)).map(|(id, _)| *id);
+    let outliving = Ids(outliving.collect());
     let selected = Ids(selected.into_iter().map(|(id, _)| id).collect());
     increment_epochs(&mut tx, &selected).await?;
-    increment_tombstone_epochs(&mut tx, &purges).await?;
+    increment_tombstone_epochs(&mut tx, &outliving).await?;
     let rows = assign_to_worker(&mut tx, &selected, worker, lease).await?;
     let mut claimed: Vec<Attempt> = rows::convert_all(rows)?;
     let locking =
@@ -279,32 +279,36 @@ async fn increment_epochs(tx: &mut Tx, attempts: &Ids) -> Result<()> {
         "/* attempts::increment_epochs, sqlite */ UPDATE repositories \
          SET repair_epoch = repair_epoch + 1 WHERE id IN (SELECT a.repository_id FROM attempts a \
          JOIN repositories p ON p.id = a.repository_id WHERE a.id IN (SELECT value \
-         FROM json_each($1)) AND (a.step = 'purge' OR p.removed_at IS NULL))",
+         FROM json_each($1)) AND (a.step IN ('purge', 'back-up', 'verify-backup', \
+         'expire-backups') OR p.removed_at IS NULL))",
         "/* attempts::increment_epochs, postgres */ UPDATE repositories \
          SET repair_epoch = repair_epoch + 1 WHERE id = ANY (ARRAY(SELECT a.repository_id \
          FROM attempts a JOIN repositories p ON p.id = a.repository_id WHERE a.id = ANY($1) \
-         AND (a.step = 'purge' OR p.removed_at IS NULL)))",
+         AND (a.step IN ('purge', 'back-up', 'verify-backup', \
+         'expire-backups') OR p.removed_at IS NULL)))",
     );
     within!(tx, c => sqlx::query(sql).bind(attempts).execute(c).await.map(drop))
         .sql_context("incrementing repair epochs")
 }
 
-/// Increments the repair epoch in tombstones, so that purges of deleted repositories are also
-/// fenced. `purges` is usually empty.
-async fn increment_tombstone_epochs(tx: &mut Tx, purges: &Ids) -> Result<()> {
-    if purges.0.is_empty() {
+/// Increments the repair epoch in tombstones, so that attempts on deleted repositories are also
+/// fenced. `attempts` is usually empty.
+async fn increment_tombstone_epochs(tx: &mut Tx, attempts: &Ids) -> Result<()> {
+    if attempts.0.is_empty() {
         return Ok(());
     }
     let sql = tx.engine().sql(
         "/* attempts::increment_tombstone_epochs, sqlite */ UPDATE tombstones \
          SET repair_epoch = repair_epoch + 1 WHERE repository_id IN (SELECT repository_id \
-         FROM attempts WHERE id IN (SELECT value FROM json_each($1)) AND step = 'purge')",
+         FROM attempts WHERE id IN (SELECT value FROM json_each($1)) \
+         AND step IN ('purge', 'back-up', 'verify-backup', 'expire-backups'))",
         "/* attempts::increment_tombstone_epochs, postgres */ UPDATE tombstones \
          SET repair_epoch = repair_epoch + 1 \
          WHERE repository_id = ANY (ARRAY(SELECT repository_id FROM attempts WHERE id = ANY($1) \
-         AND step = 'purge'))",
+         AND step IN ('purge', 'back-up', 'verify-backup', \
+         'expire-backups')))",
     );
-    within!(tx, c => sqlx::query(sql).bind(purges).execute(c).await.map(drop))
+    within!(tx, c => sqlx::query(sql).bind(attempts).execute(c).await.map(drop))
         .sql_context("incrementing tombstone repair epochs")
 }
 
@@ -324,7 +328,9 @@ async fn assign_to_worker(
          FROM clock), progress = NULL WHERE id IN (SELECT value FROM json_each($1)) \
          AND state = 'queued' AND (repository_id IS NULL OR EXISTS (SELECT 1 FROM repositories p \
          WHERE p.id = attempts.repository_id \
-         AND (p.removed_at IS NULL OR attempts.step = 'purge')) OR (step = 'purge' \
+         AND (p.removed_at IS NULL OR attempts.step IN ('purge', 'back-up', 'verify-backup', \
+         'expire-backups'))) OR (step IN ('purge', 'back-up', 'verify-backup', \
+         'expire-backups') \
          AND EXISTS (SELECT 1 FROM tombstones t WHERE t.repository_id = attempts.repository_id))) \
          RETURNING id, finding_id, goal, subject, repair, number, state, priority_class, \
          priority, plan, epoch, worker, lease_until, queued_at, started_at, progress",
@@ -338,7 +344,9 @@ async fn assign_to_worker(
          FROM clock), progress = NULL WHERE id = ANY($1) AND state || '' = 'queued' \
          AND (repository_id IS NULL OR EXISTS (SELECT 1 FROM repositories p \
          WHERE p.id = attempts.repository_id \
-         AND (p.removed_at IS NULL OR attempts.step = 'purge')) OR (step = 'purge' \
+         AND (p.removed_at IS NULL OR attempts.step IN ('purge', 'back-up', 'verify-backup', \
+         'expire-backups'))) OR (step IN ('purge', 'back-up', 'verify-backup', \
+         'expire-backups') \
          AND EXISTS (SELECT 1 FROM tombstones t WHERE t.repository_id = attempts.repository_id))) \
          RETURNING id, finding_id, goal, subject, repair, number, state, priority_class, \
          priority, plan, epoch, worker, lease_until, queued_at, started_at, progress",

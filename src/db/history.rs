@@ -148,7 +148,8 @@ pub async fn prune_routine(
               WHERE finished_at >= $1 AND finished_at < $2 ORDER BY finished_at LIMIT 1 OFFSET $3",
             "/* history::routine_attempts */ DELETE FROM attempt_history WHERE id IN \
              (SELECT h.id FROM attempt_history h WHERE h.finished_at >= $1 AND h.finished_at < $2 \
-                 AND h.outcome = 'succeeded' AND h.step IN ('verify', 'scrub', 'repack') \
+                 AND h.outcome = 'succeeded' AND h.step IN ('verify', 'scrub', 'repack', \
+                 'back-up', 'verify-backup') \
                  AND NOT EXISTS (SELECT 1 FROM findings f WHERE f.id = h.finding_id) \
                ORDER BY h.finished_at LIMIT $3)",
         ),
@@ -157,7 +158,8 @@ pub async fn prune_routine(
               WHERE closed_at >= $1 AND closed_at < $2 ORDER BY closed_at LIMIT 1 OFFSET $3",
             "/* history::routine_findings */ DELETE FROM finding_history WHERE id IN (SELECT h.id \
              FROM finding_history h WHERE h.closed_at >= $1 AND h.closed_at < $2 \
-             AND h.repair IN ('verify', 'scrub', 'repack') AND h.tries = 0 AND h.ineffective = 0 \
+             AND h.repair IN ('verify', 'scrub', 'repack', 'back-up', 'verify-backup') \
+             AND h.tries = 0 AND h.ineffective = 0 \
              ORDER BY h.closed_at LIMIT $3)",
         ),
     };

@@ -267,8 +267,9 @@ pub(super) async fn tombstone_if_empty(tx: &mut Tx, id: RepositoryId) -> Result<
     }
     within!(&mut *tx, c => sqlx::query(
         "/* purges::tombstone_if_empty */ INSERT INTO tombstones (repository_id, name, \
-         removed_at, repair_epoch) SELECT id, COALESCE(removed_name, name), removed_at, \
-         repair_epoch FROM repositories WHERE id = $1 AND removed_at IS NOT NULL \
+         removed_at, repair_epoch, backup_due_since) SELECT id, COALESCE(removed_name, name), \
+         removed_at, repair_epoch, backup_due_since \
+         FROM repositories WHERE id = $1 AND removed_at IS NOT NULL \
          ON CONFLICT DO NOTHING",
     )
     .bind(id).execute(c).await.map(drop))

@@ -32,7 +32,7 @@ pub use adopt::{
     Adoption, adopt, advance_epoch, cancel_superseded_adoption, fence_all, is_database_behind,
     pending_adoption, repositories_ahead_of_database, request_adoption,
 };
-pub use history::{PushRecord, RecentPushCounts, list_history, recent_counts};
+pub use history::{LogFilter, PushRecord, RecentPushCounts, list_history, read_log, recent_counts};
 pub use recovery::{ClaimedPush, close_recovered, expired, mark_undecided, take_over};
 
 mod adopt;
@@ -184,12 +184,14 @@ struct WriteGates {
     barrier_ms: DurationMs,
     next_router: Option<String>,
     turn_ms: DurationMs,
+    upstream: Option<String>,
 }
 
 const WRITE_GATES: &str = "/* pushes::write_gates */ SELECT COALESCE(write_lock_reason, '') AS reason, \
         COALESCE(write_lock_until - (SELECT now FROM clock), 0) AS lock_ms, \
         COALESCE(write_barrier_until - (SELECT now FROM clock), 0) AS barrier_ms, next_router, \
-        COALESCE(next_router_until - (SELECT now FROM clock), 0) AS turn_ms \
+        COALESCE(next_router_until - (SELECT now FROM clock), 0) AS turn_ms, \
+        (SELECT url FROM mirrors WHERE repository_id = $1) AS upstream \
    FROM repositories WHERE id = $1";
 
 impl WriteGates {
@@ -233,6 +235,8 @@ pub struct PushBlockers {
     pub open_push: Option<BlockingPush>,
     /// The router that has reserved the next push, if any. See [`turn`].
     pub next_router: Option<String>,
+    /// The upstream URL if the repository is a mirror, which only the server may update.
+    pub upstream: Option<String>,
 }
 
 /// Returns the conditions that would block a new push.
@@ -254,6 +258,7 @@ pub async fn blockers(db: &Database, repository: RepositoryId) -> Result<PushBlo
     Ok(PushBlockers {
         lock: gates.lock(),
         paused: gates.is_paused(),
+        upstream: gates.upstream,
         open_push: open_push.map(BlockingPush::expire_if_implausible),
         next_router: gates.next_router.filter(|_| (1..=turn::LIFETIME_MS).contains(&gates.turn_ms)),
     })
@@ -277,7 +282,7 @@ pub async fn closed_epoch(db: &Database, repository: RepositoryId) -> Result<Opt
 /// One push of a batch, as recorded in the push log.
 #[derive(Debug, Clone, Copy, serde::Serialize)]
 pub struct PushEntry<'a> {
-    /// The user who pushed, or an empty string for the server.
+    /// The user who pushed, or the operator who changed the refs.
     pub pusher: &'a str,
     /// The accepted ref updates.
     pub commands: &'a [RefCommand],
@@ -599,18 +604,21 @@ async fn close(
     state: &str,
     recovered_by: Option<&str>,
 ) -> Result<bool> {
-    let closed = within!(&mut *tx, c => sqlx::query(
+    // Returning the flag saves a round trip in a fleet without subscribers.
+    let has_subscribers: Option<bool> = within!(&mut *tx, c => sqlx::query_scalar(
         "/* pushes::close */ UPDATE pushes SET state = $4, closed_at = (SELECT now \
          FROM clock), recovered_by = $5, undecided = NULL WHERE id = $1 AND repository_id = $2 \
-         AND epoch = $3 AND state = 'open'",
+         AND epoch = $3 AND state = 'open' RETURNING EXISTS (SELECT 1 FROM push_subscriptions)",
     )
     .bind(push.id).bind(push.repository).bind(push.epoch).bind(state).bind(recovered_by)
-    .execute(c).await.map(|result| result.rows_affected()))
+    .fetch_optional(c).await)
     .sql_context("closing a push")?;
-    if closed == 1 {
-        close_batched(tx, push.repository, state, recovered_by).await?;
+    let Some(has_subscribers) = has_subscribers else { return Ok(false) };
+    if has_subscribers && state == "committed" {
+        Box::pin(crate::push_events::add_batch(tx, push)).await?;
     }
-    Ok(closed == 1)
+    close_batched(tx, push.repository, state, recovered_by).await?;
+    Ok(true)
 }
 
 /// Gives the other pushes of a batch the outcome of the open push.
@@ -641,7 +649,8 @@ async fn advance_version(
     within!(&mut *tx, c => sqlx::query(
         "/* pushes::advance_version */ UPDATE repositories \
          SET version = $2, checksum = $3, checksum_key = $4, bytes = CASE WHEN $5 > 0 THEN $5 \
-         ELSE bytes END WHERE id = $1",
+         ELSE bytes END, backup_changes = backup_changes + 1, \
+         backup_due_since = COALESCE(backup_due_since, (SELECT now FROM clock)) WHERE id = $1",
     )
     .bind(push.repository).bind(push.base_version + 1).bind(checksum.sum.to_vec()).bind(checksum.key).bind(bytes)
     .execute(c).await.map(drop))

@@ -458,6 +458,7 @@ async fn try_remove(db: &Database, id: RepositoryId) -> Result<Repository> {
     .bind(id).execute(c).await.map(drop))
     .sql_context(context)?;
     removal_markers::enqueue(&mut tx, id, true).await?;
+    crate::backups::request_in_tx(&mut tx, id, false).await?;
     tombstone_if_empty(&mut tx, id).await?;
     tx.commit().await?;
     Ok(before)
@@ -482,6 +483,7 @@ async fn try_undelete(db: &Database, id: RepositoryId, name: &str) -> Result<Rep
     ensure_name_available(&mut tx, name).await?;
     ensure_restorable(&mut tx, id).await?;
     removal_markers::enqueue(&mut tx, id, false).await?;
+    crate::backups::request_in_tx(&mut tx, id, false).await?;
     record_former_name(&mut tx, id).await?;
     within!(&mut tx, c => sqlx::query(
         "/* repositories::undelete */ UPDATE repositories \
@@ -558,6 +560,7 @@ async fn try_rename(db: &Database, id: RepositoryId, name: &str) -> Result<()> {
     within!(&mut tx, c => sqlx::query("/* repositories::rename */ UPDATE repositories SET name = $2 WHERE id = $1")
         .bind(id).bind(name).execute(c).await.map(drop))
     .sql_context(context)?;
+    crate::backups::request_in_tx(&mut tx, id, false).await?;
     // Verification rewrites the name in each replica's metadata, which a database rebuild depends
     // on.
     within!(&mut tx, c => sqlx::query(

@@ -31,10 +31,16 @@ async fn try_request(db: &Database, id: RepositoryId, goals: &[String]) -> Resul
     )
     .bind(id).bind(REQUESTED).execute(c).await.map(|result| result.rows_affected()))
     .sql_context(context)?;
-    // The finding of an earlier scrub may still be open. The next evaluation would count that scrub
-    // as ineffective and back off.
+    clear_backoff(&mut tx, id, goals).await?;
+    tx.commit().await?;
+    Ok(replicas)
+}
+
+/// Resets a repository's findings for these goals after a new request. The finding of an earlier
+/// request may still be open, and the next evaluation would count its attempt as ineffective.
+pub(super) async fn clear_backoff(tx: &mut Tx, id: RepositoryId, goals: &[String]) -> Result<()> {
     for goal in goals {
-        within!(&mut tx, c => sqlx::query(
+        within!(&mut *tx, c => sqlx::query(
             "/* scrubs::clear_backoff */ UPDATE findings \
              SET state = 'waiting', deferral = NULL, repaired_at = NULL, tries = 0, \
              ineffective = 0, next_at = (SELECT now FROM clock) WHERE repository_id = $1 \
@@ -42,10 +48,9 @@ async fn try_request(db: &Database, id: RepositoryId, goals: &[String]) -> Resul
              AND eligible_evaluation IS NULL",
         )
         .bind(id).bind(goal).execute(c).await.map(drop))
-        .sql_context(context)?;
+        .sql_context("resetting the backoff of a finding")?;
     }
-    tx.commit().await?;
-    Ok(replicas)
+    Ok(())
 }
 
 /// Returns the time of each replica's last scrub, or [`REQUESTED`]. Omits replicas that were never

@@ -11,6 +11,8 @@ pub enum Secret {
     RouteMap,
     /// Signs routing overrides.
     RouteOverride,
+    /// Signs Git LFS tokens.
+    LfsToken,
 }
 
 impl Secret {
@@ -19,6 +21,7 @@ impl Secret {
             Self::SshHostKey => "ssh-host-key",
             Self::RouteMap => "route-map",
             Self::RouteOverride => "route-override",
+            Self::LfsToken => "lfs-token",
         }
     }
 }

@@ -12,6 +12,7 @@ use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::key::PublicKey;
 
 mod attempts;
+mod backups;
 mod candidates;
 mod catalog;
 mod circuit_breakers;
@@ -27,6 +28,8 @@ mod migrating;
 mod operator_actions;
 mod overrides;
 mod policy;
+mod prunes;
+mod push_events;
 mod pushes;
 mod quota_overrides;
 mod rebuild;

@@ -21,13 +21,19 @@ macro_rules! files {
 
 files!(
     "agents-current",
+    "backups-current",
+    "backups-expire",
+    "backups-verified",
     "changes-finish",
     "disks-balance",
+    "events-delivered",
     "fileservers-evacuate",
     "goals-evaluate",
     "headroom-remains",
     "inventory-matches",
     "last-replicas-safe",
+    "mirrors-fresh",
+    "mirrors-keep-up",
     "orphans-removed",
     "pushes-finish",
     "quarantine-purged",
@@ -41,6 +47,7 @@ files!(
     "replicas-scrubbed",
     "replicas-suffice",
     "replicas-verified",
+    "unreachable-purged",
 );
 
 /// Parses the built-in goals for one engine.

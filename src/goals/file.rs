@@ -285,7 +285,7 @@ fn check_combinations(goal: &Goal, keys: &HeaderValues<'_>) -> Result<(), Diagno
     let is_fleet_replica = goal.subject == SubjectKind::Replica && goal.uses_fleet_database();
     let needs_replica = "requires `subject: replica` on the fleet's database";
     let not_for_balance = "is not available with `kind: balance`";
-    let health_subject = goal.health.map_or(goal.subject, GoalHealthCode::subject);
+    let health_subject = goal.health.and_then(GoalHealthCode::subject).unwrap_or(goal.subject);
     let needs_subject = format!("requires `subject: {health_subject}`");
     let conflicts = [
         ("health", health_subject != goal.subject, needs_subject.as_str()),

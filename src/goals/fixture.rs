@@ -82,12 +82,27 @@ pub struct FixtureCase {
     /// Open pushes.
     #[serde(default)]
     pub pushes: Vec<PushRow>,
+    /// Undelivered push events, each the first of its repository.
+    #[serde(default)]
+    pub push_events: Vec<PushEventRow>,
     /// Replicas that an operator has asked to adopt.
     #[serde(default)]
     pub adoptions: Vec<AdoptionRow>,
+    /// Fileservers that may still store a repository's unreachable objects.
+    #[serde(default)]
+    pub pending_prunes: Vec<PendingPruneRow>,
+    /// Repositories that are mirrors.
+    #[serde(default)]
+    pub mirrors: Vec<MirrorRow>,
     /// Replicas that are ahead of the database.
     #[serde(default)]
     pub replicas_ahead: Vec<ReplicaAheadRow>,
+    /// Whether backups are enabled.
+    #[serde(default)]
+    pub backups: bool,
+    /// Backup chains, oldest first. A repository without one is due for its first backup.
+    #[serde(default)]
+    pub backup_chains: Vec<BackupChainRow>,
     /// Rows of the `traffic` view.
     #[serde(default)]
     pub traffic: Vec<TrafficRow>,
@@ -270,6 +285,18 @@ pub struct AttemptRow {
     pub repository: Option<String>,
     /// Name of the destination fileserver.
     pub destination: Option<String>,
+}
+
+/// A mirror that is pulled every five minutes.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct MirrorRow {
+    /// Repository name.
+    pub repository: String,
+    /// Time since the last successful pull.
+    pub pulled: String,
+    /// Why the last pull failed.
+    pub error: Option<String>,
 }
 
 /// An error in loading or running a fixture.
@@ -462,10 +489,50 @@ pub struct PushRow {
     pub undecided: Option<String>,
 }
 
+/// A backup chain. By default it is current, up to date and not verified.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct BackupChainRow {
+    /// Repository name.
+    pub repository: String,
+    /// Time since the first change that is not backed up.
+    pub changed: Option<String>,
+    /// Time since its last successful trial restore.
+    pub verified: Option<String>,
+    /// Time since it was superseded.
+    pub superseded: Option<String>,
+    /// Why its trial restore failed.
+    pub error: Option<String>,
+}
+
+/// An undelivered push event.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PushEventRow {
+    /// Webhook name.
+    pub webhook: String,
+    /// Repository name. The case need not define it, because events outlive their repository.
+    pub repository: String,
+    /// Time since the push.
+    pub age: String,
+    /// Cause of the last failed delivery.
+    pub error: Option<String>,
+}
+
 /// A replica that an operator has asked to adopt.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AdoptionRow {
+    /// Repository name.
+    pub repository: String,
+    /// Fileserver name.
+    pub fileserver: String,
+}
+
+/// A fileserver that may still store a repository's unreachable objects.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PendingPruneRow {
     /// Repository name.
     pub repository: String,
     /// Fileserver name.

@@ -94,6 +94,8 @@ words!(
         Scrub = "scrub",
         /// Repack a replica and rebuild the indexes that speed up reads.
         Repack = "repack",
+        /// Delete a repository's unreachable objects and leftover copies from a fileserver.
+        Prune = "prune",
         /// Finish or roll back an abandoned copy or removal.
         Resume = "resume",
         /// Quarantine a provably surplus replica. Never deletes data.
@@ -104,6 +106,14 @@ words!(
         RecoverPush = "recover-push",
         /// Set a repository's replication factor to the value that the goal returns.
         SetReplication = "set-replication",
+        /// Add the repository's current state to its backup.
+        BackUp = "back-up",
+        /// Check a repository's backup by restoring it to a temporary directory.
+        VerifyBackup = "verify-backup",
+        /// Delete a repository's expired backup chains.
+        ExpireBackups = "expire-backups",
+        /// Update a mirror from its upstream.
+        PullMirror = "pull-mirror",
         /// Run an operator-supplied program.
         Exec = "exec",
     }
@@ -128,11 +138,16 @@ impl Step {
             Self::Verify
             | Self::Scrub
             | Self::Repack
+            | Self::Prune
             | Self::Resume
             | Self::Remove
             | Self::Purge
             | Self::RecoverPush
             | Self::SetReplication
+            | Self::BackUp
+            | Self::VerifyBackup
+            | Self::ExpireBackups
+            | Self::PullMirror
             | Self::Exec => false,
         }
     }
@@ -142,7 +157,29 @@ impl Step {
     /// its repository.
     #[must_use]
     pub const fn is_background(self) -> bool {
-        matches!(self, Self::Scrub | Self::Repack)
+        matches!(
+            self,
+            Self::Scrub | Self::Repack | Self::BackUp | Self::VerifyBackup | Self::ExpireBackups
+        )
+    }
+
+    /// Returns whether the step acts on a repository as a whole, so its plan names no fileserver.
+    #[must_use]
+    pub const fn is_repository_wide(self) -> bool {
+        matches!(
+            self,
+            Self::RecoverPush
+                | Self::BackUp
+                | Self::VerifyBackup
+                | Self::ExpireBackups
+                | Self::PullMirror
+        )
+    }
+
+    /// Returns whether the step also runs after its repository was removed or purged.
+    #[must_use]
+    pub const fn outlives_repository(self) -> bool {
+        matches!(self, Self::Purge | Self::BackUp | Self::VerifyBackup | Self::ExpireBackups)
     }
 
     /// Returns whether the step inserts a replica row in state `creating`, which is deleted on
@@ -212,7 +249,7 @@ impl Plan {
     /// confirmation that its finding still applies.
     #[must_use]
     pub fn is_destructive(&self) -> bool {
-        matches!(self.step, Step::Remove | Step::Purge)
+        matches!(self.step, Step::Remove | Step::Prune | Step::Purge | Step::ExpireBackups)
             || self.factor_change.is_some_and(FactorChange::lowers)
     }
 }

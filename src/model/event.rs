@@ -17,6 +17,8 @@ words!(
         Stuck = "stuck",
         /// A draining fileserver is now empty and idle.
         DrainDone = "drain-done",
+        /// A push committed. Sent from the outbox, and only to webhooks that list this kind.
+        Push = "push",
     }
 );
 

@@ -76,8 +76,14 @@ words!(
         FileserverChanged = "fileserver-changed",
         /// An operator requested a scrub.
         ScrubRequested = "scrub-requested",
+        /// An operator requested a purge of unreachable objects.
+        PruneRequested = "prune-requested",
+        /// An operator requested a backup.
+        BackupRequested = "backup-requested",
         /// An operator requested the adoption of a replica.
         AdoptionRequested = "adoption-requested",
+        /// A mirror was added or changed, or an immediate pull was requested.
+        PullRequested = "pull-requested",
         /// An attempt on one of the goal's own findings succeeded.
         RepairFinished = "repair-finished",
     }
@@ -92,16 +98,19 @@ words!(
         LastReplica = "LAST_REPLICA",
         /// The data on the returned fileservers would not fit elsewhere after a rack failure.
         HeadroomLow = "HEADROOM_LOW",
+        /// The findings are routine work. They raise no code and no warning.
+        Routine = "routine",
     }
 );
 
 impl GoalHealthCode {
-    /// Returns the kind of subject that the code's message counts.
+    /// Returns the kind of subject that the code's message counts, if it has a message.
     #[must_use]
-    pub const fn subject(self) -> SubjectKind {
+    pub const fn subject(self) -> Option<SubjectKind> {
         match self {
-            Self::NoReplica | Self::LastReplica => SubjectKind::Repository,
-            Self::HeadroomLow => SubjectKind::Fileserver,
+            Self::NoReplica | Self::LastReplica => Some(SubjectKind::Repository),
+            Self::HeadroomLow => Some(SubjectKind::Fileserver),
+            Self::Routine => None,
         }
     }
 }

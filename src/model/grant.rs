@@ -73,6 +73,7 @@ impl Role {
                         | Action::Verify
                         | Action::Repair
                         | Action::Observe
+                        | Action::Push
                         | Action::RecoverPush
                 )
             }

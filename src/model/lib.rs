@@ -25,6 +25,7 @@ pub mod id;
 pub mod key;
 pub mod keyword;
 pub mod labels;
+pub mod mirror;
 pub mod operator;
 pub mod per_id;
 pub mod permissions;

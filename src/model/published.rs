@@ -4,18 +4,21 @@
 //! if a table is in none of them.
 
 /// Tables and views that goals may read.
-pub const PUBLISHED: [&str; 45] = [
+pub const PUBLISHED: [&str; 53] = [
     "adoptions",
     "attempt_history",
     "attempts",
     "audit_log",
+    "backup_chains",
     "candidate_redundancy",
     "candidates",
     "circuit_breakers",
     "clock",
     "countable_replicas",
     "counters",
+    "due_backups",
     "evaluations",
+    "expirable_backup_chains",
     "fileserver_flows",
     "fileserver_labels",
     "fileserver_usage",
@@ -33,10 +36,15 @@ pub const PUBLISHED: [&str; 45] = [
     "limits",
     "live_candidates",
     "maintenance_leases",
+    "mirrors",
     "observations",
     "pauses",
+    "pending_prunes",
     "placements",
     "possible_placements",
+    "prune_requests",
+    "push_events",
+    "push_subscriptions",
     "pushes",
     "quarantine",
     "racks",
@@ -53,7 +61,7 @@ pub const PUBLISHED: [&str; 45] = [
 ];
 
 /// Tables that goals may not read, such as keys, passwords and migration metadata.
-pub const PRIVATE: [&str; 16] = [
+pub const PRIVATE: [&str; 17] = [
     "_sqlx_migrations",
     "components",
     "debug_rules",
@@ -61,6 +69,7 @@ pub const PRIVATE: [&str; 16] = [
     "former_names",
     "git_tokens",
     "goals_role",
+    "mirror_credentials",
     "quota_overrides",
     "removal_markers",
     "repair_definitions",

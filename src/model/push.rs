@@ -14,6 +14,7 @@ mod default_branch;
 mod listing;
 mod recovery;
 mod ref_update;
+mod undo;
 
 use std::borrow::Borrow;
 use std::collections::BTreeSet;
@@ -37,6 +38,7 @@ pub use recovery::{
     FencedVoter, InDoubtPush, RecoveryDecision, UnrecoverableReason, decide_recovery,
 };
 pub use ref_update::RefUpdateError;
+pub use undo::{UNDO_RETENTION_DAYS, UndoError, UndoOrder, UndoPlan, plan_undo};
 
 /// The name `HEAD`. It is not a regular ref, and only server-side commands may change it.
 pub const HEAD: &[u8] = b"HEAD";

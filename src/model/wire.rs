@@ -13,6 +13,7 @@
 //! | `POST /v1/repositories/{id}/verify` (body [`ChecksumRequest`]) | verify | stream of [`StreamMessage`]`<`[`VerifyResponse`]`>` |
 //! | `POST /v1/repositories/{id}/scrub` (body [`ChecksumRequest`]) | verify | stream of [`StreamMessage`]`<`[`VerifyResponse`]`>` |
 //! | `POST /v1/repositories/{id}/repack` | repair | stream of [`StreamMessage`]`<`[`RepackResponse`]`>` |
+//! | `POST /v1/repositories/{id}/prune` (body [`PruneRequest`]) | repair | stream of [`StreamMessage`]`<`[`PruneResponse`]`>` |
 //! | `POST /v1/repositories/{id}/salvage` (body [`SalvageRequest`]) | repair | stream of [`StreamMessage`]`<`[`CopyResponse`]`>` |
 //! | `POST /v1/repositories/{id}/resync` (body [`ResyncRequest`]) | repair, with source | stream of [`StreamMessage`]`<`[`CopyResponse`]`>` |
 //! | `POST /v1/repositories/{id}/replicate` (body [`ReplicateRequest`]) | repair, with source | stream of [`StreamMessage`]`<`[`CopyResponse`]`>` |
@@ -25,6 +26,7 @@
 //! | `PUT /v1/repositories/{id}/removal` (body [`RemovalMarker`](super::contents::RemovalMarker)) | configure | 204 |
 //! | `PUT /v1/repositories/{id}/identity` (body [`ReplicaIdentity`]) | repair | 204 |
 //! | `GET /v1/contents?after=ID&limit=N` | observe | [`ContentsPage`](super::contents::ContentsPage) |
+//! | `POST /v1/repositories/{id}/inspect` (body [`InspectRequest`](read::InspectRequest)) | read | [`InspectResponse`](read::InspectResponse) |
 //! | `POST /v1/repositories/{id}/pushes` (body [`IngestRequest`](push::IngestRequest)) | push | [`IngestResponse`](push::IngestResponse) |
 //! | `PUT /v1/repositories/{id}/pushes/{ingest}/pack` (body: a pack, or empty) | push | stream of [`StreamMessage`]`<`[`IngestResult`](push::IngestResult)`>` |
 //! | `POST /v1/repositories/{id}/pushes/{ingest}/prepare` (body [`PrepareRequest`](push::PrepareRequest)) | push, with epoch | [`Vote`](push::Vote) |
@@ -351,6 +353,25 @@ pub struct RepackResponse {
     pub indexed: bool,
     /// Human-readable result.
     pub message: String,
+}
+
+/// Deletes a repository's unreachable objects and leftover copies from a fileserver.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PruneRequest {
+    /// Object IDs whose history is kept even if no ref reaches it. `None` if the database has no
+    /// replica on this fileserver.
+    pub keep: Option<Vec<String>>,
+}
+
+/// The result of a [`PruneRequest`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PruneResponse {
+    /// The replica's statistics, if one was pruned.
+    pub repack: Option<RepackResponse>,
+    /// Number of quarantined replicas that were deleted.
+    pub quarantined: usize,
+    /// Whether the fileserver has a replica although the database has none. It is left unchanged.
+    pub orphan: bool,
 }
 
 /// Metadata stored next to a replica. Sufficient to rebuild the database from the disks.

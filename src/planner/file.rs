@@ -120,12 +120,19 @@ pub struct RepairFileError {
 #[must_use]
 pub const fn subject_of(step: Step) -> Option<SubjectKind> {
     match step {
-        Step::Replicate | Step::RecoverPush | Step::SetReplication => Some(SubjectKind::Repository),
+        Step::Replicate
+        | Step::RecoverPush
+        | Step::SetReplication
+        | Step::BackUp
+        | Step::VerifyBackup
+        | Step::ExpireBackups
+        | Step::PullMirror => Some(SubjectKind::Repository),
         Step::Resync
         | Step::Verify
         | Step::Move
         | Step::Scrub
         | Step::Repack
+        | Step::Prune
         | Step::Resume
         | Step::Remove
         | Step::Purge => Some(SubjectKind::Replica),
@@ -146,13 +153,13 @@ impl Repair {
     /// maintenance.
     #[must_use]
     pub const fn is_preemptible(&self) -> bool {
-        matches!(self.step, Step::Verify | Step::Scrub | Step::Repack)
+        matches!(self.step, Step::Verify | Step::Prune) || self.is_maintenance()
     }
 
     /// Returns whether the repair is non-urgent maintenance.
     #[must_use]
     pub const fn is_maintenance(&self) -> bool {
-        matches!(self.step, Step::Scrub | Step::Repack)
+        self.step.is_background()
     }
 
     /// Returns whether the repair only changes where a repository is stored, as opposed to adding

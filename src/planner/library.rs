@@ -21,7 +21,12 @@ const MAX_FILES: usize = 1_000;
 
 /// Name and text of each built-in repair.
 pub const SHIPPED: &[(&str, &str)] = &[
+    ("back-up", include_str!("../../repairs/back-up.toml")),
+    ("expire-backups", include_str!("../../repairs/expire-backups.toml")),
+    ("verify-backup", include_str!("../../repairs/verify-backup.toml")),
     ("evacuate", include_str!("../../repairs/evacuate.toml")),
+    ("pull", include_str!("../../repairs/pull.toml")),
+    ("prune", include_str!("../../repairs/prune.toml")),
     ("purge", include_str!("../../repairs/purge.toml")),
     ("re-replicate", include_str!("../../repairs/re-replicate.toml")),
     ("relocate", include_str!("../../repairs/relocate.toml")),
@@ -220,7 +225,10 @@ mod tests {
         let repairs = shipped().unwrap();
         assert!(SHIPPED.iter().all(|(name, _)| repairs.by_name.contains_key(*name)));
         assert_eq!(repairs.by_name.len(), SHIPPED.len());
-        assert_eq!(repairs.preemptible_names(), ["repack", "scrub", "verify"]);
+        assert_eq!(
+            repairs.preemptible_names(),
+            ["back-up", "expire-backups", "prune", "repack", "scrub", "verify", "verify-backup"]
+        );
     }
 
     #[test]

@@ -45,11 +45,11 @@ pub fn plan_with_load(
     in_flight: &dyn InFlightLoad,
     seed: u64,
 ) -> Result<Plan, Deferral> {
-    if repair.step == Step::Purge {
+    if matches!(repair.step, Step::Purge | Step::Prune) {
         return plan_purge(finding, repair, fleet, in_flight);
     }
-    if repair.step == Step::RecoverPush {
-        return plan_push_recovery(finding, repair, fleet);
+    if repair.step.is_repository_wide() {
+        return plan_repository_wide(finding, repair, fleet);
     }
     if repair.step == Step::SetReplication {
         return replication_factor::plan(finding, repair, fleet);
@@ -77,19 +77,31 @@ pub fn plan_with_load(
         Step::Resync | Step::Verify | Step::Scrub | Step::Repack => planner.subject_fileserver()?,
         Step::Resume => planner.unfinished_fileserver()?,
         // Only `Remove` reaches this arm. The other steps returned above.
-        Step::Remove | Step::Purge | Step::RecoverPush | Step::SetReplication | Step::Exec => {
-            planner.removal_fileserver()?
-        }
+        Step::Remove
+        | Step::Prune
+        | Step::Purge
+        | Step::RecoverPush
+        | Step::SetReplication
+        | Step::BackUp
+        | Step::VerifyBackup
+        | Step::ExpireBackups
+        | Step::PullMirror
+        | Step::Exec => planner.removal_fileserver()?,
     };
     let source = match repair.step {
         Step::Verify
         | Step::Scrub
         | Step::Repack
+        | Step::Prune
         | Step::Resume
         | Step::Remove
         | Step::Purge
         | Step::RecoverPush
         | Step::SetReplication
+        | Step::BackUp
+        | Step::VerifyBackup
+        | Step::ExpireBackups
+        | Step::PullMirror
         | Step::Exec => None,
         // A resync without a source is a salvage.
         Step::Resync if planner.needs_salvage() && finding.tries < MAX_SALVAGE_ATTEMPTS => None,
@@ -98,21 +110,21 @@ pub fn plan_with_load(
     Ok(planner.build_plan(source, destination))
 }
 
-/// Plans push recovery. It involves all of the repository's fileservers, so the plan names none.
-fn plan_push_recovery(
+/// Plans a step that selects its own replicas, so the plan names no fileserver.
+fn plan_repository_wide(
     finding: &Finding,
     repair: &Repair,
     fleet: &FleetView,
 ) -> Result<Plan, Deferral> {
-    let view = finding
-        .subject
-        .repository()
-        .and_then(|id| fleet.repositories.get(&id))
-        .ok_or_else(subject_missing)?;
-    let bytes = view.repository.bytes.max(0);
+    let id = finding.subject.repository().ok_or_else(subject_missing)?;
+    let bytes = match fleet.repositories.get(&id) {
+        Some(view) => view.repository.bytes.max(0),
+        None if repair.step.outlives_repository() => 0,
+        None => return Err(subject_missing()),
+    };
     Ok(Plan {
-        step: Step::RecoverPush,
-        repository_id: Some(view.repository.id),
+        step: repair.step,
+        repository_id: Some(id),
         source_id: None,
         destination_id: None,
         bytes: 0,
@@ -453,7 +465,8 @@ impl Planner<'_> {
 }
 
 /// Plans the purge of the quarantined replica named by the goal, or else of the replica at its
-/// normal path. The repository may exist only as a tombstone.
+/// normal path. The repository may exist only as a tombstone. Also plans a prune, which likewise
+/// needs no replica row.
 ///
 /// Planning rejects only removals that the database shows to be unsafe. The worker checks the other
 /// replicas' agents again before it removes anything.

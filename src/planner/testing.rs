@@ -122,11 +122,16 @@ pub fn repair(step: Step) -> Repair {
         Step::Verify => "verify",
         Step::Scrub => "scrub",
         Step::Repack => "repack",
+        Step::Prune => "prune",
         Step::Resume => "resume",
         Step::Remove => "evacuate",
         Step::Purge => "purge",
         Step::RecoverPush => "recover-push",
         Step::SetReplication => "set-replication",
+        Step::BackUp => "back-up",
+        Step::VerifyBackup => "verify-backup",
+        Step::ExpireBackups => "expire-backups",
+        Step::PullMirror => "pull",
         Step::Exec => "tell",
     };
     Repair {
@@ -159,11 +164,16 @@ pub fn finding(id: i64, step: Step, subject: Subject) -> Finding {
         Step::Verify => ("replicas-verified", 50),
         Step::Scrub => ("replicas-scrubbed", 20),
         Step::Repack => ("replicas-packed", 30),
+        Step::Prune => ("unreachable-purged", 120),
         Step::Resume => ("changes-finish", 250),
         Step::Remove => ("fileservers-evacuate", 100),
         Step::Purge => ("quarantine-purged", 10),
         Step::RecoverPush => ("pushes-finish", 400),
         Step::SetReplication => ("large-have-four", 100),
+        Step::BackUp => ("backups-current", 40),
+        Step::VerifyBackup => ("backups-verified", 20),
+        Step::ExpireBackups => ("backups-expire", 10),
+        Step::PullMirror => ("mirrors-fresh", 60),
         Step::Exec => ("things-told", 20),
     };
     Finding {

@@ -7,6 +7,7 @@
 pub mod balancer;
 pub mod debug_rules;
 pub mod diagnosis;
+pub mod fetch;
 pub mod health_tracker;
 pub mod hedge;
 pub mod push;

@@ -41,6 +41,7 @@ mod receive;
 mod ref_update;
 mod report;
 mod snapshot;
+mod undo;
 mod upload;
 mod write_queue;
 
@@ -49,7 +50,8 @@ pub use policy::pre_receive::{PreReceiveHook, PreReceiveSettings};
 pub use queue::PushQueues;
 pub use receive::first_push::{CreationFailure, receive_first_push};
 pub use receive::{receive_pack, reject_unavailable};
-pub use ref_update::{is_empty, populate, set_head, update_refs};
+pub use ref_update::{is_empty, list_refs, populate, set_head, update_refs, update_refs_with_pack};
+pub use undo::{find_forced, undo};
 
 /// Name of the repair with which workers recover pushes.
 const RECOVERY_REPAIR: &str = "recover-push";
@@ -158,6 +160,33 @@ pub struct PushCoordinator {
 }
 
 impl PushCoordinator {
+    /// Creates a coordinator for updates by the server, with default settings. It has no hook or
+    /// route cache, and exports no metrics: those cover only client pushes.
+    #[must_use]
+    pub fn for_server(
+        name: &str,
+        database: Database,
+        agents: AgentClient,
+        checksum_key: ChecksumKey,
+        rng: Arc<Rng>,
+    ) -> Self {
+        Self {
+            database,
+            agents,
+            checksum_key,
+            router: name.to_owned(),
+            settings: PushSettings::default(),
+            pre_receive_hook: None,
+            reconcile_trigger: ReconcileTrigger::new(),
+            route_cache: OnceLock::new(),
+            health_tracker: OnceLock::new(),
+            queues: PushQueues::default(),
+            metrics: PushMetrics::default(),
+            rng,
+            tasks: Shutdown::new(),
+        }
+    }
+
     /// Recovers a repository's open push if its lease has expired or it matches `own`, an ID and
     /// epoch.
     async fn recover_push(

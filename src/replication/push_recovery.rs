@@ -306,6 +306,8 @@ impl PushRecovery<'_> {
     ) -> Option<FileserverId> {
         let to = endpoint_of(&takeover.replicas, id)?;
         let (repository, handle) = (&takeover.repository, takeover.handle);
+        // The agent rebuilds a corrupt replica from the source's packs.
+        trued_db::prunes::inherit(self.database, repository.id, None, id).await.ok()?;
         let request = ResyncRequest {
             identity: ReplicaIdentity {
                 repository: repository.id,

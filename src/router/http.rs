@@ -1,23 +1,21 @@
 //! Git smart HTTP: converts requests for the [`GitService`], and its results to responses.
 //!
-//! Git LFS requests get HTTP 501.
-//!
 //! If a request fails after its response has started, the connection is aborted instead of ending
 //! the body, so git reports that the remote end hung up.
 
 mod gzip;
+mod lfs;
 mod local_only;
 pub mod responses;
 
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Extension, Request, State};
-use axum::http::{HeaderMap, Method, StatusCode, header};
-use axum::response::{IntoResponse as _, Response};
+use axum::http::{HeaderMap, Method, header};
+use axum::response::Response;
 use futures::{StreamExt as _, stream};
 use tokio::net::TcpListener;
 use tower::ServiceExt as _;
@@ -44,6 +42,17 @@ pub(crate) struct HttpFrontend {
     pub(crate) service: GitService,
     /// Counts requests that are too malformed to reach the service.
     pub(crate) rejections: Arc<RejectionCounter>,
+    pub(crate) serves_lfs: bool,
+    /// The result of [`has_public_url`].
+    pub(crate) has_public_url: bool,
+    pub(crate) has_tls: bool,
+}
+
+/// Whether `router.url` names more than the listen address, which is the default of `trued up`.
+/// That address may be `0.0.0.0`, so the `Host` header is more reliable.
+pub(crate) fn has_public_url(settings: &RouterSettings, listener: &TcpListener) -> bool {
+    let is_own = |address| settings.url.ends_with(&format!("://{address}"));
+    !settings.url.is_empty() && !listener.local_addr().is_ok_and(is_own)
 }
 
 /// Serves requests until shutdown, using TLS if a certificate is given.
@@ -73,25 +82,25 @@ async fn handle(
 ) -> Response {
     let (parts, body) = request.into_parts();
     let (uri, headers) = (&parts.uri, &parts.headers);
-    if is_lfs_path(uri.path()) {
-        return reject_lfs(body).await;
-    }
-    let Some(target) = GitRequestTarget::parse(uri.path(), uri.query()) else {
-        frontend.rejections.count(Access::Read, "refused");
-        return responses::not_found();
-    };
     if headers.contains_key(header::TRANSFER_ENCODING)
         && headers.contains_key(header::CONTENT_LENGTH)
     {
         return responses::bad_request("the request has both Content-Length and Transfer-Encoding");
     }
+    if let Some(target) = lfs::parse_path(uri.path()) {
+        return Box::pin(lfs::handle(&frontend, target, address.network(), &parts, body)).await;
+    }
+    let Some(target) = GitRequestTarget::parse(uri.path(), uri.query()) else {
+        frontend.rejections.count(Access::Read, "refused");
+        return responses::not_found();
+    };
     let (method, (call, invalid_body)) = match target.endpoint {
         GitEndpoint::Advertisement(GitProgram::ReceivePack) => {
             (Method::GET, (GitCall::AdvertisePush, None))
         }
         GitEndpoint::Advertisement(_) => (Method::GET, (GitCall::AdvertiseFetch, None)),
         GitEndpoint::Request(program) => (Method::POST, parse_post(program, headers, body)),
-        GitEndpoint::Dumb => {
+        GitEndpoint::Dumb | GitEndpoint::Lfs => {
             return responses::forbidden(
                 "only Git smart HTTP is supported; use git 1.6.6 or newer",
             );
@@ -217,37 +226,4 @@ fn requested_protocol(headers: &HeaderMap) -> Option<&'static str> {
     let value = headers.get("git-protocol")?.to_str().ok()?;
     let known = ["version=2", "version=1", "version=0"];
     known.into_iter().find(|version| value.split(':').any(|parameter| parameter == *version))
-}
-
-const LFS_UNSUPPORTED_MESSAGE: &str =
-    "Git LFS is not supported by this server; set lfs.url to a separate LFS server";
-/// Time limit for reading the body of a rejected LFS request.
-const LFS_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Whether a path belongs to the LFS batch or locking API. Git's own endpoints never match, even
-/// for a repository with `info/lfs` in its name.
-fn is_lfs_path(path: &str) -> bool {
-    path.rsplit_once("/info/lfs/").is_some_and(|(_, endpoint)| {
-        matches!(endpoint, "objects/batch" | "locks" | "locks/verify")
-            || endpoint.ends_with("/unlock")
-    })
-}
-
-/// Returns 501 for every repository name, so the response reveals nothing and needs no
-/// authentication.
-async fn reject_lfs(body: Body) -> Response {
-    // Closing the connection with unread data could reset it before the client has read the
-    // response.
-    let mut chunks = body.into_data_stream();
-    let _ = tokio::time::timeout(LFS_DRAIN_TIMEOUT, async {
-        while let Some(Ok(_)) = chunks.next().await {}
-    })
-    .await;
-    let headers = [(header::CONTENT_TYPE, "application/vnd.git-lfs+json")];
-    (
-        StatusCode::NOT_IMPLEMENTED,
-        headers,
-        serde_json::json!({ "message": LFS_UNSUPPORTED_MESSAGE }).to_string(),
-    )
-        .into_response()
 }

@@ -9,6 +9,7 @@ pub mod authorize;
 pub mod create;
 pub mod http;
 pub mod leased_cache;
+pub mod lfs;
 pub mod route_cache;
 pub mod service;
 pub mod ssh;
@@ -106,6 +107,8 @@ pub struct Router {
     pub certificate: Option<Arc<ServerCertificate>>,
     /// Socket and host keys, if SSH is enabled.
     pub ssh: Option<ssh::SshListener>,
+    /// Object store and token key, if Git LFS is enabled.
+    pub lfs: Option<Arc<lfs::LfsSettings>>,
 }
 
 impl Router {
@@ -124,6 +127,7 @@ impl Router {
             rng,
             certificate,
             ssh,
+            lfs,
         } = self;
         let settings = Arc::new(settings);
         let health_tracker = Arc::new(HealthTracker::new(agents.clone(), Arc::clone(&metrics)));
@@ -170,17 +174,6 @@ impl Router {
         shutdown.spawn("heartbeat", move |stop| {
             health_tracker::run_heartbeats(Arc::clone(&heartbeat_tracker), Arc::clone(&rng), stop)
         });
-        let saturation_db = database.clone();
-        let (name, rack) = (settings.name.clone(), settings.rack.clone());
-        shutdown.spawn("report", move |stop| {
-            health_tracker::run_reporter(
-                Arc::clone(&health_tracker),
-                database.clone(),
-                name.clone(),
-                rack.clone(),
-                stop,
-            )
-        });
         let limits = Arc::new(ConcurrencyLimits::new(settings.max_concurrent_requests));
         let rejections = Arc::new(RejectionCounter {
             reads: Arc::clone(&metrics),
@@ -195,6 +188,7 @@ impl Router {
             push_coordinator,
             metrics: Arc::clone(&metrics),
             replay_budget: ReplayBudget::default(),
+            lfs: lfs.clone(),
         };
         // All transports share this service, and therefore its limits.
         let service = service::build(dispatcher, Arc::clone(&authorizer), &limits, &rejections);
@@ -210,14 +204,37 @@ impl Router {
                 tasks,
             ));
         }
-        let frontend = http::HttpFrontend { settings: Arc::clone(&settings), service, rejections };
-        let name = settings.name.clone();
-        shutdown.spawn("saturation", move |stop| {
-            report_saturation(Arc::clone(&limits), saturation_db.clone(), name.clone(), stop)
-        });
+        start_reports(shutdown, &settings, database, health_tracker, limits);
+        let frontend = http::HttpFrontend {
+            serves_lfs: lfs.is_some(),
+            has_public_url: http::has_public_url(&settings, &listener),
+            has_tls: certificate.is_some(),
+            settings,
+            service,
+            rejections,
+        };
         shutdown.spawn_once(http::serve(listener, certificate, frontend, shutdown.clone()));
         route_cache
     }
+}
+
+/// Starts the tasks that record fileserver health and the router's saturation in the database.
+fn start_reports(
+    shutdown: &Shutdown,
+    settings: &RouterSettings,
+    database: Database,
+    health_tracker: Arc<HealthTracker>,
+    limits: Arc<ConcurrencyLimits>,
+) {
+    let (db, name, rack) = (database.clone(), settings.name.clone(), settings.rack.clone());
+    shutdown.spawn("report", move |stop| {
+        let tracker = Arc::clone(&health_tracker);
+        health_tracker::run_reporter(tracker, db.clone(), name.clone(), rack.clone(), stop)
+    });
+    let name = settings.name.clone();
+    shutdown.spawn("saturation", move |stop| {
+        report_saturation(Arc::clone(&limits), database.clone(), name.clone(), stop)
+    });
 }
 
 /// Records in the database that the router is rejecting requests, for the `SATURATED` health code.

@@ -10,7 +10,7 @@
 use super::RouterSettings;
 use super::leased_cache::{Fill, LeaseStore, LeasedCache, Lookup};
 use parking_lot::Mutex;
-use percent_encoding::percent_decode_str;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str};
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,6 +22,9 @@ use trued_db::{Database, route_leases};
 use trued_replication::push::RouteInvalidator;
 use trued_runtime::telemetry::metrics::router::RouterMetrics;
 
+/// The characters of a repository name that are escaped in a URL.
+pub(crate) const NAME_ESCAPES: &AsciiSet =
+    &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'_').remove(b'.');
 /// Maximum length of a repository name.
 const MAX_NAME_LEN: usize = 512;
 /// Lookup timeout, after which the database is considered down.
@@ -57,6 +60,8 @@ pub enum GitEndpoint {
     Request(GitProgram),
     /// A file request of the dumb HTTP protocol.
     Dumb,
+    /// A Git LFS request.
+    Lfs,
 }
 
 /// A parsed Git URL.

@@ -8,6 +8,7 @@
 mod authorization;
 mod deadline;
 mod dispatch;
+mod lfs;
 mod limits;
 mod push;
 mod read;
@@ -26,6 +27,7 @@ use deadline::Deadline;
 use telemetry::Rejection;
 
 pub(crate) use dispatch::Dispatcher;
+pub use lfs::{LfsCall, LfsRequest};
 pub(crate) use limits::ConcurrencyLimits;
 pub use request::{GitCall, GitError, GitRequest, GitResponse};
 pub(crate) use telemetry::RejectionCounter;
@@ -48,6 +50,7 @@ pub(crate) fn build(
         authorizer,
         route_cache: Arc::clone(&dispatcher.route_cache),
         limits: Arc::clone(limits),
+        lfs: dispatcher.lfs.clone(),
     };
     let dispatcher = Arc::new(dispatcher);
     let dispatch = service_fn(move |request| Arc::clone(&dispatcher).dispatch(request));

@@ -1,4 +1,4 @@
-//! The SSH front end. It authenticates clients and passes Git's three commands to the bridge, which
+//! The SSH front end. It authenticates clients and passes their commands to the bridge, which
 //! turns each into requests to the Git service.
 
 pub(crate) mod bridge;

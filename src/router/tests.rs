@@ -2,6 +2,7 @@
 
 use super::authorize::tokens::tests::create_token;
 use super::authorize::{Access, Authorizer};
+use super::lfs::LfsSettings;
 use super::{Router, RouterSettings};
 use axum::body::{Body, Bytes};
 use axum::extract::{Request, State};
@@ -35,6 +36,7 @@ mod failures;
 mod first_push;
 mod git_client;
 mod hedging;
+mod lfs;
 mod local_only;
 mod overload;
 mod push_metrics;
@@ -211,6 +213,15 @@ impl Fixture {
         authorizer: Authorizer,
         settings: RouterSettings,
     ) -> Self {
+        Self::start_with_lfs(behaviour, authorizer, settings, None).await
+    }
+
+    async fn start_with_lfs(
+        behaviour: &[AgentBehaviour],
+        authorizer: Authorizer,
+        settings: RouterSettings,
+        lfs: Option<LfsSettings>,
+    ) -> Self {
         let (shutdown, scratch) = (Shutdown::new(), ScratchDatabase::sqlite().await.unwrap());
         let db = scratch.database().clone();
         let (mut agents, mut ids): (Vec<_>, Vec<(FileserverId, i64)>) = (Vec::new(), Vec::new());
@@ -269,6 +280,7 @@ impl Fixture {
             rng,
             certificate: None,
             ssh: None,
+            lfs: lfs.map(Arc::new),
         };
         router.start(&shutdown, listener);
         Self { url, agents, metrics, shutdown, scratch }
@@ -598,12 +610,12 @@ async fn a_former_name_reveals_nothing_without_access_to_the_current_name() {
 }
 
 #[tokio::test]
-async fn lfs_endpoints_report_that_lfs_is_unsupported() {
+async fn lfs_endpoints_report_that_lfs_is_disabled() {
     let fixture = Fixture::open(&[AgentBehaviour::Status(500)]).await;
     for endpoint in ["objects/batch", "locks", "locks/verify", "locks/7/unlock"] {
         let (status, body) = fixture.get(&format!("/a.git/info/lfs/{endpoint}")).await;
         assert_eq!(status, StatusCode::NOT_IMPLEMENTED);
-        assert!(body.starts_with(r#"{"message":"Git LFS is not supported"#), "{body}");
+        assert!(body.starts_with(r#"{"message":"Git LFS is not enabled"#), "{body}");
     }
     assert_eq!(
         fixture.get("/a/info/lfs/b.git/info/refs?service=git-upload-pack").await.0,

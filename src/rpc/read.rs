@@ -16,8 +16,9 @@ use trued_model::push::RefListing;
 use trued_model::wire::push::RefSelection;
 use trued_model::wire::read::{
     CloneFilter, FILTERS_HEADER, FRAMED_HEADER, FailureReport, Frame, HIDE_REFS_HEADER,
-    ROUTER_CLOSES_AFTER, ReadService,
+    InspectRequest, InspectResponse, REPAIR_HEADER, ROUTER_CLOSES_AFTER, ReadService,
 };
+use trued_runtime::body::ByteStream;
 
 use super::call::{invalid_response, unreachable_error};
 use super::{AgentClient, CallError, GrantSpec, SHORT_TIMEOUT};
@@ -25,6 +26,9 @@ use super::{AgentClient, CallError, GrantSpec, SHORT_TIMEOUT};
 /// How long to wait for the end of the HTTP body after the exit frame, so that the connection can
 /// be reused.
 const BODY_END_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// Timeout of an inspection. Exceeds the time that an agent spends on history walks.
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Options of a client's read request, excluding its body.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -87,6 +91,43 @@ impl AgentClient {
             agent.clone(),
             StreamReader::new(response.bytes_stream().map_err(std::io::Error::other).boxed()),
         ))
+    }
+
+    /// Sends a protocol 2 request for a repair, and returns git's response. The agent limits it
+    /// like a transfer and does not cache it. `timeout` limits the wait for git's first output.
+    ///
+    /// # Errors
+    /// See [`CallError`]. A later failure of git fails the stream.
+    pub async fn fetch_for_repair(
+        &self,
+        agent: &Endpoint,
+        id: RepositoryId,
+        request: Vec<u8>,
+        timeout: Duration,
+    ) -> Result<ByteStream, CallError> {
+        let grant = self.sign(agent, &GrantSpec::new(Action::Read, Some(id)));
+        let path = format!("/v1/repositories/{id}/git/git-upload-pack");
+        let call = self.call(agent, &grant, Method::POST, &path).header(REPAIR_HEADER, "1");
+        let call = call.header("git-protocol", "version=2");
+        let call = call.header("content-type", ReadService::UploadPack.request_type());
+        let call = call.body(reqwest::Body::from(request));
+        let response = call.send_read(&self.read_pool, self.clients.identity(), timeout).await?;
+        Ok(response.bytes_stream().map_err(std::io::Error::other).boxed())
+    }
+
+    /// Looks up objects and their ancestry in a replica.
+    ///
+    /// # Errors
+    /// See [`CallError`].
+    pub async fn inspect(
+        &self,
+        agent: &Endpoint,
+        id: RepositoryId,
+        request: &InspectRequest,
+    ) -> Result<InspectResponse, CallError> {
+        let grant = self.sign(agent, &GrantSpec::new(Action::Read, Some(id)));
+        let path = format!("/v1/repositories/{id}/inspect");
+        self.call(agent, &grant, Method::POST, &path).json(request).send_json(INSPECT_TIMEOUT).await
     }
 
     /// Reports to an agent that git failed on its replica.

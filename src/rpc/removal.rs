@@ -5,7 +5,8 @@ use reqwest::Method;
 use trued_model::grant::{Action, Endpoint};
 use trued_model::id::RepositoryId;
 use trued_model::wire::{
-    PurgeRequest, PurgeResponse, QuarantinePage, QuarantineRequest, QuarantineResponse,
+    PruneRequest, PruneResponse, PurgeRequest, PurgeResponse, QuarantinePage, QuarantineRequest,
+    QuarantineResponse,
 };
 
 impl AgentClient {
@@ -42,6 +43,26 @@ impl AgentClient {
     ) -> Result<PurgeResponse, CallError> {
         let spec = GrantSpec { epoch: Some(epoch), ..GrantSpec::new(Action::Repair, Some(id)) };
         let path = format!("/v1/repositories/{id}/purge");
+        self.call(agent, &self.sign(agent, &spec), Method::POST, &path)
+            .json(request)
+            .send_operation(control)
+            .await
+    }
+
+    /// Permanently deletes a repository's unreachable objects and leftover copies.
+    ///
+    /// # Errors
+    /// See [`CallError`].
+    pub async fn prune(
+        &self,
+        agent: &Endpoint,
+        id: RepositoryId,
+        epoch: i64,
+        request: &PruneRequest,
+        control: &CallControl,
+    ) -> Result<PruneResponse, CallError> {
+        let spec = GrantSpec { epoch: Some(epoch), ..GrantSpec::new(Action::Repair, Some(id)) };
+        let path = format!("/v1/repositories/{id}/prune");
         self.call(agent, &self.sign(agent, &spec), Method::POST, &path)
             .json(request)
             .send_operation(control)

@@ -10,15 +10,15 @@ use reqwest::{ClientBuilder, Url};
 use std::path::Path;
 use std::sync::Arc;
 use tokio_rustls::rustls::crypto::ring;
+use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
-use tokio_rustls::rustls::pki_types::{CertificateDer, TrustAnchor};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 /// The certificate authorities trusted for HTTPS: those of the system, which are the default, and
 /// optionally those in a CA file.
 #[derive(Debug, Clone, Default)]
 pub struct TrustedRoots {
-    additional: Vec<TrustAnchor<'static>>,
+    additional: Vec<CertificateDer<'static>>,
 }
 
 impl TrustedRoots {
@@ -29,15 +29,23 @@ impl TrustedRoots {
     pub fn with_ca_file(path: &Path) -> anyhow::Result<Self> {
         let text = read_pem_file(path)?;
         let invalid = || format!("{} contains an invalid certificate", path.display());
-        let mut store = RootCertStore::empty();
+        let mut additional = Vec::new();
         for certificate in CertificateDer::pem_slice_iter(&text) {
-            store.add(certificate.with_context(invalid)?).with_context(invalid)?;
+            let certificate = certificate.with_context(invalid)?;
+            RootCertStore::empty().add(certificate.clone()).with_context(invalid)?;
+            additional.push(certificate);
         }
-        if store.is_empty() {
+        if additional.is_empty() {
             let path = path.display().to_string();
             return Err(TlsError::MissingPem { path, item: "certificate" }.into());
         }
-        Ok(Self { additional: store.roots })
+        Ok(Self { additional })
+    }
+
+    /// Returns all trusted certificates, including those of the system.
+    #[must_use]
+    pub fn certificates(&self) -> Vec<CertificateDer<'static>> {
+        [self.additional.clone(), rustls_native_certs::load_native_certs().certs].concat()
     }
 
     /// Returns the TLS configuration for requests to `url`. The system's certificates are loaded
@@ -46,10 +54,10 @@ impl TrustedRoots {
     /// # Errors
     /// Fails if the TLS library cannot be initialized.
     pub fn tls_config(&self, url: &Url) -> anyhow::Result<ClientConfig> {
-        let mut store = RootCertStore { roots: self.additional.clone() };
-        if url.scheme() == "https" {
-            store.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        }
+        let mut store = RootCertStore::empty();
+        let is_https = url.scheme() == "https";
+        let certificates = if is_https { self.certificates() } else { self.additional.clone() };
+        store.add_parsable_certificates(certificates);
         config_trusting(store)
     }
 }

@@ -15,6 +15,7 @@ mod repairs;
 mod route;
 pub mod settings;
 mod ssh;
+pub mod stores;
 pub mod wiring;
 
 pub use error::{ErrorKind, ServerError};

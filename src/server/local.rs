@@ -103,6 +103,9 @@ pub async fn run(
     let (db, identity) =
         progress.during("the database to open", open_database(&config, &data)).await?;
     let directories = prepare_directories(&layers, &config, &data)?;
+    if config.lfs.url.is_none() {
+        config.lfs.url = Some(data.object_store()?);
+    }
     let prepared =
         fleet::prepare(&db, &identity, &data, options.fileservers, router_listener.port()?);
     let members = progress.during("the database to register the components", prepared).await?;
@@ -145,7 +148,9 @@ pub async fn run(
     progress.during("the controller to load its goals", control).await?;
     runtime.start_worker(&shutdown, &members.worker)?;
     let router = &members.router;
-    runtime.start_router(&shutdown, router, router_listener, ssh, anonymous, router_metrics)?;
+    let router =
+        runtime.start_router(&shutdown, router, router_listener, ssh, anonymous, router_metrics);
+    progress.during("the database to provide the LFS key", Box::pin(router)).await?;
     let pid = std::process::id();
     data.write_up_file(&UpFile { url: url.clone(), pid, ssh_url: ssh_url.clone() })?;
     let stop = shutdown.token();

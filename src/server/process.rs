@@ -240,7 +240,7 @@ pub async fn run_router(
         router_metrics,
         clock: &clock,
     };
-    routing.start(&shutdown, listener, ssh, metrics_listener, authorizer)?;
+    routing.start(&shutdown, listener, ssh, metrics_listener, authorizer).await?;
     on_ready(&format!("router {} at {address}", credentials.component.name));
     notify::ready(&shutdown);
     run_until_stopped(&shutdown, timing).await

@@ -1,7 +1,7 @@
 //! Wires up a router: settings, authorization, and health and metrics endpoints.
 
 use crate::process::load_certificate;
-use crate::{ServerError, credentials, settings, wiring};
+use crate::{ServerError, credentials, settings, stores, wiring};
 use futures::future::join_all;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -9,6 +9,7 @@ use tokio::net::TcpListener;
 use tokio::time::Instant;
 use trued_config::{Config, RouterConfig};
 use trued_db::fleet::FleetIdentity;
+use trued_db::secrets::{self, Secret};
 use trued_db::{Database, fileservers};
 use trued_model::grant::Credentials;
 use trued_model::rng::Rng;
@@ -19,6 +20,7 @@ use trued_router::authorize::forge::ForgeAuthorizer;
 use trued_router::authorize::ssh::SshTrust;
 use trued_router::authorize::{Access, Authorizer};
 use trued_router::leased_cache::LeaseStore;
+use trued_router::lfs::LfsSettings;
 use trued_router::route_cache::RouteCache;
 use trued_router::ssh::SshListener;
 use trued_router::{Router, RouterSettings};
@@ -113,8 +115,8 @@ impl RouterInputs<'_> {
     /// Starts the router.
     ///
     /// # Errors
-    /// Fails if the credentials contain an invalid key.
-    pub fn start(
+    /// Fails if the credentials contain an invalid key, or if Git LFS cannot be set up.
+    pub async fn start(
         self,
         shutdown: &Shutdown,
         listener: TcpListener,
@@ -123,6 +125,7 @@ impl RouterInputs<'_> {
         authorizer: Authorizer,
     ) -> anyhow::Result<()> {
         let Self { config, db, fleet, credentials, trigger, outbox, router_metrics, clock } = self;
+        let lfs = lfs_settings(config, &db, &fleet.fleet_id, clock).await?;
         let agents = AgentClient::new(credentials)?.with_clock(clock);
         let rng = Arc::new(Rng::new(credentials::random_seed()?));
         let coordinator = push::PushCoordinator {
@@ -159,6 +162,7 @@ impl RouterInputs<'_> {
             rng,
             certificate: load_certificate("router", files)?,
             ssh,
+            lfs,
         };
         let route_cache = router.start(shutdown, listener);
         if let Some((listener, metrics)) = metrics_endpoint {
@@ -166,6 +170,19 @@ impl RouterInputs<'_> {
         }
         Ok(())
     }
+}
+
+/// Opens the LFS store, if one is configured. The first router creates the key for tokens.
+async fn lfs_settings(
+    config: &Config,
+    db: &Database,
+    fleet: &str,
+    clock: &SyncedClock,
+) -> anyhow::Result<Option<Arc<LfsSettings>>> {
+    let Some(store) = stores::lfs_store(config, fleet)? else { return Ok(None) };
+    let key = secrets::ensure(db, Secret::LfsToken, credentials::random_secret()?).await?;
+    let max_object_size = config.lfs.max_object_size.unsigned_abs();
+    Ok(Some(Arc::new(LfsSettings { store, max_object_size, key, clock: clock.clone() })))
 }
 
 /// Creates the store behind the routing map, if the map is enabled.

@@ -1,8 +1,8 @@
 //! Wires up the components of one process and starts their tasks.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
@@ -36,7 +36,6 @@ use trued_router::ssh::SshListener;
 use trued_rpc::AgentClient;
 use trued_runtime::clock::SyncedClock;
 use trued_runtime::shutdown::{Shutdown, wait_for_reload};
-use trued_runtime::telemetry::PushMetrics;
 use trued_runtime::telemetry::metrics::Metrics;
 use trued_runtime::telemetry::metrics::loops::LoopMetrics;
 use trued_runtime::telemetry::metrics::router::RouterMetrics;
@@ -166,6 +165,8 @@ impl ProcessContext {
             files::load(&self.directories.goals, self.source.clone(), &self.repairs.snapshot())
                 .await?;
         let library = library.with_fallbacks(&self.fallbacks);
+        let backup_url = self.config.backup.url.as_ref().map(ToString::to_string);
+        trued_db::backups::publish_store(&self.db, backup_url.as_deref()).await?;
         let controller = Controller {
             name: inputs.credentials.component.name.clone(),
             settings: self.controller_settings(),
@@ -241,16 +242,25 @@ impl ProcessContext {
                 renew_interval: lease / 3,
                 poll_interval: self.config.queue.poll_interval,
                 shutdown_grace: self.config.worker.shutdown_grace,
+                mirror_cache_bytes: self.config.worker.mirror_cache_size.unsigned_abs(),
+                trusted_roots: self.config.trusted_roots.clone(),
                 ..trued_worker::WorkerSettings::default()
             },
             database: self.db.clone(),
             agents: AgentClient::new(credentials)?.with_clock(&self.clock),
+            coordinator: Arc::new(self.push_coordinator(shutdown, credentials)?),
             repairs: self.repairs.clone(),
             recheck: Arc::new(GoalRechecker {
                 rechecks: RecheckBatcher::new(self.source.clone()),
                 goals: self.goals.clone(),
             }),
             programs: trued_worker::ProgramRunner::new(self.config.worker.exec),
+            stores: trued_worker::Stores {
+                backup: crate::stores::backup_store(&self.config)?,
+                lfs: crate::stores::lfs_store(&self.config, &self.fleet.fleet_id)?,
+                scratch: (self.config.worker.scratch_directory.clone())
+                    .unwrap_or_else(std::env::temp_dir),
+            },
             notifications: self.notifications.clone(),
             trigger: self.trigger.clone(),
             metrics: self.loops.clone(),
@@ -352,7 +362,6 @@ impl ProcessContext {
                 attempts: config.retention.attempts,
                 routine: config.retention.maintenance,
                 evaluations: config.retention.evaluations,
-                pushes: config.retention.pushes,
                 audit_log: config.retention.audit,
                 traffic: config.retention.traffic,
                 ..trued_controller::Retention::default()
@@ -372,7 +381,7 @@ impl ProcessContext {
     ///
     /// # Errors
     /// Fails if the credentials contain an invalid key or the router's files cannot be read.
-    pub fn start_router(
+    pub async fn start_router(
         &self,
         shutdown: &Shutdown,
         credentials: &Credentials,
@@ -392,7 +401,7 @@ impl ProcessContext {
             router_metrics: metrics,
             clock: &self.clock,
         };
-        inputs.start(shutdown, listener, ssh, None, authorizer)?;
+        inputs.start(shutdown, listener, ssh, None, authorizer).await?;
         start_heartbeat(&self.db, shutdown, &credentials.component, &self.clock);
         Ok(())
     }
@@ -622,6 +631,7 @@ impl ProcessContext {
                 checksum_key: self.fleet.checksum_key.clone(),
                 clone_base: self.config.router.url.clone(),
                 ssh_base: self.config.ssh.url.clone(),
+                lfs: crate::stores::lfs_store(&self.config, &self.fleet.fleet_id)?,
                 max_utilization: self.config.fleet.max_utilization,
                 outbox: self.outbox(),
                 rate_percent: Arc::clone(&self.rate),
@@ -657,27 +667,23 @@ impl ProcessContext {
         }))
     }
 
-    /// Builds the push coordinator that applies operators' ref changes.
+    /// Builds the push coordinator that applies the ref changes of operators and repairs.
     fn push_coordinator(
         &self,
         shutdown: &Shutdown,
         credentials: &Credentials,
     ) -> anyhow::Result<push::PushCoordinator> {
         Ok(push::PushCoordinator {
-            database: self.db.clone(),
-            agents: AgentClient::new(credentials)?.with_clock(&self.clock),
-            checksum_key: self.fleet.checksum_key.clone(),
-            router: credentials.component.name.clone(),
             settings: settings::push_settings(&self.config.push),
-            pre_receive_hook: None,
             reconcile_trigger: self.trigger.clone(),
-            route_cache: OnceLock::new(),
-            health_tracker: OnceLock::new(),
-            queues: trued_replication::push::PushQueues::default(),
-            // Operators' changes go to the audit log. The push metrics cover only client pushes.
-            metrics: PushMetrics::default(),
-            rng: Arc::clone(&self.rng),
             tasks: shutdown.clone(),
+            ..push::PushCoordinator::for_server(
+                &credentials.component.name,
+                self.db.clone(),
+                AgentClient::new(credentials)?.with_clock(&self.clock),
+                self.fleet.checksum_key.clone(),
+                Arc::clone(&self.rng),
+            )
         })
     }
 
@@ -692,8 +698,17 @@ impl ProcessContext {
         let (tasks, events) = (coordinator.tasks.tasks(), self.trigger.clone());
         let [for_ref_changes, for_set_head, for_is_empty, for_populate, for_markers] =
             std::array::from_fn(|_| Arc::clone(coordinator));
+        let [for_undo, for_forced] = std::array::from_fn(|_| Arc::clone(coordinator));
         AdminHooks {
             sign_import,
+            undo: Arc::new(move |id, order| {
+                let coordinator = Arc::clone(&for_undo);
+                async move { push::undo(&coordinator, id, order).await }.boxed()
+            }),
+            find_forced: Arc::new(move |id, updates| {
+                let coordinator = Arc::clone(&for_forced);
+                async move { push::find_forced(&coordinator, id, updates).await }.boxed()
+            }),
             raise: Arc::new(move |event| events.raise(event)),
             evaluate: Arc::new(move |names: &[String]| {
                 for name in names {
@@ -703,13 +718,14 @@ impl ProcessContext {
             replica_path: Arc::new(|server: &Fileserver, id| {
                 replica_path(server.root.as_deref(), id)
             }),
-            update_refs: Arc::new(move |id, commands, atomic| {
+            update_refs: Arc::new(move |id, actor, commands, atomic| {
                 let coordinator = Arc::clone(&for_ref_changes);
-                async move { push::update_refs(&coordinator, id, commands, atomic).await }.boxed()
+                async move { push::update_refs(&coordinator, id, &actor, commands, atomic).await }
+                    .boxed()
             }),
-            set_head: Arc::new(move |id, branch| {
+            set_head: Arc::new(move |id, actor, branch| {
                 let coordinator = Arc::clone(&for_set_head);
-                async move { push::set_head(&coordinator, id, &branch).await }.boxed()
+                async move { push::set_head(&coordinator, id, &actor, &branch).await }.boxed()
             }),
             deliver_markers: Arc::new(move |id| {
                 let coordinator = Arc::clone(&for_markers);
@@ -723,9 +739,9 @@ impl ProcessContext {
                 let coordinator = Arc::clone(&for_is_empty);
                 async move { push::is_empty(&coordinator, id).await }.boxed()
             }),
-            populate: Arc::new(move |id, listing, pack| {
+            populate: Arc::new(move |id, actor, listing, pack| {
                 let coordinator = Arc::clone(&for_populate);
-                async move { push::populate(&coordinator, id, listing, pack).await }.boxed()
+                async move { push::populate(&coordinator, id, &actor, listing, pack).await }.boxed()
             }),
             goals: Arc::new(move || goals.without_overrides()),
             reload_goals: Arc::new(move || {

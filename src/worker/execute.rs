@@ -127,32 +127,34 @@ impl Worker {
         }
     }
 
-    /// Validates the plan against a fresh snapshot, for steps that need one, and runs the step.
+    /// Runs the attempt's step.
     async fn run_step(
         &self,
         attempt: &Attempt,
         control: &CallControl,
         barrier: &WriteBarrier,
     ) -> StepOutcome {
-        let step = attempt.plan.step;
-        if step == Step::Purge {
-            return steps::purge(self, attempt, control, barrier)
-                .await
-                .unwrap_or_else(|early_outcome| early_outcome);
-        }
-        if step == Step::RecoverPush {
-            return steps::recover_push(self, attempt, control)
-                .await
-                .unwrap_or_else(|early_outcome| early_outcome);
-        }
-        if step == Step::SetReplication {
-            return steps::set_replication(self, attempt)
-                .await
-                .unwrap_or_else(|early_outcome| early_outcome);
-        }
-        if attempt.plan.step == Step::Exec {
-            return self.exec(attempt).await;
-        }
+        let result = match attempt.plan.step {
+            Step::Purge => steps::purge(self, attempt, control, barrier).await,
+            Step::RecoverPush => steps::recover_push(self, attempt, control).await,
+            Step::SetReplication => steps::set_replication(self, attempt).await,
+            Step::BackUp => steps::back_up(self, attempt, control).boxed().await,
+            Step::VerifyBackup => steps::verify_backup(self, attempt, control).boxed().await,
+            Step::ExpireBackups => steps::expire_backups(self, attempt, control).boxed().await,
+            Step::PullMirror => steps::pull_mirror(self, attempt, control).boxed().await,
+            Step::Exec => Ok(self.exec(attempt).await),
+            _ => Ok(self.run_replica_step(attempt, control, barrier).await),
+        };
+        result.unwrap_or_else(|early_outcome| early_outcome)
+    }
+
+    /// Validates the plan against a fresh snapshot and runs a step that acts on one replica.
+    async fn run_replica_step(
+        &self,
+        attempt: &Attempt,
+        control: &CallControl,
+        barrier: &WriteBarrier,
+    ) -> StepOutcome {
         let Some(repository) = attempt.plan.repository_id else {
             return StepOutcome::Stale("the plan has no repository".into());
         };

@@ -18,6 +18,7 @@ use trued_model::finding::Subject;
 use trued_model::rng::Rng;
 use trued_planner::RepairRegistry;
 use trued_queue::{AttemptHandler, AttemptNotifier, ReconcileTrigger, WorkerPoolConfig};
+use trued_replication::push::PushCoordinator;
 use trued_rpc::AgentClient;
 use trued_runtime::telemetry::metrics::loops::LoopMetrics;
 
@@ -72,6 +73,10 @@ pub struct WorkerSettings {
     pub unavailable_backoff: Duration,
     /// Maximum retry delay after a stale attempt. Default 10 s.
     pub stale_backoff: Duration,
+    /// Total size in bytes of the mirror caches that are not in use. Default 10 GiB.
+    pub mirror_cache_bytes: u64,
+    /// Certificate authorities for the upstreams of mirrors.
+    pub trusted_roots: trued_runtime::http::TrustedRoots,
 }
 
 impl Default for WorkerSettings {
@@ -87,7 +92,26 @@ impl Default for WorkerSettings {
             max_rounds: 5,
             unavailable_backoff: Duration::from_secs(5),
             stale_backoff: Duration::from_secs(10),
+            mirror_cache_bytes: 10 << 30,
+            trusted_roots: trued_runtime::http::TrustedRoots::default(),
         }
+    }
+}
+
+/// The storage that a worker uses, other than the database and the fileservers.
+#[derive(Debug, Clone)]
+pub struct Stores {
+    /// The backup store, or `None` if backups are disabled.
+    pub backup: Option<trued_object_store::Store>,
+    /// The LFS store, or `None` if LFS is disabled.
+    pub lfs: Option<trued_object_store::lfs::LfsStore>,
+    /// Directory for disposable files. It may be shared with other workers and programs.
+    pub scratch: std::path::PathBuf,
+}
+
+impl Default for Stores {
+    fn default() -> Self {
+        Self { backup: None, lfs: None, scratch: std::env::temp_dir() }
     }
 }
 
@@ -101,12 +125,16 @@ pub struct Worker {
     pub database: Database,
     /// RPC client for agents.
     pub agents: AgentClient,
+    /// Lists and updates authoritative refs, for steps that write to a repository.
+    pub coordinator: Arc<PushCoordinator>,
     /// Current repair definitions, which provide each repair's backoff.
     pub repairs: RepairRegistry,
     /// Rechecks a finding before its step runs.
     pub recheck: Arc<dyn Recheck>,
     /// Controls whether operator-supplied programs run on this worker.
     pub programs: ProgramRunner,
+    /// Storage for backups, LFS objects and temporary files.
+    pub stores: Stores,
     /// Notifications of claimable attempts.
     pub notifications: AttemptNotifier,
     /// Triggers a dispatch round when an attempt ends.

@@ -108,13 +108,21 @@ impl RepositorySnapshot {
             Step::Verify | Step::Resync | Step::Scrub | Step::Repack => {
                 self.require_replica(destination_id)?;
             }
+            // Also runs on fileservers without a replica.
+            Step::Prune => {}
             Step::Resume => self.require_in_transition(destination_id)?,
             Step::Remove | Step::Purge => self.require_removable(destination_id)?,
             Step::Replicate if plan.source_id.is_none() => {
                 self.require_retainable(destination_id)?;
             }
             Step::Replicate | Step::Move => self.require_accepts_replica(destination_id)?,
-            Step::RecoverPush | Step::SetReplication | Step::Exec => {
+            Step::RecoverPush
+            | Step::SetReplication
+            | Step::BackUp
+            | Step::VerifyBackup
+            | Step::ExpireBackups
+            | Step::PullMirror
+            | Step::Exec => {
                 return Err(StepOutcome::Stale(
                     "the step does not apply to a single replica".into(),
                 ));
@@ -125,11 +133,16 @@ impl RepositorySnapshot {
                 Step::Verify
                 | Step::Scrub
                 | Step::Repack
+                | Step::Prune
                 | Step::Resume
                 | Step::Remove
                 | Step::Purge
                 | Step::RecoverPush
                 | Step::SetReplication
+                | Step::BackUp
+                | Step::VerifyBackup
+                | Step::ExpireBackups
+                | Step::PullMirror
                 | Step::Exec,
                 _,
             )

@@ -5,15 +5,18 @@ use super::barrier::WriteBarrier;
 use super::snapshot::{RepositorySnapshot, StepEndpoints};
 use crate::completion::StepOutcome;
 use std::time::Duration;
-use trued_db::repositories;
+use trued_db::{prunes, repositories};
 use trued_model::attempt::{Attempt, Step};
 use trued_model::grant::Endpoint;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::wire::{ChecksumRequest, ChecksumResponse, OperationProgress};
 use trued_rpc::{AgentClient, CallControl, CallError};
 
+mod backup;
 mod catch_up;
 mod compare;
+mod mirror;
+mod prune;
 mod purge;
 mod recover_push;
 mod relocate;
@@ -27,6 +30,8 @@ mod scrub;
 mod set_replication;
 mod verify;
 
+pub(super) use backup::{back_up, expire_backups, verify_backup};
+pub(super) use mirror::pull_mirror;
 pub(super) use purge::purge;
 pub(super) use recover_push::recover_push;
 pub(super) use set_replication::set_replication;
@@ -55,6 +60,10 @@ pub(super) type StepResult = Result<StepOutcome, StepOutcome>;
 
 /// Runs the attempt's step.
 pub(super) async fn run(ctx: &StepContext<'_>, snapshot: RepositorySnapshot) -> StepResult {
+    if ctx.attempt.plan.step.transfers_data() {
+        let (db, source) = (&ctx.worker.database, ctx.attempt.plan.source_id);
+        prunes::inherit(db, ctx.repository, source, ctx.destination_id()).await?;
+    }
     match ctx.attempt.plan.step {
         Step::Resync if ctx.endpoints.source.is_none() => salvage::salvage(ctx, snapshot).await,
         Step::Resync => resync::resync(ctx, snapshot).await,
@@ -62,11 +71,18 @@ pub(super) async fn run(ctx: &StepContext<'_>, snapshot: RepositorySnapshot) -> 
         Step::Move => relocate::move_replica(ctx, snapshot).await,
         Step::Verify => verify::verify(ctx, snapshot).await,
         Step::Scrub => scrub::scrub(ctx, snapshot).await,
-        Step::Repack => repack::repack(ctx, snapshot).await,
+        Step::Repack => repack::repack(ctx).await,
+        Step::Prune => prune::prune(ctx, snapshot).await,
         Step::Resume => resume::resume(ctx, snapshot).await,
         Step::Remove => remove::remove(ctx, snapshot).await,
         Step::Purge => purge::purge(ctx.worker, ctx.attempt, ctx.control, ctx.barrier).await,
-        Step::RecoverPush | Step::SetReplication | Step::Exec => {
+        Step::RecoverPush
+        | Step::SetReplication
+        | Step::BackUp
+        | Step::VerifyBackup
+        | Step::ExpireBackups
+        | Step::PullMirror
+        | Step::Exec => {
             Err(StepOutcome::Stale("the step does not apply to a single replica".into()))
         }
     }

@@ -286,13 +286,23 @@ impl WorkerTestFleet {
     }
 
     pub(super) fn worker(&self, settings: WorkerSettings) -> Worker {
+        let agents = AgentClient::new(&credentials("w", Role::Worker, WORKER_SEED)).unwrap();
+        let coordinator = trued_replication::push::PushCoordinator::for_server(
+            "w",
+            self.db().clone(),
+            agents.clone(),
+            trued_model::checksum::ChecksumKey { id: 1, secret: [7; 32] },
+            Arc::new(Rng::new(1)),
+        );
         Worker {
             name: "w".into(),
             settings,
             database: self.db().clone(),
-            agents: AgentClient::new(&credentials("w", Role::Worker, WORKER_SEED)).unwrap(),
+            agents,
+            coordinator: Arc::new(coordinator),
             repairs: Arc::new(self.repairs.clone()).into(),
             programs: ProgramRunner::new(true),
+            stores: crate::Stores::default(),
             recheck: Arc::new(FixedRecheck(Arc::clone(&self.still_violated))),
             notifications: AttemptNotifier::in_process(),
             trigger: trued_queue::ReconcileTrigger::new(),

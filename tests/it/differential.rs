@@ -8,7 +8,7 @@
 //! A row that does not push runs twice against the router, so every request is compared with a cold
 //! and with a warm fetch cache.
 
-mod http_backend;
+pub mod http_backend;
 
 use crate::push::wait_for_identical_refs;
 use crate::router::clone_url;

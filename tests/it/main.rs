@@ -10,6 +10,8 @@
 )]
 
 mod api;
+mod backup_goals;
+mod backup_restore;
 mod balance;
 mod bench;
 mod bulk;
@@ -34,12 +36,16 @@ mod goal_files;
 mod heal;
 mod key_rotation;
 mod large;
+mod lfs;
+mod mirrors;
 mod multi_process;
 mod policies;
 mod ports;
 mod postgres;
 mod pre_receive;
+mod purge;
 mod push;
+mod push_events;
 mod push_limits;
 mod push_recovery;
 mod reads;
@@ -63,5 +69,7 @@ mod tls;
 mod traces;
 mod traffic;
 mod under_load;
+mod undo;
+mod url_import;
 mod usage_errors;
 mod web_ui;

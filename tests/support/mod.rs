@@ -13,6 +13,7 @@ pub mod process;
 pub mod proxy;
 pub mod redis;
 pub mod rng;
+pub mod s3;
 pub mod source;
 pub mod ssh;
 pub mod up;

@@ -11,6 +11,8 @@ use trued_model::id::{FileserverId, RepositoryId};
 pub struct LocalFleet {
     /// Contains the source repositories and data; deleted on drop.
     pub directory: tempfile::TempDir,
+    /// Variables for the fleet and for every command.
+    pub environment: Vec<(&'static str, String)>,
     process: Option<Process>,
     arguments: Vec<String>,
 }
@@ -26,7 +28,8 @@ impl LocalFleet {
     /// Prepares the directory without starting the fleet.
     pub fn idle(arguments: &[&str]) -> Self {
         let arguments = arguments.iter().map(|item| (*item).to_owned()).collect();
-        Self { directory: tempfile::tempdir().expect("create directory"), process: None, arguments }
+        let directory = tempfile::tempdir().expect("create directory");
+        Self { directory, environment: Vec::new(), process: None, arguments }
     }
 
     /// Starts or restarts the fleet.
@@ -35,7 +38,8 @@ impl LocalFleet {
         command
             .args(["up", "--listen", "127.0.0.1:0", "--data"])
             .arg(self.data())
-            .args(&self.arguments);
+            .args(&self.arguments)
+            .envs(self.environment.clone());
         // Tests rely on the order of replicas, which hedging changes on an overloaded machine.
         command.env("TRUED_ROUTER__HEDGE_LISTINGS", "false");
         if !self.arguments.iter().any(|argument| argument == "--schedule") {
@@ -87,7 +91,9 @@ impl LocalFleet {
 
     /// Runs a command against the fleet.
     pub fn run(&self, arguments: &[&str]) -> Output {
-        trued().arg("--data").arg(self.data()).args(arguments).output().expect("run trued")
+        let mut command = trued();
+        command.envs(self.environment.clone()).arg("--data").arg(self.data());
+        command.args(arguments).output().expect("run trued")
     }
 
     /// Runs a command that must succeed.

@@ -25,15 +25,17 @@ pub fn find_mute(code: &str, pauses: &[Pause]) -> Option<MutedCode> {
     })
 }
 
-/// Whether the goal's unmet warning is muted. A mute may predate the goal's `health` header.
+/// Whether the goal's unmet warning is muted, as it always is for routine work. A mute may predate
+/// the goal's `health` header.
 #[must_use]
 pub fn is_goal_muted(
     goal: &str,
     pauses: &[Pause],
     codes: &BTreeMap<String, GoalHealthCode>,
 ) -> bool {
-    unmutable_code(codes.get(goal).copied()).is_none()
-        && find_mute(&goal_mute_name(goal), pauses).is_some()
+    let code = codes.get(goal).copied();
+    code == Some(GoalHealthCode::Routine)
+        || (unmutable_code(code).is_none() && find_mute(&goal_mute_name(goal), pauses).is_some())
 }
 
 /// Returns the muted goal warnings with their messages.

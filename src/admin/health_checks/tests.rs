@@ -354,8 +354,9 @@ fn overdue_depends_on_goal_schedule() {
 #[test]
 fn codes_follow_the_header_and_not_the_name() {
     let none = BacklogCounts::default();
-    assert_eq!(BUILTIN_CODES.len(), GoalHealthCode::ALL.len());
-    for (original, code) in &*BUILTIN_CODES {
+    let raising = || BUILTIN_CODES.iter().filter(|(_, code)| **code != GoalHealthCode::Routine);
+    assert_eq!(raising().count(), GoalHealthCode::ALL.len() - 1);
+    for (original, code) in raising() {
         let goal_codes = &BTreeMap::from([("renamed".to_owned(), *code)]);
         let details = |name: &str| {
             let goals = [goal(name, GoalState::Unmet, 1)];
@@ -365,6 +366,14 @@ fn codes_follow_the_header_and_not_the_name() {
         assert!(raised.code == code.as_str() && raised.hint.contains(" renamed"), "{raised:?}");
         assert!(details(original).is_empty());
     }
+}
+
+#[test]
+fn routine_findings_raise_no_warning() {
+    let none = BacklogCounts::default();
+    let level = |name| report(&facts(&[goal(name, GoalState::Unmet, 1)], &none, &[])).level;
+    assert_eq!(level("mirrors-fresh"), "HEALTH_OK");
+    assert_eq!(level("mirrors-keep-up"), "HEALTH_WARN");
 }
 
 #[test]

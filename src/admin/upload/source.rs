@@ -5,6 +5,7 @@ use crate::AdminError;
 use anyhow::Context as _;
 use std::ffi::OsString;
 use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -25,7 +26,7 @@ const REF_FORMAT: &str =
 #[derive(Debug)]
 pub struct SourceGit {
     git: Git,
-    _empty: tempfile::TempDir,
+    scratch: tempfile::TempDir,
 }
 
 impl SourceGit {
@@ -34,8 +35,24 @@ impl SourceGit {
     /// # Errors
     /// Fails if git is missing or too old.
     pub fn new() -> anyhow::Result<Self> {
-        let empty = tempfile::tempdir().context("creating an empty hooks directory for git")?;
-        Ok(Self { git: Git::find(empty.path())?, _empty: empty })
+        let scratch = tempfile::Builder::new()
+            .prefix("trued-import-")
+            .permissions(fs::Permissions::from_mode(0o700))
+            .tempdir()
+            .context("cannot create a temporary directory")?;
+        Ok(Self { git: Git::find(scratch.path())?, scratch })
+    }
+
+    /// Returns the builder of git commands.
+    #[must_use]
+    pub const fn git(&self) -> &Git {
+        &self.git
+    }
+
+    /// Returns a private temporary directory, which is deleted when `self` is dropped.
+    #[must_use]
+    pub fn scratch(&self) -> &Path {
+        self.scratch.path()
     }
 }
 
@@ -97,35 +114,10 @@ impl ImportSource {
         self.bytes
     }
 
-    /// Returns a warning if the repository uses Git LFS, or if that cannot be ruled out.
-    pub async fn lfs_warning(&self) -> Option<String> {
-        let finding = match self.uses_lfs().await {
-            Some(false) => return None,
-            Some(true) => "the repository uses Git LFS",
-            None => "the history search for Git LFS usage failed or timed out",
-        };
-        Some(format!(
-            "{finding}; trued imports LFS pointer files but not LFS objects. Keep the objects on \
-             a separate LFS server (lfs.url), or run `git lfs migrate export` before importing"
-        ))
-    }
-
-    async fn uses_lfs(&self) -> Option<bool> {
-        if tree_size(&self.directory.join("lfs/objects"), 2) > 0 {
-            return Some(true);
-        }
-        // Forges and mirrors keep LFS objects elsewhere, so only the attributes reveal them.
-        let search = "log --all --full-history --root -1 --format=%H --no-textconv --no-ext-diff \
-             --no-show-signature --text -Sfilter=lfs -- .gitattributes */.gitattributes";
-        let arguments = search.split(' ').map(OsString::from).collect();
-        let never = CancellationToken::new();
-        let output = self
-            .git
-            .command(Some(&self.directory), arguments)
-            .run(b"", 1 << 10, GIT_TIMEOUT, &never)
-            .await
-            .ok()?;
-        (output.code == Some(0)).then_some(!output.stdout.is_empty())
+    /// Returns the Git directory.
+    #[must_use]
+    pub fn directory(&self) -> &Path {
+        &self.directory
     }
 
     /// Reads HEAD and all refs.

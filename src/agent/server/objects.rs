@@ -28,7 +28,8 @@ use trued_model::grant::{Action, Grant};
 use trued_model::hidden_refs::HiddenRefs;
 use trued_model::id::RepositoryId;
 use trued_model::wire::read::{
-    CloneFilter, FILTERS_HEADER, FRAMED_HEADER, FailureReport, HIDE_REFS_HEADER, ReadService,
+    CloneFilter, FILTERS_HEADER, FRAMED_HEADER, FailureReport, HIDE_REFS_HEADER, InspectResponse,
+    REPAIR_HEADER, ReadService,
 };
 use trued_model::wire::{Manifest, RpcError, RpcErrorCode};
 use trued_model::{DurationMs, Timestamp};
@@ -61,6 +62,19 @@ pub(super) async fn select_refs(
     let _permit = acquire_for_client(&agent.ref_list_permits, &headers).await?;
     let list = storage::select_refs(&agent.store, id, selection).await?;
     Ok(([(header::CONTENT_TYPE, "application/octet-stream")], list).into_response())
+}
+
+pub(super) async fn inspect(
+    State(agent): State<Arc<AgentState>>,
+    Path(id): Path<String>,
+    headers: PeerHeaders,
+    bytes: Body,
+) -> Result<Json<InspectResponse>, RpcErrorResponse> {
+    let id = parse_repository_id(&id)?;
+    agent.authorize(&headers, Action::Read, Some(id))?;
+    let request = super::body(bytes, super::MAX_PUSH_BODY_SIZE).await?;
+    let _permit = acquire_for_client(&agent.ref_list_permits, &headers).await?;
+    Ok(Json(storage::inspect(&agent.store, id, &request).await?))
 }
 
 pub(super) async fn pin(
@@ -301,6 +315,8 @@ fn read_options(
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     let caller = if grant.source.is_some() {
         ReadCaller::Peer
+    } else if headers.contains_key(REPAIR_HEADER) {
+        ReadCaller::Worker
     } else if headers.contains_key(FRAMED_HEADER) {
         ReadCaller::Router
     } else {
@@ -344,7 +360,7 @@ async fn serve_request(
         let value = headers.get(name).and_then(|value| value.to_str().ok());
         value.is_some_and(|value| known.contains(&value))
     };
-    let (service, is_peer) = (options.service, options.caller == ReadCaller::Peer);
+    let (service, is_repair) = (options.service, options.is_repair());
     if !header_is(header::CONTENT_TYPE, &[service.request_type()]) {
         return Err(RpcError::new(
             RpcErrorCode::BadRequest,
@@ -360,10 +376,10 @@ async fn serve_request(
     }
     let body =
         run_git(agent, id, headers, GitReadRequest::Service { request, gzip }, options).await?;
-    if !is_peer {
+    if !is_repair {
         agent.store.pack_checks.record_read(id);
     }
-    let body = if is_peer { throttled(agent, body) } else { body };
+    let body = if is_repair { throttled(agent, body) } else { body };
     Ok(git_response(service.result_type(), body))
 }
 

@@ -20,9 +20,9 @@ use trued_model::fleet::ObjectFormat;
 use trued_model::grant::{Action, Grant};
 use trued_model::id::RepositoryId;
 use trued_model::wire::{
-    ChecksumRequest, ImportRequest, ImportResponse, PackResponse, PurgeRequest, QuarantinePage,
-    QuarantineRequest, QuarantineResponse, ReplicateRequest, ResyncRequest, RpcError, RpcErrorCode,
-    SalvageRequest,
+    ChecksumRequest, ImportRequest, ImportResponse, PackResponse, PruneRequest, PurgeRequest,
+    QuarantinePage, QuarantineRequest, QuarantineResponse, ReplicateRequest, ResyncRequest,
+    RpcError, RpcErrorCode, SalvageRequest,
 };
 use trued_runtime::body::with_idle_timeout;
 
@@ -348,7 +348,37 @@ pub(super) async fn repack(
     headers: PeerHeaders,
 ) -> Result<Response, RpcErrorResponse> {
     let (id, verified) = authorize_repair(&agent, &id, &headers)?;
-    let guards = lock_concurrent(&agent, id, &verified.grant).await?;
+    let guards = lock_for_repack(&agent, id, &verified.grant).await?;
+    let store = Arc::clone(&agent.store);
+    Ok(operation::ndjson_stream(&agent.tasks, guards.1.cancel.clone(), move |work| async move {
+        let _guards = guards;
+        storage::repack(&store, id, &work).await
+    }))
+}
+
+pub(super) async fn prune(
+    State(agent): State<Arc<AgentState>>,
+    Path(id): Path<String>,
+    headers: PeerHeaders,
+    bytes: Body,
+) -> Result<Response, RpcErrorResponse> {
+    let (id, verified) = authorize_repair(&agent, &id, &headers)?;
+    let request: PruneRequest = body(bytes, MAX_BODY_SIZE).await?;
+    let guards = lock_for_repack(&agent, id, &verified.grant).await?;
+    let store = Arc::clone(&agent.store);
+    Ok(operation::ndjson_stream(&agent.tasks, guards.1.cancel.clone(), move |work| async move {
+        let _guards = guards;
+        storage::prune(&store, id, &request, &work).await
+    }))
+}
+
+/// Like [`lock_concurrent`], and releases the pins of superseded transfers.
+async fn lock_for_repack(
+    agent: &AgentState,
+    id: RepositoryId,
+    grant: &Grant,
+) -> Result<WriterGuards, RpcError> {
+    let guards = lock_concurrent(agent, id, grant).await?;
     let recorded = agent.epochs.recorded(id).await?;
     // A fenced epoch is stale even if no later push has arrived.
     storage::release_stale_pins(
@@ -357,11 +387,7 @@ pub(super) async fn repack(
         recorded.repair,
         recorded.pushed.max(recorded.push.saturating_add(1)),
     );
-    let store = Arc::clone(&agent.store);
-    Ok(operation::ndjson_stream(&agent.tasks, guards.1.cancel.clone(), move |work| async move {
-        let _guards = guards;
-        storage::repack(&store, id, &work).await
-    }))
+    Ok(guards)
 }
 
 pub(super) async fn quarantine(

@@ -49,6 +49,12 @@ pub(super) fn remove_corrupt(
     Ok(removed)
 }
 
+/// Deletes the single and split commit-graphs. Blocks.
+pub(super) fn remove_commit_graph(repository: &Path) -> Result<(), RpcError> {
+    disk::remove_tree(&repository.join(SPLIT_GRAPH))?;
+    disk::remove_files(&[repository.join(GRAPH)])
+}
+
 fn is_derived(name: &str) -> bool {
     name == "multi-pack-index"
         || matches!(name.split_once('.'), Some((_, "bitmap" | "rev" | "mtimes")))

@@ -142,6 +142,19 @@ pub(super) fn rename_no_replace(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Removes those files that exist, and syncs their directories.
+pub(super) fn remove_files(paths: &[std::path::PathBuf]) -> Result<(), RpcError> {
+    let mut directories = std::collections::BTreeSet::new();
+    for path in paths {
+        match fs::remove_file(path) {
+            Ok(()) => directories.extend(path.parent()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(io_error("cannot remove", path, &error)),
+        }
+    }
+    directories.into_iter().try_for_each(sync_directory)
+}
+
 /// Removes a tree if it exists.
 pub(super) fn remove_tree(path: &Path) -> Result<(), RpcError> {
     match fs::remove_dir_all(path) {

@@ -7,11 +7,12 @@
 //! reachable again are repacked just before the deletion.
 //!
 //! Unreachable objects are kept for 30 days from the first repack that finds them unreachable. A
-//! push may need them, and so may an operator who restores overwritten refs.
+//! push may need them, and so may an operator who restores overwritten refs. A prune
+//! writes no cruft pack, and deletes them at once.
 
 pub(super) mod geometric;
 
-use super::objects::{GIT_TIMEOUT, GitContext, exit_error, lines, process_error};
+use super::objects::{self, GIT_TIMEOUT, GitContext, exit_error, lines, process_error};
 use super::packs::{self, ObjectListing};
 use super::{derived, disk, is_pinned, pack_moves, replica_dir, sanitize};
 use crate::store::{OperationContext, ReplicaStore};
@@ -25,11 +26,10 @@ use trued_git::GitThrottle;
 use trued_git::refs::RefSnapshot;
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::RepositoryId;
+use trued_model::push::UNDO_RETENTION_DAYS;
 use trued_model::wire::{OperationProgress, RepackResponse, RpcError, RpcErrorCode};
 use trued_runtime::clock;
 
-/// Retention of unreachable objects. Matches the retention of ref backups.
-const CRUFT_EXPIRATION: &str = "30.days.ago";
 /// Pack count that needs no repack: one pack and one cruft pack.
 const MAX_PACKS: usize = 2;
 /// Loose object count that needs no repack.
@@ -42,15 +42,17 @@ const READER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Timeout of the final reachability pass, which blocks readers and pushes.
 const FINAL_PASS_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Repacks one replica.
+/// Repacks one replica. With `keep`, prunes it: deletes every object that neither a ref nor one of
+/// these objects reaches.
 pub(super) async fn repack(
     store: &ReplicaStore,
     id: RepositoryId,
+    keep: Option<&[String]>,
     work: &OperationContext,
 ) -> Result<RepackResponse, RpcError> {
     let (replica, lock) = (replica_dir::open(store, id).await?, store.layout.lock(id));
     let repacker = Repacker::new(store, id, &replica, &lock, work);
-    let result = repacker.run().await;
+    let result = repacker.run(keep).await;
     if result.is_err() {
         // Temporary files may be as large as the replica. The next repack removes any that remain.
         let path = repacker.path();
@@ -87,7 +89,7 @@ impl<'a> Repacker<'a> {
         Self { store, id, context, work, format: replica.format }
     }
 
-    async fn run(&self) -> Result<RepackResponse, RpcError> {
+    async fn run(&self, keep: Option<&[String]>) -> Result<RepackResponse, RpcError> {
         // A corrupt commit-graph or bitmap could make git omit reachable objects from the new pack.
         let (path, format) = (self.path(), self.format);
         disk::blocking(move || derived::remove_corrupt(&path, format)).await?;
@@ -99,7 +101,11 @@ impl<'a> Repacker<'a> {
         let has_bitmap = before.files.iter().any(|file| file.path.ends_with(".bitmap"));
         let well_packed =
             before.packs.len() <= MAX_PACKS && before.loose <= MAX_LOOSE_OBJECTS && has_bitmap;
-        let retained = if well_packed { 0 } else { self.pack(&before).await? };
+        let retained = match keep {
+            Some(keep) => self.prune(&before, keep).await.map(|()| 0)?,
+            None if well_packed => 0,
+            None => self.pack(&before).await?,
+        };
         self.write_indexes().await?;
         let after = self.scan().await?;
         let path = self.path();
@@ -137,7 +143,7 @@ impl<'a> Repacker<'a> {
         let count = old.len();
         // Probe for readers first and release the guard, because the reachability walk is slow.
         let no_readers = self.wait_for_readers().await?.is_some();
-        if no_readers && self.delete_replaced(&[]).await? {
+        if no_readers && self.delete_replaced(&[], Vec::new()).await? {
             return Ok(true);
         }
         // Each push adds a pack. A multi-pack index keeps reads cheap meanwhile.
@@ -154,14 +160,50 @@ impl<'a> Repacker<'a> {
         let tips = self.tips().await?;
         let reachable = self.pack_reachable(&tips).await?;
         let cruft = self.pack_unreachable(&reachable, &before.packs).await?;
+        let old = &before.packs - &(&reachable | &cruft);
+        let count = old.len();
+        self.replace(old).await?;
+        Ok(if self.delete_replaced(&tips, Vec::new()).await? { 0 } else { count })
+    }
+
+    /// Packs the history of the refs and of `keep`, and deletes all other objects of `before`.
+    async fn prune(&self, before: &ObjectListing, keep: &[String]) -> Result<(), RpcError> {
+        // Git trusts a commit-graph, so it would accept a push whose parent was deleted.
+        let path = self.path();
+        disk::blocking(move || derived::remove_commit_graph(&path)).await?;
+        let mut tips = self.tips().await?;
+        tips.extend(self.complete_histories(keep).await?);
+        tips.sort_unstable();
+        let old = &before.packs - &self.pack_reachable(&tips).await?;
+        self.replace(old).await?;
+        let loose = before.loose_paths().map(|path| self.path().join(path)).collect();
+        if self.delete_replaced(&tips, loose).await? {
+            return Ok(());
+        }
+        let message = "not pruned yet: old packs stay because readers are still using them";
+        Err(RpcError::new(RpcErrorCode::Failed, message))
+    }
+
+    /// Returns those of `tips` that exist, or none if the history of one is incomplete. An
+    /// interrupted fetch can leave such a tip, which must not prevent the prune.
+    async fn complete_histories(&self, tips: &[String]) -> Result<Vec<String>, RpcError> {
+        let missing: BTreeSet<_> =
+            objects::missing(self.context, tips).await?.into_iter().collect();
+        let tips: Vec<_> = tips.iter().filter(|tip| !missing.contains(*tip)).cloned().collect();
+        let on_progress = self.work.cpu_progress("checking connectivity", 0, 0);
+        let context = GitContext { on_progress: Some(&on_progress), ..self.context };
+        match objects::check_connectivity(context, &tips).await {
+            Err(error) if error.code == RpcErrorCode::Corrupt => Ok(Vec::new()),
+            checked => checked.map(|()| tips),
+        }
+    }
+
+    /// Installs the new packs and marks `old` for deletion.
+    async fn replace(&self, old: BTreeSet<String>) -> Result<(), RpcError> {
         self.install().await?;
-        let old =
-            before.packs.iter().filter(|stem| !reachable.contains(*stem) && !cruft.contains(*stem));
-        let old: BTreeSet<String> = old.cloned().collect();
-        let (count, directory) = (old.len(), self.pack_dir());
         self.redirect_readers().await?;
-        disk::blocking(move || pack_moves::mark_replaced(&directory, &old)).await?;
-        Ok(if self.delete_replaced(&tips).await? { 0 } else { count })
+        let directory = self.pack_dir();
+        disk::blocking(move || pack_moves::mark_replaced(&directory, &old)).await
     }
 
     /// Makes later readers independent of the packs that the installed ones replace.
@@ -211,8 +253,10 @@ impl<'a> Repacker<'a> {
         reachable: &BTreeSet<String>,
         before: &BTreeSet<String>,
     ) -> Result<BTreeSet<String>, RpcError> {
-        let arguments =
-            vec!["--cruft".to_owned(), format!("--cruft-expiration={CRUFT_EXPIRATION}")];
+        let arguments = vec![
+            "--cruft".to_owned(),
+            format!("--cruft-expiration={UNDO_RETENTION_DAYS}.days.ago"),
+        ];
         let kept_packs = reachable.iter().map(|stem| format!("{stem}.pack\n"));
         let discarded_packs = before.difference(reachable).map(|stem| format!("-{stem}.pack\n"));
         let input: String = kept_packs.chain(discarded_packs).collect();
@@ -345,9 +389,13 @@ impl<'a> Repacker<'a> {
         }
     }
 
-    /// Deletes replaced packs and redundant loose objects once no reader needs them. Returns
-    /// whether it did. The history of `known` is already in retained packs.
-    async fn delete_replaced(&self, known: &[String]) -> Result<bool, RpcError> {
+    /// Deletes replaced packs, the files in `loose` and redundant loose objects once no reader
+    /// needs them. Returns whether it did. The history of `known` is already in retained packs.
+    async fn delete_replaced(
+        &self,
+        known: &[String],
+        loose: Vec<PathBuf>,
+    ) -> Result<bool, RpcError> {
         let known = self.pack_newly_reachable(known, None).await?;
         let Some(deletion) = self.wait_for_readers().await? else { return Ok(false) };
         deletion.drops_objects();
@@ -364,6 +412,7 @@ impl<'a> Repacker<'a> {
         self.delete_packs(old.await?).await?;
         let directory = self.pack_dir();
         disk::blocking(move || pack_moves::clean_up(&directory)).await?;
+        disk::blocking(move || disk::remove_files(&loose)).await?;
         drop(deletion);
         let arguments = ["prune-packed", "-q"].map(OsString::from).to_vec();
         self.context.run_checked(arguments, b"", RpcErrorCode::Corrupt).await?;

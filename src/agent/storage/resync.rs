@@ -302,8 +302,8 @@ async fn scan_bytes(replica_path: &Path) -> Result<i64, RpcError> {
 }
 
 const DAY: DurationMs = 24 * 60 * 60 * 1000;
-/// Number of days for which ref backups are kept.
-const RETENTION_DAYS: i64 = 30;
+/// Number of days for which ref backups are kept. Their objects expire at the same time.
+const RETENTION_DAYS: i64 = trued_model::push::UNDO_RETENTION_DAYS as i64;
 
 /// Saves the refs that a resync is about to overwrite, and removes expired backups.
 ///
@@ -315,8 +315,7 @@ pub(super) async fn back_up_refs(
     refs: &RefSnapshot,
 ) -> Result<(), RpcError> {
     let now = clock::now();
-    let (root, backups) =
-        (store.layout.root().to_path_buf(), store.layout.journal().join("overwritten"));
+    let (root, backups) = (store.layout.root().to_path_buf(), store.layout.ref_backups());
     let text = refs.to_text();
     disk::blocking(move || {
         let day = backups.join((now / DAY).to_string());

@@ -4,6 +4,7 @@ mod corruption;
 mod fidelity;
 mod maintenance;
 mod merging;
+mod pruning;
 mod quarantine;
 mod self_healing;
 mod support;

@@ -199,7 +199,7 @@ impl Producer {
         self.spool.append(Bytes::copy_from_slice(block)).await;
         block.clear();
         let timeout = match self.options.caller {
-            ReadCaller::Router => ROUTER_SEND_TIMEOUT,
+            ReadCaller::Router | ReadCaller::Worker => ROUTER_SEND_TIMEOUT,
             ReadCaller::Peer | ReadCaller::Direct => DIRECT_SEND_TIMEOUT,
         };
         let (started, grace) = (Instant::now(), SLOT_GRACE.saturating_sub(self.progress.blocked));
@@ -355,7 +355,7 @@ impl Producer {
         if self.options.staged_objects.is_some() {
             return;
         }
-        let trusted_input = self.advertisement || self.options.caller == ReadCaller::Peer;
+        let trusted_input = self.advertisement || self.options.is_repair();
         match failure.kind {
             FailureKind::Transfer | FailureKind::Other if trusted_input => {
                 tracing::warn!(

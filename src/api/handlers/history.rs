@@ -2,19 +2,10 @@
 
 use crate::error::ApiResult;
 use axum::Json;
-use axum::extract::{Path, Query, State};
+use axum::extract::{Query, State};
 use trued_admin::Admin;
-use trued_admin::history::{self, AuditQuery, HistoryQuery};
-use trued_api_types::{AuditList, PushList};
-
-/// `GET /api/v1/repositories/{name}/pushes?before=&limit=`
-pub async fn pushes(
-    State(admin): State<Admin>,
-    Path(name): Path<String>,
-    Query(query): Query<HistoryQuery>,
-) -> ApiResult<PushList> {
-    Ok(Json(history::pushes(&admin, name, query).await?))
-}
+use trued_admin::history::{self, AuditQuery};
+use trued_api_types::AuditList;
 
 /// `GET /api/v1/audit?actor=&action=&subject=&before=&limit=`
 pub async fn changes(

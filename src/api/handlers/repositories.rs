@@ -7,8 +7,8 @@ use axum::extract::{Path, Query, State};
 use trued_admin::Admin;
 use trued_admin::repositories::{self, RepositoryQuery};
 use trued_api_types::{
-    ChangeResponse, DefaultReplicationFactor, RepositoryDetails, RepositoryList, ScrubRequest,
-    SetReplicationFactorRequest,
+    BackupRequest, ChangeResponse, DefaultReplicationFactor, RepositoryDetails, RepositoryList,
+    ScrubRequest, SetReplicationFactorRequest,
 };
 
 /// `GET /api/v1/repositories?after=&limit=&under_replicated=&removed=`
@@ -51,6 +51,16 @@ pub async fn set_default_replication_factor(
     Json(request): Json<SetReplicationFactorRequest>,
 ) -> ApiResult<ChangeResponse> {
     Ok(Json(repositories::set_default_replication_factor(&admin, operator, request).await?))
+}
+
+/// `POST /api/v1/repositories/{name}/backup`
+pub async fn back_up(
+    State(admin): State<Admin>,
+    Authenticated(operator): Authenticated,
+    Path(name): Path<String>,
+    Json(request): Json<BackupRequest>,
+) -> ApiResult<ChangeResponse> {
+    Ok(Json(trued_admin::backups::request(&admin, operator, name, request).await?))
 }
 
 /// `POST /api/v1/repositories/{name}/scrub`

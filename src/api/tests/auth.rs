@@ -91,10 +91,16 @@ fn viewers_cannot_mutate_and_only_admins_manage_credentials() {
     open.sort_unstable();
     assert_eq!(
         open,
-        ["/goals/check", "/repositories/{name}/compare"],
+        ["/goals/check", "/mirrors/{name}/sync", "/repositories/{name}/compare"],
         "only these routes are read-only"
     );
-    for below in ["/tokens", "/git-tokens", "/ssh-keys", "/components"] {
+    for below in [
+        "/tokens",
+        "/repositories/{name}/purge-unreachable",
+        "/git-tokens",
+        "/ssh-keys",
+        "/components",
+    ] {
         let least = changing()
             .filter(|route| route.path.starts_with(below))
             .map(|route| route.required_role)

@@ -10,7 +10,7 @@ use askama::Template;
 use axum::extract::{Path, Query, State};
 use axum::response::{IntoResponse, Redirect, Response};
 use serde::Deserialize;
-use trued_admin::{Admin, history, repositories, why};
+use trued_admin::{Admin, push_log, repositories, why};
 use trued_api_types::{BacklogRow, PushList, RepositoryDetails, RepositorySummary, SubjectReport};
 
 /// Rows per page.
@@ -104,7 +104,7 @@ pub async fn show(
         .take()
         .ok_or_else(|| ApiError::not_found("the repository was removed during the request"))?;
     let query = parse_query(serde_json::json!({ "limit": MAX_PUSHES_SHOWN }))?;
-    let pushes = history::pushes(&admin, id.to_string(), query).await?;
+    let pushes = push_log::page(&admin, id, query).await?;
     let (open, unknown) = summarize_goals(&report);
     let healthy = repository.replicas.iter().filter(|replica| replica.is_healthy()).count();
     page(&RepositoryPage {

@@ -98,7 +98,7 @@ pub struct RepoCommand {
 /// Subcommands of `trued repo`.
 #[derive(Debug, Subcommand)]
 pub enum RepoSubcommand {
-    /// Import local repositories, bare or not, or directories of repositories.
+    /// Import repositories and their LFS objects from URLs, local paths or directories.
     Import(ImportArgs),
     /// Create an empty repository.
     Create {
@@ -133,6 +133,10 @@ pub enum RepoSubcommand {
         /// Repository name or ID.
         name: String,
     },
+    /// Show who changed which refs, newest first.
+    Log(super::PushLogArgs),
+    /// Revert the ref updates of a push, after a preview. The undo is itself logged as a push.
+    Undo(super::UndoArgs),
     /// Check every object of every replica now. Corrupt replicas are rebuilt automatically.
     Scrub {
         /// Repository name or ID.
@@ -148,6 +152,8 @@ pub enum RepoSubcommand {
         #[command(flatten)]
         change: ChangeArgs,
     },
+    /// Permanently delete the objects that no ref reaches, such as a secret removed by force-push.
+    PurgeUnreachable(super::PurgeUnreachableArgs),
     /// Point HEAD at another branch. The replicas vote on the change as on a push.
     SetHead {
         /// Repository name or ID.
@@ -250,24 +256,34 @@ fn parse_weight(text: &str) -> Result<u32, String> {
 }
 
 /// Parses a replication factor and checks its range before any request is sent.
-fn parse_replication_factor(text: &str) -> Result<u32, String> {
+pub(super) fn parse_replication_factor(text: &str) -> Result<u32, String> {
     value::count(text, 1, MAX_REPLICATION_FACTOR)
 }
 
 /// Arguments of `trued repo import`.
 #[derive(Debug, Args)]
 pub struct ImportArgs {
-    /// Repositories, or directories that contain them. Symlinks inside directories are reported,
-    /// and followed only if listed here.
-    #[arg(required = true, value_name = "PATH")]
+    /// HTTP, HTTPS or SSH URLs, local repositories, or directories that contain them. Symlinks
+    /// inside directories are reported, and followed only if listed here.
+    #[arg(required = true, value_name = "SOURCE")]
     pub paths: Vec<PathBuf>,
-    /// Name for a single repository. Defaults to the directory name without .git. Two repositories
-    /// with the same name are both rejected.
+    /// Name for a single repository. Defaults to the last path segment without .git. Two
+    /// repositories with the same name are both rejected.
     #[arg(long)]
     pub name: Option<String>,
     /// Prefix for each name.
     #[arg(long, default_value = "", hide_default_value = true)]
     pub prefix: String,
+    /// User name for HTTP sources. Defaults to git.
+    #[arg(long, value_name = "NAME")]
+    pub source_user: Option<String>,
+    /// File that contains the password or token for all HTTP sources. Defaults to the value of
+    /// `TRUED_SOURCE_TOKEN`, if set.
+    #[arg(long, value_name = "FILE")]
+    pub source_token_file: Option<PathBuf>,
+    /// Do not copy Git LFS objects.
+    #[arg(long)]
+    pub skip_lfs: bool,
     /// Replication factor. Defaults to the value of `trued repo default-replicas`.
     #[arg(long, value_parser = parse_replication_factor, value_name = "N")]
     pub replicas: Option<u32>,

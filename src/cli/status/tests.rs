@@ -40,6 +40,7 @@ fn status() -> FleetStatus {
         labels: Labels::default(),
     };
     FleetStatus {
+        fleet_id: String::new(),
         goals: vec![
             goal("racks-differ", GoalState::Met, 0, None),
             goal("replicas-match", GoalState::Unmet, 3, None),
@@ -354,7 +355,7 @@ fn unknown_exit_code_takes_precedence_over_open() {
 #[test]
 fn json_format_is_stable() {
     let json = serde_json::to_string(&status()).unwrap();
-    insta::assert_snapshot!(json, @r#"{"goals":[{"name":"racks-differ","state":"met","findings":0,"is_lower_bound":false,"evaluated_at":1000,"duration_ms":2,"error":null},{"name":"replicas-match","state":"unmet","findings":3,"is_lower_bound":true,"evaluated_at":1000,"duration_ms":2,"error":null},{"name":"replicas-suffice","state":"unknown","findings":0,"is_lower_bound":false,"evaluated_at":1000,"duration_ms":2,"error":"timeout 30s"}],"backlog":{"total":3,"waiting":1,"ready":0,"running":2,"held":0,"stuck":0,"oldest_seconds":70},"forecasts":[],"fileservers":[{"name":"fs-1","rack":"rack-1","intent":"serve","health":"online","counts_for_replication":true,"replicas":1200,"disk_used":1,"disk_free":2,"weight":100,"labels":{}},{"name":"fs-2","rack":"rack-1","intent":"serve","health":"offline","counts_for_replication":false,"replicas":1200,"disk_used":1,"disk_free":2,"weight":100,"labels":{}}],"components":[],"drains":[],"breakers":[],"backpressure":null,"health":{"level":"HEALTH_WARN","codes":["FILESERVER_DOWN"],"details":[]},"notes":[]}"#);
+    insta::assert_snapshot!(json, @r#"{"fleet_id":"","goals":[{"name":"racks-differ","state":"met","findings":0,"is_lower_bound":false,"evaluated_at":1000,"duration_ms":2,"error":null},{"name":"replicas-match","state":"unmet","findings":3,"is_lower_bound":true,"evaluated_at":1000,"duration_ms":2,"error":null},{"name":"replicas-suffice","state":"unknown","findings":0,"is_lower_bound":false,"evaluated_at":1000,"duration_ms":2,"error":"timeout 30s"}],"backlog":{"total":3,"waiting":1,"ready":0,"running":2,"held":0,"stuck":0,"oldest_seconds":70},"forecasts":[],"fileservers":[{"name":"fs-1","rack":"rack-1","intent":"serve","health":"online","counts_for_replication":true,"replicas":1200,"disk_used":1,"disk_free":2,"weight":100,"labels":{}},{"name":"fs-2","rack":"rack-1","intent":"serve","health":"offline","counts_for_replication":false,"replicas":1200,"disk_used":1,"disk_free":2,"weight":100,"labels":{}}],"components":[],"drains":[],"breakers":[],"backpressure":null,"health":{"level":"HEALTH_WARN","codes":["FILESERVER_DOWN"],"details":[]},"notes":[]}"#);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use super::{ConfigError, ConfigLayers, ConfigOrigin, is_valid_name, value_error};
 use crate::value;
 use std::path::PathBuf;
-use trued_model::event::FleetEventKind;
+use trued_model::event::FleetEventKind::{self, Push};
 
 /// Maximum number of webhooks. Each has its own task and event queue.
 const MAX_WEBHOOKS: usize = 32;
@@ -40,11 +40,16 @@ impl ConfigLayers {
                 let reason = format!("{key} is missing: {description}");
                 text(key).ok_or_else(|| value_error(&format!("webhooks.{name}"), &origin, &reason))
             };
-            let events = parse_event_kinds(text("events").unwrap_or_default()).unwrap_or_default();
+            let mut events =
+                parse_event_kinds(text("events").unwrap_or_default()).unwrap_or_default();
+            if events.is_empty() {
+                // Pushes would flood a chat channel.
+                events.extend(FleetEventKind::ALL.iter().filter(|kind| **kind != Push));
+            }
             all.push(WebhookConfig {
                 url: required("url", "the URL that events are posted to")?.to_owned(),
                 secret_file: required("secret_file", "the file with the signing key")?.into(),
-                events: if events.is_empty() { FleetEventKind::ALL.to_vec() } else { events },
+                events,
                 name: name.clone(),
             });
         }
@@ -131,9 +136,9 @@ mod tests {
         let layers = load(text).unwrap();
         let all = layers.webhooks().unwrap();
         assert_eq!(
-            (all[0].name.as_str(), all[0].events.as_slice()),
-            ("chat", FleetEventKind::ALL),
-            "all events are delivered by default"
+            (all[0].name.as_str(), [all[0].events.as_slice(), &[Push]].concat()),
+            ("chat", FleetEventKind::ALL.to_vec()),
+            "all events except pushes are delivered by default"
         );
         assert!(
             layers.webhook_display_values().all(|(_, value, _)| !value.contains("s3cret")),

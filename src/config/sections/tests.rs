@@ -74,7 +74,7 @@ fn concurrency_description_names_deferrable_steps() {
     let reason = description("worker.concurrency");
     for step in Step::ALL {
         let (is_mentioned, error) =
-            (reason.contains(&format!("{step}s")), format!("{step}: {reason}"));
+            (reason.contains(&format!("`{step}`")), format!("{step}: {reason}"));
         assert_eq!(is_mentioned, step.is_background(), "{error}");
     }
 }
@@ -84,7 +84,7 @@ fn unknown_key_error_has_location_and_valid_names() {
     let error = load_error("[fleet]\ngrace = \"20s\"\n\n[goals]\nschedul = \"x\"\n");
     insta::assert_snapshot!(error, @"trued.toml:5: unknown key goals.schedul; valid keys: goals.directory, goals.schedule, goals.poll_interval, goals.concurrency");
     let error = load_error("[nonsense]\nx = 1\n");
-    insta::assert_snapshot!(error, @"trued.toml:2: unknown key nonsense.x; valid sections: database, http, goals, repairs, fleet, heartbeat, dispatch, worker, queue, redis, backpressure, background_scan, retention, push, router, ssh, route_cache, agent, fetch_cache, admission, operation_log, telemetry, outbound");
+    insta::assert_snapshot!(error, @"trued.toml:2: unknown key nonsense.x; valid sections: database, http, goals, repairs, fleet, heartbeat, dispatch, worker, queue, redis, backpressure, background_scan, retention, push, router, ssh, route_cache, agent, fetch_cache, admission, operation_log, backup, lfs, telemetry, outbound");
 }
 
 #[test]

@@ -221,6 +221,7 @@ async fn try_adopt(db: &Database, adoption: &Adoption<'_>) -> Result<bool> {
         base_version: next_version_number - 1,
     };
     advance_version(&mut tx, closing, checksum, &matching, 0).await?;
+    crate::push_events::add_adoption(&mut tx, *repository).await?;
     tx.commit().await?;
     Ok(true)
 }

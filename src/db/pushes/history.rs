@@ -7,7 +7,7 @@ use trued_model::wire::push::RefCommand;
 
 use crate::{Database, DatabaseError, Result, SqlContext, on};
 
-/// Maximum number of ref updates returned per push. A push may have 100,000.
+/// Maximum number of ref updates returned per push of a page. A push may have 100,000.
 const MAX_LISTED_COMMANDS: i64 = 20;
 
 /// Summary of one push.
@@ -21,13 +21,13 @@ pub struct PushRecord {
     pub base_version: i64,
     /// The coordinating router.
     pub router: String,
-    /// The user who pushed, or an empty string for the server.
+    /// The user who pushed, or the operator who changed the refs.
     pub pusher: String,
     /// The process that recovered the push, if any.
     pub recovered_by: Option<String>,
     /// Why an open push cannot be recovered automatically.
     pub undecided: Option<String>,
-    /// The first ref updates.
+    /// The selected ref updates.
     pub commands: Vec<RefCommand>,
     /// Total number of ref updates.
     pub changes: i64,
@@ -53,31 +53,84 @@ struct PushRecordRow {
     closed_at: Option<Timestamp>,
 }
 
+/// Selects pushes and their ref updates from a repository's log.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LogFilter {
+    /// The lowest and the highest push ID.
+    pub ids: (i64, i64),
+    /// Maximum number of pushes.
+    pub limit: i64,
+    /// Whether to omit open and aborted pushes.
+    pub committed_only: bool,
+    /// Omits the updates of other refs. A push that has none left is still returned.
+    pub ref_name: Option<String>,
+    /// Maximum number of ref updates per push.
+    pub max_commands: i64,
+}
+
+impl LogFilter {
+    /// Selects the newest push, with all ref updates.
+    #[must_use]
+    pub const fn latest() -> Self {
+        let (ids, max_commands) = ((0, i64::MAX), i64::MAX);
+        Self { ids, limit: 1, committed_only: false, ref_name: None, max_commands }
+    }
+
+    /// Selects one push, with all ref updates.
+    #[must_use]
+    pub fn one(id: i64) -> Self {
+        Self { ids: (id, id), ..Self::latest() }
+    }
+
+    /// Selects up to `limit` pushes with IDs below `before`, each with its first ref updates.
+    #[must_use]
+    pub fn page(before: i64, limit: i64) -> Self {
+        let ids = (0, before.saturating_sub(1));
+        Self { ids, limit, max_commands: MAX_LISTED_COMMANDS, ..Self::latest() }
+    }
+}
+
 /// Returns a repository's pushes with IDs below `before`, newest first.
 ///
 /// # Errors
-/// Fails if a row cannot be decoded, or on a database error.
+/// See [`read_log`].
 pub async fn list_history(
     db: &Database,
     repository: RepositoryId,
     before: i64,
     limit: i64,
 ) -> Result<Vec<PushRecord>> {
+    read_log(db, repository, &LogFilter::page(before, limit)).await
+}
+
+/// Returns the selected pushes of a repository, newest first.
+///
+/// # Errors
+/// Fails if a row cannot be decoded, or on a database error.
+pub async fn read_log(
+    db: &Database,
+    repository: RepositoryId,
+    filter: &LogFilter,
+) -> Result<Vec<PushRecord>> {
     let sql = db.engine().sql(
-        "/* pushes::list_history, sqlite */ \
+        "/* pushes::read_log, sqlite */ \
          SELECT id, state, base_version, router, pusher, recovered_by, undecided, opened_at, \
          closed_at, (SELECT json_group_array(json(value)) FROM (SELECT value \
-         FROM json_each(commands) LIMIT $4)) AS commands, json_array_length(commands) AS changes \
-         FROM pushes WHERE repository_id = $1 AND id < $2 ORDER BY id DESC LIMIT $3",
-        "/* pushes::list_history, postgres */ \
+         FROM json_each(commands) WHERE $6 = '' OR value->>'name' = $6 LIMIT $5)) AS commands, \
+         json_array_length(commands) AS changes FROM pushes WHERE repository_id = $1 \
+         AND id BETWEEN $2 AND $3 AND (state = 'committed' OR NOT $7) ORDER BY id DESC LIMIT $4",
+        "/* pushes::read_log, postgres */ \
          SELECT id, state, base_version, router, pusher, recovered_by, undecided, opened_at, \
          closed_at, (SELECT CAST(jsonb_agg(value) AS TEXT) FROM (SELECT value \
-         FROM jsonb_array_elements(commands) LIMIT $4) first) AS commands, \
-         CAST(jsonb_array_length(commands) AS BIGINT) AS changes FROM pushes \
-         WHERE repository_id = $1 AND id < $2 ORDER BY id DESC LIMIT $3",
+         FROM jsonb_array_elements(commands) WHERE $6 = '' OR value->>'name' = $6 LIMIT $5) first) \
+         AS commands, CAST(jsonb_array_length(commands) AS BIGINT) AS changes FROM pushes \
+         WHERE repository_id = $1 AND id BETWEEN $2 AND $3 AND (state = 'committed' OR NOT $7) \
+         ORDER BY id DESC LIMIT $4",
     );
+    let ref_name = filter.ref_name.as_deref().unwrap_or_default();
     let rows: Vec<PushRecordRow> = on!(db, p => sqlx::query_as(sql)
-        .bind(repository).bind(before).bind(limit).bind(MAX_LISTED_COMMANDS).fetch_all(p).await)
+        .bind(repository).bind(filter.ids.0).bind(filter.ids.1).bind(filter.limit)
+        .bind(filter.max_commands).bind(ref_name).bind(filter.committed_only).fetch_all(p).await)
     .sql_context("reading a repository's pushes")?;
     rows.into_iter().map(decode_row).collect()
 }

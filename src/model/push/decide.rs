@@ -120,11 +120,13 @@ pub struct PushDecisions {
 /// Validates every command against the current refs.
 #[must_use]
 pub fn decide(commands: &[RefCommand], current: &RefListing, rules: CommandRules) -> PushDecisions {
+    let changes_head = |command: &RefCommand| command.name.0 == HEAD && command.old != command.new;
+    let moves_head = rules.by_server && rules.atomic && commands.iter().any(changes_head);
     let mut checked: Vec<CheckedCommand> =
-        commands.iter().map(|command| check_command(command, current, rules)).collect();
+        commands.iter().map(|command| check_command(command, current, rules, moves_head)).collect();
     check_aliases(commands, &mut checked);
     check_duplicates(&mut checked);
-    check_conflicts(&mut checked, current, rules.atomic);
+    check_conflicts(&mut checked, current, rules.atomic && !rules.by_server);
     for index in 0..checked.len() {
         if let Some(other) = checked[index].alias_of {
             checked[index].rejected = checked[other].rejected;
@@ -159,11 +161,12 @@ struct CheckedCommand {
     rejected: Option<RejectReason>,
 }
 
-/// Validates one command on its own, without regard to the other commands of the push.
+/// Validates one command on its own. A push that `moves_head` may delete the current branch.
 fn check_command(
     command: &RefCommand,
     current: &RefListing,
     rules: CommandRules,
+    moves_head: bool,
 ) -> CheckedCommand {
     let validity = check_name(command, rules).and_then(|()| check_new_value(command, rules));
     let target = match &validity {
@@ -176,7 +179,7 @@ fn check_command(
     let name = target.unwrap_or_else(|_| command.name.clone());
     let value = current.get(&name).cloned();
     let rejected = rejected
-        .or_else(|| check_current_branch_deletion(command, &name, current))
+        .or_else(|| check_current_branch_deletion(command, &name, current).filter(|_| !moves_head))
         .or_else(|| check_old_value(command, value.as_ref()));
     CheckedCommand {
         via_symref: name != command.name,
@@ -268,8 +271,8 @@ fn check_duplicates(checked: &mut [CheckedCommand]) {
     }
 }
 
-/// Rejects creations that conflict with a remaining or newly created ref. An atomic push is a
-/// single transaction, so its deletions do not free names.
+/// Rejects creations that conflict with a remaining or newly created ref. As in git, the deletions
+/// of a client's atomic push do not free names.
 fn check_conflicts(checked: &mut [CheckedCommand], current: &RefListing, atomic: bool) {
     let mut names: BTreeSet<&[u8]> = current.refs.keys().map(|name| &name.0[..]).collect();
     let (deleted, created): (Vec<usize>, Vec<usize>) = (0..checked.len())

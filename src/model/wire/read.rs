@@ -20,6 +20,9 @@ pub const HIDE_REFS_HEADER: &str = "trued-hide-refs";
 /// HTTP.
 pub const FRAMED_HEADER: &str = "trued-framed";
 
+/// Marks a worker's read, which bypasses the fetch cache and the client quotas.
+pub const REPAIR_HEADER: &str = "trued-repair";
+
 /// After more than this many bytes of git output, the router closes the connection instead of
 /// reusing it, and the agent waits for that. If the agent closed first, its kernel could discard
 /// the tail before a slow client needs it.
@@ -99,6 +102,25 @@ impl Frame {
             _ => None,
         }
     }
+}
+
+/// Looks up objects in a replica, whether or not a ref reaches them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InspectRequest {
+    /// IDs of the objects to look for.
+    pub objects: Vec<String>,
+    /// Old and new object IDs of the ref updates to classify.
+    pub updates: Vec<(String, String)>,
+}
+
+/// The response to an [`InspectRequest`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InspectResponse {
+    /// The objects that the replica lacks.
+    pub missing: Vec<String>,
+    /// For each update, whether the new commit lacks the old one in its history. `None` if either
+    /// is missing or not a commit, or if the time ran out.
+    pub forced: Vec<Option<bool>>,
 }
 
 /// A read that git did not complete. It is never evidence against the fileserver.

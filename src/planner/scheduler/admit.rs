@@ -291,8 +291,8 @@ impl<'a> DispatchRound<'a> {
         if self.preempts(finding, repair, attempt) { Ok(Some(attempt.id)) } else { Err(busy()) }
     }
 
-    /// Whether a finding may cancel the live attempt of its repository. Only verify, scrub and
-    /// repack are ever cancelled, and scrub and repack never cancel anything.
+    /// Whether a finding may cancel the live attempt of its repository. Only verify and
+    /// maintenance are ever cancelled, and maintenance never cancels anything.
     fn preempts(&self, finding: &Finding, repair: &Repair, attempt: &Attempt) -> bool {
         let preemptible =
             self.input.repairs.get(&attempt.repair).is_some_and(Repair::is_preemptible);

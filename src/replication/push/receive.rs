@@ -183,15 +183,8 @@ async fn push(
 ) -> Result<PushResult, PushError> {
     let mut rejected = policy::reject_protected(&request.commands, &coordinator.settings.protected);
     rejected.extend(policy::reject_hidden(&request.commands, &coordinator.settings.hidden_refs));
-    if let Some(reason) = unavailable_reason(coordinator, snapshot).await {
-        return Ok(drain_and_reject(
-            coordinator,
-            rest,
-            &request,
-            (OUTCOME_UNAVAILABLE, &reason),
-            started,
-        )
-        .await);
+    if let Some((outcome, reason)) = refusal(coordinator, snapshot, false).await {
+        return Ok(drain_and_reject(coordinator, rest, &request, (outcome, &reason), started).await);
     }
     let hook = coordinator.pre_receive_hook.as_ref();
     if let Some(hook) = hook.filter(|hook| !hook.needs_objects) {
@@ -302,26 +295,31 @@ async fn begin_upload(
     Err((OUTCOME_UNAVAILABLE, reason))
 }
 
-/// Returns the reason why the repository cannot accept any push now.
-pub(super) async fn unavailable_reason(
+/// Returns why the repository cannot accept any push now, as a metric outcome and a reason.
+pub(super) async fn refusal(
     coordinator: &PushCoordinator,
     snapshot: &PushSnapshot,
-) -> Option<String> {
+    by_server: bool,
+) -> Option<(&'static str, String)> {
     if let Some(reason) = coordinator.database_unavailable() {
-        return Some(reason.to_owned());
+        return Some((OUTCOME_UNAVAILABLE, reason.to_owned()));
     }
-    match pushes::blockers(&coordinator.database, snapshot.repository.id).await {
+    let reason = match pushes::blockers(&coordinator.database, snapshot.repository.id).await {
         Ok(state) => {
+            if let Some(url) = state.upstream.filter(|_| !by_server) {
+                return Some((OUTCOME_REJECTED, trued_db::mirrors::refusal_message(&url)));
+            }
             let locked = state.lock.map(|lock| batch::write_lock_message(&lock));
             locked.or_else(|| {
                 snapshot.quorum_error().inspect(|_| coordinator.metrics.quorum_missed())
-            })
+            })?
         }
         Err(error) => {
             tracing::warn!(error = &error as &dyn std::error::Error, "cannot route push");
-            Some(DATABASE_DOWN_MESSAGE.to_owned())
+            DATABASE_DOWN_MESSAGE.to_owned()
         }
-    }
+    };
+    Some((OUTCOME_UNAVAILABLE, reason))
 }
 
 /// Drains the pack and reports the per-ref rejections. The other refs of an atomic push fail too.

@@ -1,12 +1,12 @@
 //! Server-initiated updates of `HEAD` and refs, using the same path and vote as client pushes.
 //!
-//! Only populating a repository sends a pack; otherwise the target objects must already exist.
+//! Without a pack, the target objects must already exist. A pack gets an import's lenient checks.
 //! Unlike clients, the server may change `HEAD`, symbolic refs and refs in `push.protected`.
 
 use super::PushCoordinator;
 use super::commands::{Capabilities, ReceivePackRequest};
 use super::fanout::{FanoutError, ReplicaSink, fan_out};
-use super::receive::{PushTask, unavailable_reason};
+use super::receive::{PushTask, refusal};
 use super::snapshot::PushSnapshot;
 use super::upload::PackUpload;
 use std::collections::BTreeMap;
@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use trued_db::{repositories, route_leases};
 use trued_model::checksum::RefTarget;
 use trued_model::client::Client;
+use trued_model::hidden_refs::HiddenRefs;
 use trued_model::id::RepositoryId;
 use trued_model::push::{HEAD, INITIAL_HEAD, RefListing, RefUpdateError, RejectReason, quorum};
 use trued_model::wire::push::{RefCommand, RefName, RefSelection};
@@ -29,18 +30,49 @@ pub type RefUpdateResults = Vec<(RefName, Option<String>)>;
 const MAX_ATTEMPTS: usize = 3;
 
 /// Updates refs, checking each old value. With `atomic`, updates all or none. Continues if the
-/// caller is dropped.
+/// caller is dropped. The push log records `actor` as the pusher.
 ///
 /// # Errors
 /// Fails if the update could not be decided. Nothing is changed.
 pub async fn update_refs(
     coordinator: &Arc<PushCoordinator>,
     id: RepositoryId,
+    actor: &str,
     commands: Vec<RefCommand>,
     atomic: bool,
 ) -> Result<RefUpdateResults, RefUpdateError> {
     let snapshot = read_snapshot(coordinator, id).await?;
-    push_commands(coordinator, &snapshot, commands, atomic, None).await
+    push_commands(coordinator, &snapshot, actor, commands, atomic, None).await
+}
+
+/// Updates all refs or none, checking each old value. `pack` contains the objects that the
+/// repository lacks, and may be thin. The push log records `actor` as the pusher.
+///
+/// # Errors
+/// See [`RefUpdateError`]. Nothing is changed.
+pub async fn update_refs_with_pack(
+    coordinator: &Arc<PushCoordinator>,
+    id: RepositoryId,
+    actor: &str,
+    commands: Vec<RefCommand>,
+    pack: Option<ByteStream>,
+) -> Result<(), RefUpdateError> {
+    let snapshot = read_snapshot(coordinator, id).await?;
+    require_all(push_commands(coordinator, &snapshot, actor, commands, true, pack).await?)
+}
+
+/// Returns `HEAD` and all authoritative refs, including hidden ones.
+///
+/// # Errors
+/// Fails if no replica can list the authoritative refs.
+pub async fn list_refs(
+    coordinator: &Arc<PushCoordinator>,
+    id: RepositoryId,
+) -> Result<RefListing, RefUpdateError> {
+    let snapshot = read_snapshot(coordinator, id).await?;
+    let all = RefSelection::visible(HiddenRefs::default());
+    let found = snapshot.authoritative_refs(coordinator, &Client::default(), &all).await;
+    found.map(|found| found.listing).ok_or(RefUpdateError::NoAuthoritativeReplica)
 }
 
 /// Returns whether a repository has no refs and so can be populated.
@@ -62,6 +94,7 @@ pub async fn is_empty(
 pub async fn populate(
     coordinator: &Arc<PushCoordinator>,
     id: RepositoryId,
+    actor: &str,
     desired: RefListing,
     pack: ByteStream,
 ) -> Result<(), RefUpdateError> {
@@ -79,8 +112,11 @@ pub async fn populate(
         route_leases::wait_for_outdated(&coordinator.database, id).await;
         return Ok(());
     }
-    let results = push_commands(coordinator, &snapshot, commands, true, Some(pack)).await?;
-    // One rejection fails all commands. Report the one that caused it.
+    require_all(push_commands(coordinator, &snapshot, actor, commands, true, Some(pack)).await?)
+}
+
+/// Returns the rejection that failed an atomic update, if any.
+fn require_all(results: RefUpdateResults) -> Result<(), RefUpdateError> {
     let failed = results.into_iter().filter_map(|(name, reason)| Some((name, reason?)));
     match failed.min_by_key(|(_, reason)| reason == RejectReason::Atomic.message()) {
         Some((name, reason)) => Err(RefUpdateError::Rejected(name, reason)),
@@ -117,6 +153,7 @@ async fn drain_and_reject<T>(
 pub async fn set_head(
     coordinator: &Arc<PushCoordinator>,
     id: RepositoryId,
+    actor: &str,
     branch: &str,
 ) -> Result<(), RefUpdateError> {
     let new = RefTarget::Symbolic(branch.to_owned());
@@ -126,7 +163,7 @@ pub async fn set_head(
         let current = authoritative_listing(coordinator, &snapshot).await?;
         let name = RefName(HEAD.to_vec());
         let command = RefCommand { name, old: Some(current.head), new: Some(new.clone()) };
-        match push_commands(coordinator, &snapshot, vec![command], true, None).await?.pop() {
+        match push_commands(coordinator, &snapshot, actor, vec![command], true, None).await?.pop() {
             Some((_, Some(rejection))) => reason = rejection,
             Some((_, None)) | None => return Ok(()),
         }
@@ -134,7 +171,7 @@ pub async fn set_head(
     Err(RefUpdateError::Push(reason))
 }
 
-async fn read_snapshot(
+pub(super) async fn read_snapshot(
     coordinator: &PushCoordinator,
     id: RepositoryId,
 ) -> Result<PushSnapshot, RefUpdateError> {
@@ -163,12 +200,13 @@ async fn authoritative_listing(
 async fn push_commands(
     coordinator: &Arc<PushCoordinator>,
     snapshot: &PushSnapshot,
+    actor: &str,
     commands: Vec<RefCommand>,
     atomic: bool,
     pack: Option<ByteStream>,
 ) -> Result<RefUpdateResults, RefUpdateError> {
     let started = Instant::now();
-    if let Some(reason) = unavailable_reason(coordinator, snapshot).await {
+    if let Some((_, reason)) = refusal(coordinator, snapshot, true).await {
         return drain_and_reject(pack, RefUpdateError::Push(reason)).await;
     }
     // Choosing the initial HEAD changes nothing on the replicas, so only SQL can record the choice.
@@ -186,7 +224,7 @@ async fn push_commands(
         by_server: true,
         ..ReceivePackRequest::default()
     };
-    let (client, is_import) = (Client::default(), pack.is_some());
+    let (client, is_import) = (Client::new(actor, Client::default().address), pack.is_some());
     let (sinks, upload) =
         match PackUpload::begin(coordinator, snapshot, &client, &request.commands, is_import).await
         {
@@ -258,17 +296,18 @@ mod tests {
             RefCommand { name: name("HEAD"), old: Some(head("main")), new: Some(head("a")) };
         for command in [point, delete] {
             assert_eq!(
-                update_refs(&fleet.coordinator, ID, vec![command], true).await.unwrap()[0].1,
+                update_refs(&fleet.coordinator, ID, "", vec![command], true).await.unwrap()[0].1,
                 None
             );
         }
         let refs =
             ["a", "b", "b/c"].map(|branch| (name(&format!("refs/heads/{branch}")), tip())).into();
         let pack = Box::pin(futures::stream::iter([Ok(bytes::Bytes::from_static(b"PACK"))]));
-        let reason = populate(&fleet.coordinator, ID, RefListing { head: head("a"), refs }, pack)
-            .await
-            .unwrap_err()
-            .to_string();
+        let reason =
+            populate(&fleet.coordinator, ID, "", RefListing { head: head("a"), refs }, pack)
+                .await
+                .unwrap_err()
+                .to_string();
         assert!(reason.starts_with("refs/heads/b"), "{reason}");
     }
 }

@@ -326,7 +326,7 @@ on_each_engine! {
         let symref = Some(RefTarget::Symbolic("refs/heads/main".to_owned()));
         let commands = vec![RefCommand { name: name("refs/heads/master"), old: None, new: symref }];
         let results =
-            crate::push::update_refs(&fleet.coordinator, fleet.repository.id, commands, true)
+            crate::push::update_refs(&fleet.coordinator, fleet.repository.id, "", commands, true)
                 .await
                 .unwrap();
         assert_eq!(results, [(name("refs/heads/master"), None)]);
@@ -384,13 +384,13 @@ on_each_engine! {
     async fn populate_drains_pack_before_rejecting(scratch) {
         let fleet = fleet(scratch, 3).await;
         let (coordinator, id) = (&fleet.coordinator, fleet.repository.id);
-        push::set_head(coordinator, id, "refs/heads/none").await.unwrap();
+        push::set_head(coordinator, id, "", "refs/heads/none").await.unwrap();
         let gone = RefCommand {
             name: name("refs/heads/main"),
             old: Some(RefTarget::Object(oid('a'))),
             new: None,
         };
-        assert_eq!(push::update_refs(coordinator, id, vec![gone], true).await.unwrap()[0].1, None);
+        assert_eq!(push::update_refs(coordinator, id, "", vec![gone], true).await.unwrap()[0].1, None);
         let populate = async |id| {
             let read = Arc::new(AtomicUsize::new(0));
             let seen = Arc::clone(&read);
@@ -401,7 +401,7 @@ on_each_engine! {
             let head = RefTarget::Symbolic("refs/heads/main".to_owned());
             let refs = [(name("refs/heads/main"), RefTarget::Object(oid('b')))].into();
             let pack = futures::stream::iter(pieces).boxed();
-            let ended = push::populate(coordinator, id, RefListing { head, refs }, pack).await;
+            let ended = push::populate(coordinator, id, "", RefListing { head, refs }, pack).await;
             (ended.unwrap_err().to_string(), read.load(Ordering::Relaxed))
         };
         let (reason, read) = populate(trued_model::id::RepositoryId(99)).await;

@@ -1,11 +1,12 @@
 //! HTTP responses. Errors are short plain text, which git prints after `remote:`.
 
+use crate::route_cache::NAME_ESCAPES;
 use crate::service::{GitCall, GitError};
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse as _, Response};
 use futures::{StreamExt as _, TryStreamExt as _};
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use percent_encoding::utf8_percent_encode;
 use std::time::Duration;
 use trued_replication::push::PushError;
 use trued_runtime::body::ByteStream;
@@ -26,6 +27,7 @@ pub(super) fn content_type(call: &GitCall) -> &'static str {
         GitCall::Read { service, .. } => service.result_type(),
         GitCall::AdvertisePush => PUSH_ADVERTISEMENT_TYPE,
         GitCall::Push(_) => PUSH_RESULT_TYPE,
+        GitCall::Lfs(_) => super::lfs::JSON_TYPE,
     }
 }
 
@@ -106,12 +108,10 @@ pub fn not_found() -> Response {
 /// cacheable).
 #[must_use]
 pub fn renamed(uri: &Uri, name: &str) -> Response {
-    const ESCAPED: &AsciiSet =
-        &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'_').remove(b'.');
     // A relative location keeps the scheme, host and path prefix of a proxy. `.git` is not
     // appended, because `NAME.git` may be another repository.
     let root = "../".repeat(uri.path().matches('/').count().saturating_sub(1));
-    let (path, query) = (utf8_percent_encode(name, ESCAPED), uri.query().unwrap_or_default());
+    let (path, query) = (utf8_percent_encode(name, NAME_ESCAPES), uri.query().unwrap_or_default());
     let message = text(StatusCode::MOVED_PERMANENTLY, &format!("repository was renamed to {name}"));
     ([(header::LOCATION, format!("{root}{path}/info/refs?{query}"))], message).into_response()
 }

@@ -6,8 +6,11 @@ use tower::ServiceExt as _;
 use trued_db::routing::Route;
 use trued_model::client::Client;
 
-use super::{ConcurrencyLimits, GitCall, GitError, GitRequest, GitResponse, Next, Rejection};
+use super::{
+    ConcurrencyLimits, GitCall, GitError, GitRequest, GitResponse, LfsRequest, Next, Rejection,
+};
 use crate::authorize::{Access, AuthDecision, AuthTarget, Authorizer};
+use crate::lfs::{LfsSettings, LfsToken};
 use crate::route_cache::{DatabaseDown, GitRequestTarget, RouteCache};
 
 /// A request whose client has the access that it requires.
@@ -31,6 +34,7 @@ pub(super) struct Authorization {
     pub(super) authorizer: Arc<Authorizer>,
     pub(super) route_cache: Arc<RouteCache>,
     pub(super) limits: Arc<ConcurrencyLimits>,
+    pub(super) lfs: Option<Arc<LfsSettings>>,
 }
 
 impl Authorization {
@@ -41,6 +45,13 @@ impl Authorization {
     ) -> Result<GitResponse, Rejection> {
         let authorized = self.check(request).await?;
         next.oneshot(authorized).await
+    }
+
+    /// Returns the content of a token that is authentic, unexpired and issued for `access`.
+    fn verify_lfs_token(&self, token: &str, access: Access) -> Option<LfsToken> {
+        let lfs = self.lfs.as_ref()?;
+        LfsToken::decode(token, &lfs.key)
+            .filter(|token| token.access == access && token.expires_at > lfs.clock.now())
     }
 
     async fn check(&self, request: GitRequest) -> Result<AuthorizedRequest, Rejection> {
@@ -54,7 +65,16 @@ impl Authorization {
             None => Rejection::uncounted(GitError::Unauthenticated),
         };
         let _permit = self.limits.begin_authorization(address)?;
-        if self.authorizer.rejects_for_any_repository(access, credentials, address).await {
+        let token = match &call {
+            GitCall::Lfs(LfsRequest { token: Some(token), .. }) => {
+                let verified = self.verify_lfs_token(token, access);
+                Some(verified.ok_or(Rejection::refused(GitError::Unauthenticated))?)
+            }
+            _ => None,
+        };
+        if token.is_none()
+            && self.authorizer.rejects_for_any_repository(access, credentials, address).await
+        {
             return Err(challenge);
         }
         // Access depends on the repository's current name, which only the route has.
@@ -67,7 +87,14 @@ impl Authorization {
             name: found.map_or(target.bare_name(), |route| route.name.as_str()),
             id: found.map(|route| route.id.0),
         };
-        let decision = self.authorizer.authorize(access, auth_target, credentials, address).await;
+        let decision = match token {
+            None => self.authorizer.authorize(access, auth_target, credentials, address).await,
+            // Dispatch reports a failed lookup.
+            Some(token) if route.is_err() || auth_target.id == Some(token.repository.0) => {
+                AuthDecision::Allowed(token.user)
+            }
+            Some(_) => AuthDecision::Hidden,
+        };
         match decision {
             AuthDecision::Allowed(user) => {
                 let client = Client::new(&user, address);

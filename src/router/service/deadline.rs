@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use tower::ServiceExt as _;
 use trued_runtime::body::ByteStream;
 
-use super::{GitCall, GitRequest, GitResponse, Next, Rejection};
+use super::{GitCall, GitRequest, GitResponse, LfsCall, LfsRequest, Next, Rejection};
 
 /// Time allowed in addition to `router.deadline`, for authorization and name resolution.
 const MARGIN: Duration = Duration::from_mins(1);
@@ -40,7 +40,11 @@ impl Deadline {
                 GitCall::Read { service, body: signal_first_poll(body, uploading.clone()), gzip }
             }
             GitCall::Push(body) => GitCall::Push(signal_first_poll(body, uploading.clone())),
-            GitCall::AdvertiseFetch => GitCall::AdvertiseFetch,
+            GitCall::Lfs(LfsRequest { token, base_url, call: LfsCall::Upload(object, body) }) => {
+                let call = LfsCall::Upload(object, signal_first_poll(body, uploading.clone()));
+                GitCall::Lfs(LfsRequest { token, base_url, call })
+            }
+            call @ (GitCall::AdvertiseFetch | GitCall::Lfs(_)) => call,
             // It waits for `push.queue_timeout`, and may have to recover another push.
             GitCall::AdvertisePush => return next.oneshot(request).await,
         };

@@ -11,6 +11,7 @@ use super::authorization::AuthorizedRequest;
 use super::{GitCall, GitError, GitResponse, Rejection};
 use crate::RouterSettings;
 use crate::create::RepositoryCreator;
+use crate::lfs::LfsSettings;
 use crate::route_cache::{DatabaseDown, RouteCache};
 
 const LOOKUP_FAILED_MESSAGE: &str = "cannot look up the repository: the database is down";
@@ -25,6 +26,7 @@ pub(crate) struct Dispatcher {
     pub(crate) push_coordinator: Arc<PushCoordinator>,
     pub(crate) metrics: Arc<RouterMetrics>,
     pub(crate) replay_budget: ReplayBudget,
+    pub(crate) lfs: Option<Arc<LfsSettings>>,
 }
 
 impl Dispatcher {
@@ -34,6 +36,10 @@ impl Dispatcher {
     ) -> Result<GitResponse, Rejection> {
         let AuthorizedRequest { context, route, call } = request;
         match (route, call) {
+            (Ok(route), GitCall::Lfs(request)) => {
+                let served = Box::pin(self.serve_lfs(&context, route, request)).await;
+                served.map_err(Rejection::uncounted)
+            }
             // The client is authorized for the current name, so it can be disclosed. Git follows
             // redirects only on its first request; later requests to a former name are served.
             (Ok(Some(route)), GitCall::AdvertiseFetch | GitCall::AdvertisePush)

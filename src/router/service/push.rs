@@ -1,5 +1,8 @@
 //! Serves pushes and their advertisements, including the first push to a new name.
 
+use std::sync::Arc;
+
+use trued_db::routing::Route;
 use trued_model::id::RepositoryId;
 use trued_replication::push::{
     CreationFailure, PushContext, advertise, advertise_empty, receive_first_push, receive_pack,
@@ -58,21 +61,21 @@ impl Dispatcher {
         context: &RequestContext,
         body: ByteStream,
     ) -> Result<GitResponse, Rejection> {
-        let RequestContext { target, client, .. } = context;
-        let create = Box::pin(async {
-            self.creator
-                .create(target.bare_name(), &client.user)
-                .await
-                .map_err(CreationFailure::from)?;
-            match self.route_cache.resolve(target).await {
-                Ok(Some(route)) => Ok(route.id),
-                _ => Err(CreationFailure::Unavailable(
-                    "cannot look up the repository: try again".to_owned(),
-                )),
-            }
-        });
+        let create = Box::pin(async { self.create(context).await.map(|route| route.id) });
+        let client = &context.client;
         let result = receive_first_push(&self.push_coordinator, client, body, create).await?;
         Ok(GitResponse::streaming(result.report))
+    }
+
+    /// Creates the requested repository and returns its route.
+    pub(super) async fn create(
+        &self,
+        context: &RequestContext,
+    ) -> Result<Arc<Route>, CreationFailure> {
+        self.creator.create(context.target.bare_name(), &context.client.user).await?;
+        self.route_cache.resolve(&context.target).await.ok().flatten().ok_or_else(|| {
+            CreationFailure::Unavailable("cannot look up the repository: try again".to_owned())
+        })
     }
 }
 

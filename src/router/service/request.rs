@@ -8,6 +8,7 @@ use trued_model::wire::read::ReadService;
 use trued_replication::push::PushError;
 use trued_runtime::body::ByteStream;
 
+use super::LfsRequest;
 use crate::authorize::{Access, ClientCredentials};
 use crate::route_cache::{GitEndpoint, GitProgram};
 
@@ -44,6 +45,8 @@ pub enum GitCall {
     AdvertisePush,
     /// A push: commands, options and the pack, uncompressed. The stream must end with the pack.
     Push(ByteStream),
+    /// A Git LFS request.
+    Lfs(LfsRequest),
 }
 
 impl GitCall {
@@ -52,6 +55,7 @@ impl GitCall {
         match self {
             Self::AdvertiseFetch | Self::Read { .. } => Access::Read,
             Self::AdvertisePush | Self::Push(_) => Access::Write,
+            Self::Lfs(request) => request.call.access(),
         }
     }
 
@@ -67,6 +71,7 @@ impl GitCall {
             }
             Self::AdvertisePush => GitEndpoint::Advertisement(GitProgram::ReceivePack),
             Self::Push(_) => GitEndpoint::Request(GitProgram::ReceivePack),
+            Self::Lfs(_) => GitEndpoint::Lfs,
         }
     }
 }

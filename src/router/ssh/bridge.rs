@@ -20,8 +20,8 @@ use trued_model::wire::read::ReadService;
 use trued_replication::push::pktline::{self, Packet, PktLineReader};
 use trued_runtime::body::ByteStream;
 
-use crate::authorize::ClientCredentials;
-use crate::service::{GitCall, GitError, GitRequest, GitResponse, GitService};
+use crate::authorize::{Access, ClientCredentials};
+use crate::service::{GitCall, GitError, GitRequest, GitResponse, GitService, LfsCall, LfsRequest};
 use input::{Input, MAX_WAIT};
 
 /// The exit status of a failed session. Git uses it for fatal errors.
@@ -44,6 +44,8 @@ pub(crate) enum Program {
     ReceivePack,
     /// `git-upload-archive`
     UploadArchive,
+    /// `git-lfs-authenticate`, for downloads or uploads.
+    LfsAuthenticate(Access),
 }
 
 /// The parameters of a session. Those without a comment are copied to each [`GitRequest`].
@@ -56,6 +58,8 @@ pub(crate) struct Session {
     pub(crate) address: IpAddr,
     pub(crate) protocol: Option<&'static str>,
     pub(crate) route_override: Option<String>,
+    /// The value of `router.url`.
+    pub(crate) base_url: String,
     /// How long the client may accept no output.
     pub(crate) send_timeout: Duration,
     /// Maximum total uncompressed bytes in a pushed pack; 0 means no limit.
@@ -117,6 +121,13 @@ struct Bridge<'a> {
 impl Bridge<'_> {
     async fn serve(&mut self, mut input: Input) -> Result<(), SessionError> {
         match self.session.program {
+            Program::LfsAuthenticate(access) => {
+                let (base_url, call) =
+                    (self.session.base_url.clone(), LfsCall::Authenticate(access));
+                let request = LfsRequest { token: None, base_url, call };
+                let GitResponse { body, failed, .. } = self.call(GitCall::Lfs(request)).await?;
+                self.relay(body, failed).await
+            }
             Program::UploadArchive => {
                 self.forward_request(ReadService::UploadArchive, input).await.map(drop)
             }

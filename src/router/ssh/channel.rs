@@ -114,6 +114,7 @@ async fn read_request(
         address: ClientAddress(connection.address).network(),
         protocol,
         route_override,
+        base_url: connection.server.settings.url.clone(),
         send_timeout: connection.server.settings.send_timeout,
         max_inflated_size: connection.server.max_inflated_size,
     }))

@@ -1,6 +1,7 @@
 //! Parses the command that a Git client sends. No shell is involved.
 
 use super::bridge::Program;
+use crate::authorize::Access;
 
 /// Maximum length of a command in bytes.
 const MAX_COMMAND_BYTES: usize = 4_096;
@@ -13,12 +14,15 @@ pub(super) enum Refusal {
     #[error("this server provides Git access only, and no subsystem such as SFTP")]
     Subsystem,
     #[error(
-        "unsupported command; this server runs only git-upload-pack, git-receive-pack and \
-         git-upload-archive"
+        "unsupported command; this server runs only git-upload-pack, git-receive-pack, \
+         git-upload-archive and git-lfs-authenticate"
     )]
     Command,
-    #[error("Git LFS is not supported by this server; set lfs.url to a separate LFS server")]
-    Lfs,
+    /// git-lfs then falls back to `git-lfs-authenticate`.
+    #[error("git-lfs-transfer is not supported; Git LFS objects are transferred over HTTP")]
+    LfsTransfer,
+    #[error("usage: git-lfs-authenticate REPOSITORY download|upload")]
+    LfsArguments,
     #[error("the command must have exactly one argument, the repository name")]
     Arguments,
     #[error("the router is shutting down; try again")]
@@ -31,11 +35,16 @@ pub(super) fn parse(command: &[u8]) -> Result<(Program, String), Refusal> {
     let command = command.and_then(|text| text.strip_prefix("git")?.strip_prefix(['-', ' ']));
     let command = command.ok_or(Refusal::Command)?;
     let (program, argument) = command.split_once(' ').unwrap_or((command, ""));
-    let program = match program {
-        "upload-pack" => Program::UploadPack,
-        "receive-pack" => Program::ReceivePack,
-        "upload-archive" => Program::UploadArchive,
-        "lfs-authenticate" | "lfs-transfer" => return Err(Refusal::Lfs),
+    let (program, argument) = match program {
+        "upload-pack" => (Program::UploadPack, argument),
+        "receive-pack" => (Program::ReceivePack, argument),
+        "upload-archive" => (Program::UploadArchive, argument),
+        "lfs-authenticate" => match argument.rsplit_once(' ') {
+            Some((path, "download")) => (Program::LfsAuthenticate(Access::Read), path),
+            Some((path, "upload")) => (Program::LfsAuthenticate(Access::Write), path),
+            _ => return Err(Refusal::LfsArguments),
+        },
+        "lfs-transfer" => return Err(Refusal::LfsTransfer),
         _ => return Err(Refusal::Command),
     };
     let path = unquote(argument.trim_matches(' ')).ok_or(Refusal::Arguments)?;
@@ -92,7 +101,9 @@ mod tests {
             ("git-upload-packs 'a'", Refusal::Command),
             ("git -c a=b upload-pack 'a'", Refusal::Command),
             (long.as_str(), Refusal::Command),
-            ("git-lfs-authenticate a download", Refusal::Lfs),
+            ("git-lfs-transfer a download", Refusal::LfsTransfer),
+            ("git-lfs-authenticate a delete", Refusal::LfsArguments),
+            ("git-lfs-authenticate a b upload", Refusal::Arguments),
             ("git-upload-pack", Refusal::Arguments),
             ("git-upload-pack '/'", Refusal::Arguments),
             ("git-upload-pack 'a", Refusal::Arguments),

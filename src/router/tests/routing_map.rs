@@ -246,7 +246,7 @@ async fn acknowledgements_wait_for_a_replica_that_left_earlier() {
         if is_advertisement {
             advertise(coordinator, id, &Client::default(), 0).await.unwrap();
         } else {
-            update_refs(coordinator, id, change('a', 'b'), true).await.unwrap();
+            update_refs(coordinator, id, "", change('a', 'b'), true).await.unwrap();
         }
         assert_second_replica_unused(&fleet, &routers).await;
     };

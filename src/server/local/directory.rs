@@ -9,6 +9,7 @@
 //! DIR/trued.db           the database, unless another is configured
 //! DIR/keys/NAME.json     credentials of each component
 //! DIR/fileservers/NAME/  storage root of each agent
+//! DIR/objects/           Git LFS objects, unless another store is configured
 //! ```
 //!
 //! The digest of each built-in file is recorded. A file that still matches is replaced with the
@@ -25,6 +26,7 @@ use serde::{Deserialize, Serialize};
 use trued_agent::lock_exclusive;
 use trued_goals::builtin::{FILES, FIXTURES};
 use trued_model::humanize::format_size;
+use trued_object_store::StoreUrl;
 use trued_planner::library::SHIPPED;
 
 use crate::{ErrorKind, ServerError};
@@ -60,7 +62,7 @@ const MIN_FREE_BYTES: u64 = 16 * 1024 * 1024;
 /// Entries allowed in a directory without a version file: files from an interrupted start, files
 /// provided in advance (a restored database, mounted disks, goals, configuration) and file system
 /// entries.
-const ALLOWED_ENTRIES: [&str; 14] = [
+const ALLOWED_ENTRIES: [&str; 15] = [
     "lock",
     "version.next",
     "keys",
@@ -71,6 +73,7 @@ const ALLOWED_ENTRIES: [&str; 14] = [
     "trued.db-shm",
     "trued.db-wal",
     "fileservers",
+    "objects",
     "goals",
     "repairs",
     "trued.toml",
@@ -147,6 +150,17 @@ impl DataDirectory {
     #[must_use]
     pub fn root(&self, name: &str) -> PathBuf {
         self.path.join("fileservers").join(name)
+    }
+
+    /// Creates the default store for Git LFS objects, which only its owner can read.
+    ///
+    /// # Errors
+    /// Fails if the directory cannot be created.
+    pub fn object_store(&self) -> anyhow::Result<StoreUrl> {
+        let path = self.path.join("objects");
+        let created = DirBuilder::new().recursive(true).mode(0o700).create(&path);
+        created.with_context(|| format!("creating {}", path.display()))?;
+        Ok(StoreUrl::Directory(path))
     }
 
     /// Path of the file that records the agents' ports.

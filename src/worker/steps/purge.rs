@@ -4,6 +4,9 @@
 //! database authorizes the purge under the repository's lock and the attempt's epoch, the agent
 //! deletes the files, and the result is recorded. The step is idempotent. It needs only a
 //! tombstone, not a repository row.
+//!
+//! The LFS objects of a removed repository are deleted once no replica can restore it. That happens
+//! before the result is recorded, so an interrupted deletion is repeated.
 
 use super::remove::{confirm_replicas, confirmed_replicas, is_trusted};
 use super::{StepContext, StepResult};
@@ -11,6 +14,7 @@ use crate::Worker;
 use crate::barrier::WriteBarrier;
 use crate::completion::StepOutcome;
 use crate::snapshot::{RepositorySnapshot, StepEndpoints, reachable_endpoint};
+use std::time::{Duration, Instant};
 use trued_db::fileservers;
 use trued_db::purges::{self, PendingPurge, PurgeDecision};
 use trued_db::replicas::WriteOutcome;
@@ -19,8 +23,11 @@ use trued_model::fleet::{Replica, ReplicaState};
 use trued_model::grant::Endpoint;
 use trued_model::id::FileserverId;
 use trued_model::units::format_rounded_size;
-use trued_model::wire::{PurgeRequest, PurgeTarget};
+use trued_model::wire::{OperationProgress, PurgeRequest, PurgeTarget};
 use trued_rpc::CallControl;
+
+/// Interval between progress updates while LFS objects are deleted.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(crate) async fn purge(
     worker: &Worker,
@@ -69,6 +76,9 @@ pub(crate) async fn purge(
     let response =
         worker.agents.purge(&endpoint, repository, attempt.epoch, &request, control).await;
     let response = response.map_err(|error| StepOutcome::from_rpc_error(error, None))?;
+    if path.is_none() {
+        delete_lfs_objects(&ctx).await?;
+    }
     match purges::finish(&worker.database, purge).await? {
         WriteOutcome::Written => {}
         _ => {
@@ -83,6 +93,30 @@ pub(crate) async fn purge(
         "already deleted".to_owned()
     };
     Ok(StepOutcome::Succeeded { message, bytes: 0 })
+}
+
+/// Deletes the repository's LFS objects if it is removed and has no in-sync replica, which an
+/// undelete requires.
+async fn delete_lfs_objects(ctx: &StepContext<'_>) -> Result<(), StepOutcome> {
+    let Some(store) = &ctx.worker.stores.lfs else { return Ok(()) };
+    let is_final = ctx.load_snapshot().await?.is_some_and(|snapshot| {
+        snapshot.repository.removed_at.is_some()
+            && !snapshot.replicas.iter().any(|replica| replica.in_sync)
+    });
+    if !is_final {
+        return Ok(());
+    }
+    let (started, mut deletion) =
+        (Instant::now(), Box::pin(store.delete_repository(ctx.repository)));
+    loop {
+        // Each request to the store has its own timeout.
+        if let Ok(result) = tokio::time::timeout(PROGRESS_INTERVAL, &mut deletion).await {
+            let failed = |error| StepOutcome::failed(format!("cannot delete LFS objects: {error}"));
+            return result.map(drop).map_err(failed);
+        }
+        let phase = format!("deleting LFS objects for {} s", started.elapsed().as_secs());
+        ctx.control.progress.send_replace(Some(OperationProgress { phase, bytes: 0, total: 0 }));
+    }
 }
 
 /// Returns the replicas confirmed to make this one redundant and, unless it is quarantined, the
@@ -107,7 +141,7 @@ async fn check_redundancy(
 
 /// Returns the reachable replicas that the database records as healthy, including one rebuilt on
 /// the quarantined replica's fileserver.
-fn readable_replicas(snapshot: &RepositorySnapshot) -> Vec<(FileserverId, Endpoint)> {
+pub(super) fn readable_replicas(snapshot: &RepositorySnapshot) -> Vec<(FileserverId, Endpoint)> {
     let is_healthy = |replica: &&Replica| {
         is_trusted(replica) && matches!(replica.state, ReplicaState::Live | ReplicaState::Leaving)
     };

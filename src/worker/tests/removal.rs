@@ -8,6 +8,9 @@ use trued_model::attempt::{AttemptState, Plan, Step};
 use trued_model::finding::Subject;
 use trued_model::fleet::{Health, ReplicaState};
 use trued_model::rng::Rng;
+use trued_object_store::lfs::LfsStore;
+use trued_object_store::{Store, StoreUrl};
+use trued_runtime::http::TrustedRoots;
 
 /// Creates four healthy replicas with a replication factor of three. Tests remove the fourth.
 async fn over_replicated(scratch: ScratchDatabase) -> WorkerTestFleet {
@@ -295,6 +298,41 @@ on_each_engine! {
             .query_i64("SELECT count(*) FROM tombstones WHERE name = 'a/b' AND repair_epoch = 3")
             .await;
         assert_eq!(tombstones, 1, "the tombstone should keep the ID, name and epochs");
+    }
+
+    async fn lfs_objects_are_deleted_with_the_last_replica_even_after_a_failure(scratch) {
+        let mut fleet = fleet(scratch, 2, 2).await;
+        let (id, directory) = (fleet.repository.id, tempfile::tempdir().unwrap());
+        let url = StoreUrl::Directory(directory.path().to_owned());
+        let store = Store::open(&url, &TrustedRoots::default()).unwrap();
+        let keys = [id.0, id.0 + 1].map(|id| format!("lfs/fleet/{id}/object"));
+        for key in &keys {
+            store.put(key, "x".into()).await.unwrap();
+        }
+        repositories::remove(fleet.db(), id).await.unwrap();
+        let mut worker = fleet.worker(fast_settings());
+        worker.stores.lfs = Some(LfsStore::new(store.clone(), "fleet"));
+        fleet.start(worker);
+        // Separate goals avoid the backoff after a failure.
+        let purge = async |goal: &str, number: usize| {
+            let plan = fleet.plan(Step::Purge, None, number);
+            fleet.admit_plan(goal, fleet.replica_subject(number), plan).await;
+            fleet.wait_until_idle().await;
+            fleet.replica(number).await.is_none()
+        };
+        assert!(purge("first", 1).await);
+        assert_eq!(store.size(&keys[0]).await.unwrap(), Some(1), "an undelete is still possible");
+
+        // A file in place of a directory makes the store fail.
+        let [objects, moved] = ["lfs", "moved"].map(|name| directory.path().join(name));
+        std::fs::rename(&objects, &moved).unwrap();
+        std::fs::write(&objects, "").unwrap();
+        assert!(!purge("failing", 2).await, "the purge must remain to be repeated");
+        std::fs::remove_file(&objects).unwrap();
+        std::fs::rename(&moved, &objects).unwrap();
+        assert!(purge("repeated", 2).await);
+        assert_eq!(store.size(&keys[0]).await.unwrap(), None);
+        assert_eq!(store.size(&keys[1]).await.unwrap(), Some(1), "another repository's object");
     }
 
     // Another system produced a wave of errors for repositories deleted while a node was down.

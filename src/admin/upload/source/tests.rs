@@ -121,29 +121,3 @@ async fn lists_reftable_refs_with_git() {
     let content = source.content().await.unwrap();
     assert_eq!(String::from_utf8(content.text).unwrap(), format!("HEAD {oid}\n{rest}"));
 }
-
-#[tokio::test]
-async fn detects_lfs_from_objects_and_historical_attributes() {
-    let (directory, runner) = (tempfile::tempdir().unwrap(), SourceGit::new().unwrap());
-    let path = directory.path();
-    git(path, &["init", "-q", "."]);
-    let source = ImportSource::open(&runner, path).await.unwrap();
-    assert_eq!(source.lfs_warning().await, None);
-    init_with_commits(path);
-    let objects = path.join(".git/lfs/objects/ab/cd");
-    fs::create_dir_all(&objects).unwrap();
-    assert_eq!(source.lfs_warning().await, None);
-    fs::write(objects.join("abcd"), "data").unwrap();
-    assert_eq!(source.uses_lfs().await, Some(true));
-    fs::remove_dir_all(objects).unwrap();
-
-    git(path, &["checkout", "-q", "-b", "side"]);
-    fs::create_dir_all(path.join("a/b")).unwrap();
-    for attributes in ["*.bin filter=lfs\n", ""] {
-        fs::write(path.join("a/b/.gitattributes"), attributes).unwrap();
-        git(path, &["add", "."]);
-        git(path, &["commit", "-q", "-m", "attributes"]);
-    }
-    git(path, &["checkout", "-q", "main"]);
-    assert_eq!(source.uses_lfs().await, Some(true));
-}

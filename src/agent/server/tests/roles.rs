@@ -4,7 +4,7 @@ use super::*;
 use std::collections::BTreeSet;
 
 /// Every route and the action that it requires.
-const ROUTES: [(Method, &str, Action); 41] = [
+const ROUTES: [(Method, &str, Action); 43] = [
     (Method::GET, "/v1/status", Action::Observe),
     (Method::PUT, "/v1/trusted-keys", Action::Configure),
     (Method::PUT, "/v1/quota-overrides", Action::Configure),
@@ -35,6 +35,7 @@ const ROUTES: [(Method, &str, Action); 41] = [
     (Method::POST, "/v1/repositories/7/git/git-upload-pack", Action::Read),
     (Method::POST, "/v1/repositories/7/git/git-upload-archive", Action::Read),
     (Method::POST, "/v1/repositories/7/read-failures", Action::Read),
+    (Method::POST, "/v1/repositories/7/inspect", Action::Read),
     (Method::GET, "/v1/trusted-keys", Action::Observe),
     (Method::GET, "/v1/contents", Action::Observe),
     (Method::GET, "/v1/quarantine", Action::Observe),
@@ -43,6 +44,7 @@ const ROUTES: [(Method, &str, Action); 41] = [
     (Method::PUT, "/v1/repositories/7/removal", Action::Configure),
     (Method::POST, "/v1/repositories/7/purge", Action::Repair),
     (Method::POST, "/v1/repositories/7/repack", Action::Repair),
+    (Method::POST, "/v1/repositories/7/prune", Action::Repair),
     (Method::POST, "/v1/repositories/7/scrub", Action::Verify),
     (
         Method::GET,

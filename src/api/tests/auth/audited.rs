@@ -11,9 +11,16 @@ use trued_model::id::RepositoryId;
 const REASON: &str = "because";
 
 /// Non-`GET` routes that change nothing: they check, preview, compare or trigger an early
-/// evaluation.
-const UNAUDITED_ROUTES: [&str; 4] =
-    ["/goals/check", "/goals/evaluate", "/goals/diff", "/repositories/{name}/compare"];
+/// evaluation. An LFS upload only adds content, and is part of an import or restore that is
+/// audited.
+const UNAUDITED_ROUTES: [&str; 6] = [
+    "/repositories/{name}/lfs-objects",
+    "/goals/check",
+    "/goals/evaluate",
+    "/goals/diff",
+    "/mirrors/{name}/sync",
+    "/repositories/{name}/compare",
+];
 
 /// Sends changes one at a time and checks the audit log after each.
 struct AuditChecker {
@@ -94,6 +101,32 @@ async fn change_fileservers(checker: &mut AuditChecker) {
     checker.change("POST", "/fileservers/{name}/lost", "fs-9", reason).await;
 }
 
+/// Commits a push that changes nothing.
+async fn record_push(fixture: &ApiFixture, repository: RepositoryId) {
+    use trued_db::pushes::{self, OpenOutcome, OpenPushRequest, PushEntry, PushHandle};
+    let db = &fixture.api.admin.db;
+    let row = trued_db::repositories::by_id(db, repository).await.unwrap().unwrap();
+    let replicas = pushes::replicas(db, repository).await.unwrap();
+    let ready: Vec<_> = replicas.iter().map(|replica| replica.id).collect();
+    let request = OpenPushRequest {
+        repository,
+        router: "r",
+        base_version: row.version,
+        push: PushEntry { pusher: "ann", commands: &[] },
+        batched: &[],
+        new: row.checksum.unwrap(),
+        ready: &ready,
+        lease_ms: 60_000,
+        min_epoch: 0,
+    };
+    let OpenOutcome::Open(open) = pushes::open(db, &request).await.unwrap() else {
+        panic!("the push did not open")
+    };
+    let handle =
+        PushHandle { repository, id: open.id, epoch: open.epoch, base_version: row.version };
+    assert!(pushes::commit(db, handle, &open.new, &ready, 0).await.unwrap());
+}
+
 async fn change_repositories(checker: &mut AuditChecker) {
     let text = "-- goal: checked\n-- summary: C.\n-- subject: replica\n-- repair: scrub\n\
                 SELECT repository_id, fileserver_id FROM replicas WHERE scrubbed_at = 0;\n";
@@ -101,8 +134,15 @@ async fn change_repositories(checker: &mut AuditChecker) {
     let goal = trued_goals::Goal::parse("checked.sql".as_ref(), text, admin.source.engine());
     let mut entries = (admin.hooks.goals)();
     entries.push(dry_runs::entry(&std::sync::Arc::new(goal.unwrap())));
+    let text = text.replace("checked", "pruned").replace("repair: scrub", "repair: prune");
+    let goal = trued_goals::Goal::parse("pruned.sql".as_ref(), &text, admin.source.engine());
+    entries.push(dry_runs::entry(&std::sync::Arc::new(goal.unwrap())));
     admin.hooks.goals = std::sync::Arc::new(move || entries.clone());
+    trued_db::backups::publish_store(&admin.db, Some("/backups")).await.unwrap();
+    checker.change("POST", "/repositories/{name}/backup", "a", json!({ "reason": REASON })).await;
     checker.change("POST", "/repositories/{name}/scrub", "a", json!({ "reason": REASON })).await;
+    let payload = json!({ "reason": REASON });
+    checker.change("POST", "/repositories/{name}/purge-unreachable", "a", payload).await;
     let payload = json!({ "replication_factor": 3, "reason": REASON });
     checker.change("PUT", "/repositories/{name}/replication-factor", "a", payload).await;
     let payload = json!({ "replication_factor": 4, "reason": REASON });
@@ -117,6 +157,8 @@ async fn change_repositories(checker: &mut AuditChecker) {
     let payload = json!({ "changes": [new], "reason": REASON });
     checker.change("POST", "/repositories/{name}/refs", "b", payload).await;
     let (_, details) = checker.fixture.send("GET", "/api/v1/repositories/b", None).await;
+    record_push(&checker.fixture, RepositoryId(details["id"].as_i64().unwrap())).await;
+    checker.change("POST", "/repositories/{name}/undo", "b", json!({ "reason": REASON })).await;
     let fileserver = &details["replicas"][0]["fileserver"];
     let payload =
         json!({ "repository": "b", "fileserver": fileserver, "for_ms": 1_000, "reason": REASON });
@@ -136,6 +178,19 @@ async fn change_repositories(checker: &mut AuditChecker) {
     let response = router(checker.fixture.api.clone()).oneshot(request).await.unwrap();
     assert_eq!(response.status(), StatusCode::OK);
     checker.assert_audited("POST", "/repositories/{name}/populate", &json!(REASON)).await;
+}
+
+async fn change_mirrors(checker: &mut AuditChecker) {
+    let (url, credentials) = ("https://example.org/b.git", json!({ "token": "s3cret" }));
+    let payload = json!({
+        "name": "b", "url": url, "credentials": credentials, "overwrite": true, "reason": REASON,
+    });
+    checker.change("POST", "/mirrors", "", payload).await;
+    let payload = json!({ "credentials": credentials, "reason": REASON });
+    checker.change("PUT", "/mirrors/{name}", "b", payload).await;
+    checker.change("POST", "/mirrors/{name}/remove", "b", json!({ "reason": REASON })).await;
+    let (_, log) = checker.fixture.send("GET", "/api/v1/audit", None).await;
+    assert!(!log.to_string().contains("s3cret"), "{log}");
 }
 
 async fn change_imports(checker: &mut AuditChecker) {
@@ -254,6 +309,9 @@ async fn change_components_and_tokens(checker: &mut AuditChecker) {
     checker.change("POST", "/ssh-keys", "", payload).await;
     let payload = json!({ "fingerprint": super::SSH_FINGERPRINT, "reason": REASON });
     checker.change("POST", "/ssh-keys/remove", "", payload).await;
+    trued_db::push_events::subscribe(&checker.fixture.api.admin.db, "ci").await.unwrap();
+    let payload = json!({ "name": "ci", "reason": REASON });
+    checker.change("POST", "/webhooks/unsubscribe", "", payload).await;
 }
 
 #[tokio::test]
@@ -265,6 +323,7 @@ async fn every_mutating_route_is_audited() {
     checker.last = latest["id"].as_i64().unwrap();
     change_imports(&mut checker).await;
     change_repositories(&mut checker).await;
+    change_mirrors(&mut checker).await;
     change_fileservers(&mut checker).await;
     change_goals(&mut checker).await;
     change_backlog(&mut checker).await;

@@ -178,10 +178,12 @@ async fn update_changed(tx: &mut Tx, params: &MergeParams) -> Result<i64> {
     Ok(i64::try_from(changed).unwrap_or(i64::MAX))
 }
 
-/// Makes a repaired finding ready immediately if it gained replicas or racks: the attempt worked,
-/// but more are needed. The ineffective count is not reset, so if replicas come and go, every
-/// second attempt still counts. The number of differing refs is not a measure of progress, because
-/// every push changes it.
+/// Makes a repaired finding ready immediately if it gained replicas or racks, or its `progress`
+/// increased: the attempt worked, but more are needed.
+///
+/// The ineffective count is not reset, so if replicas come and go, every second attempt still
+/// counts. The number of differing refs is not a measure of progress, because every push changes
+/// it.
 async fn credit_progress(tx: &mut Tx, params: &MergeParams, now: Timestamp) -> Result<()> {
     let sql = tx.engine().sql(
         "/* findings::credit_progress, sqlite */ UPDATE findings \
@@ -189,13 +191,14 @@ async fn credit_progress(tx: &mut Tx, params: &MergeParams, now: Timestamp) -> R
          AND repaired_at IS NOT NULL AND repaired_at < $2 AND repair = $4 AND EXISTS (SELECT 1 \
          FROM incoming i WHERE i.subject = findings.subject \
          AND (i.evidence->>'countable' > findings.evidence->>'countable' OR i.evidence->>'racks' \
-         > findings.evidence->>'racks'))",
+         > findings.evidence->>'racks' \
+         OR i.evidence->>'progress' > findings.evidence->>'progress'))",
         "/* findings::credit_progress, postgres */ UPDATE findings \
          SET state = 'ready', deferral = NULL, repaired_at = NULL, next_at = $3 WHERE goal = $1 \
          AND repaired_at IS NOT NULL AND repaired_at < $2 AND repair = $4 AND EXISTS (SELECT 1 \
          FROM incoming i WHERE i.subject = findings.subject \
          AND (i.evidence->'countable' > findings.evidence->'countable' OR i.evidence->'racks' > \
-         findings.evidence->'racks'))",
+         findings.evidence->'racks' OR i.evidence->'progress' > findings.evidence->'progress'))",
     );
     within!(tx, c => sqlx::query(sql).bind(&params.goal).bind(params.started_at).bind(now).bind(&params.repair)
         .persistent(false).execute(c).await.map(drop))
@@ -212,13 +215,15 @@ async fn postpone_progress(tx: &mut Tx, params: &MergeParams) -> Result<()> {
          SELECT id FROM findings WHERE goal = $1 AND repaired_at IS NOT NULL \
          AND repaired_at >= $2) AND i.subject = f.subject \
          AND (i.evidence->>'countable' > f.evidence->>'countable' \
-         OR i.evidence->>'racks' > f.evidence->>'racks')",
+         OR i.evidence->>'racks' > f.evidence->>'racks' \
+         OR i.evidence->>'progress' > f.evidence->>'progress')",
         "/* findings::postpone_progress, postgres */ UPDATE incoming AS i \
          SET evidence = f.evidence FROM findings f WHERE f.id = ANY (ARRAY(SELECT finding_id \
          FROM attempts WHERE goal = $1 UNION ALL SELECT id FROM findings WHERE goal = $1 \
          AND repaired_at IS NOT NULL AND repaired_at >= $2)) AND i.subject = f.subject \
          AND (i.evidence->'countable' > f.evidence->'countable' \
-         OR i.evidence->'racks' > f.evidence->'racks')",
+         OR i.evidence->'racks' > f.evidence->'racks' \
+         OR i.evidence->'progress' > f.evidence->'progress')",
     );
     within!(tx, c => sqlx::query(sql).bind(&params.goal).bind(params.started_at)
         .persistent(false).execute(c).await.map(drop))

@@ -31,8 +31,9 @@ async fn assert_symref_cannot_bypass_hook(scratch: ScratchDatabase, needs_object
         Some(install_hook(&dir, needs_objects));
     let symref = Some(RefTarget::Symbolic("refs/heads/main".to_owned()));
     let commands = vec![RefCommand { name: name("refs/heads/master"), old: None, new: symref }];
-    let results =
-        push::update_refs(&fleet.coordinator, fleet.repository.id, commands, true).await.unwrap();
+    let results = push::update_refs(&fleet.coordinator, fleet.repository.id, "", commands, true)
+        .await
+        .unwrap();
     assert_eq!(results, [(name("refs/heads/master"), None)]);
     let master = || (oid('a'), oid('c'), "refs/heads/master");
     let output = push(&fleet, &[create("refs/heads/x"), master()]).await;

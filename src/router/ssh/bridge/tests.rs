@@ -26,6 +26,7 @@ fn session(program: Program, name: &str, protocol: Option<&'static str>) -> Sess
         address: [127, 0, 0, 1].into(),
         protocol,
         route_override: None,
+        base_url: String::new(),
         send_timeout: SEND_TIMEOUT,
         max_inflated_size: 0,
     }
@@ -126,6 +127,7 @@ impl Server {
                 ("upload-pack --stateless-rpc .", read_body(body).await?)
             }
             GitCall::Push(body) => ("receive-pack --stateless-rpc .", read_body(body).await?),
+            GitCall::Lfs(_) => unreachable!(),
         };
         let protocol = request.protocol.unwrap_or_default();
         let output = git_output(&self.path("origin"), arguments, protocol, &input).await;

@@ -1,0 +1,21 @@
+-- goal:       backups-verified
+-- summary:    Every repository's current backup passed a trial restore within the last :age.
+-- subject:    repository
+-- repair:     verify-backup
+-- triggers:   repair-finished
+-- population: SELECT value + 1 FROM counters WHERE name = 'repositories'
+-- breaker:    none
+-- batch:      20000 order by verified_at
+-- param:      age = 30d
+--
+-- A new chain is verified at once, and every chain again after backup.url has changed. After a
+-- failure, the finding stays open until a chain passes.
+SELECT c.repository_id, c.bytes, c.verified_at, 20 AS priority,
+       COALESCE('trial restore failed: ' || (SELECT max(f.error) FROM backup_chains f
+                                              WHERE f.repository_id = c.repository_id),
+                'trial restore due') AS reason
+  FROM backup_chains c
+ WHERE c.superseded_at IS NULL
+   AND c.verified_at < (SELECT CASE WHEN backup_store_since > :now - :age THEN backup_store_since
+                                    ELSE :now - :age END
+                          FROM fleet_settings WHERE backup_store IS NOT NULL);

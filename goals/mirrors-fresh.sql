@@ -1,0 +1,18 @@
+-- goal:       mirrors-fresh
+-- summary:    Every mirror is pulled when it is due.
+-- subject:    repository
+-- repair:     pull
+-- triggers:   pull-requested, repair-finished
+-- population: repositories
+-- breaker:    none
+-- health:     routine
+--
+-- A mirror stays due until a pull succeeds. Failing mirrors come last, so that an upstream that is
+-- down does not delay the others. The priority is below that of scrubs and repacks, which would
+-- never finish if every pull preempted them. `progress` shows that a pull had an effect although
+-- the next one is already due.
+SELECT m.repository_id, m.url, m.pulled_at, COALESCE(m.pulled_at, 0) AS progress,
+       CASE WHEN m.error IS NULL THEN 15 ELSE 12 END AS priority,
+       COALESCE('the last pull failed: ' || m.error, 'a pull is due') AS reason
+  FROM mirrors m JOIN repositories p ON p.id = m.repository_id
+ WHERE m.due_at <= :now AND p.removed_at IS NULL;

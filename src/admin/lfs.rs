@@ -1,0 +1,71 @@
+//! Operation that adds a Git LFS object to a repository, for imports and restores.
+
+use super::error::AdminError;
+use super::refs::find_active;
+use super::state::Admin;
+use serde::Deserialize;
+use trued_api_types::ChangeResponse;
+use trued_db::backups;
+use trued_model::id::RepositoryId;
+use trued_object_store::StoreError;
+use trued_object_store::lfs::{LfsObject, LfsStore};
+use trued_runtime::body::{ByteStream, drain};
+use utoipa::ToSchema;
+
+/// Query parameters that describe the request body.
+#[derive(Debug, Clone, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct LfsUploadQuery {
+    /// SHA-256 hash of the body, in lower-case hexadecimal.
+    oid: String,
+    /// Length of the body in bytes.
+    size: u64,
+}
+
+/// Stores an object. Repeating the call is harmless, and replaces a corrupt copy.
+///
+/// # Errors
+/// Fails if LFS is disabled, the repository does not exist, the hash or size is wrong, or the store
+/// or the database is unavailable.
+pub async fn upload(
+    admin: &Admin,
+    name: &str,
+    query: &LfsUploadQuery,
+    body: ByteStream,
+) -> Result<ChangeResponse, AdminError> {
+    let (store, repository, object) = match validate(admin, name, query).await {
+        Ok(target) => target,
+        Err(problem) => {
+            drain(body).await;
+            return Err(problem);
+        }
+    };
+    store.upload(repository, &object, body).await.map_err(|error| {
+        let message = format!("cannot store LFS object {} in {name}: {error}", object.oid);
+        match error {
+            StoreError::Mismatch(_) | StoreError::Source(_) => AdminError::bad_request(message),
+            _ => AdminError::unavailable(message),
+        }
+    })?;
+    backups::mark_changed(&admin.db, repository).await?;
+    let message = format!("LFS object {} stored in {name}", object.oid);
+    Ok(ChangeResponse { message, changed: true })
+}
+
+async fn validate<'a>(
+    admin: &'a Admin,
+    name: &str,
+    query: &LfsUploadQuery,
+) -> Result<(&'a LfsStore, RepositoryId, LfsObject), AdminError> {
+    let oid = query.oid.parse().map_err(|_| {
+        AdminError::bad_request("oid must be a SHA-256 hash in lower-case hexadecimal")
+    })?;
+    let repository = find_active(admin, name).await?;
+    let store = admin.lfs.as_ref().ok_or_else(|| {
+        AdminError::refused(format!(
+            "cannot store the LFS objects of {name}: lfs.url is not set on the controller"
+        ))
+        .hint("set lfs.url on controllers, routers and workers, then run the command again")
+    })?;
+    Ok((store, repository.id, LfsObject { oid, size: query.size }))
+}

@@ -1,0 +1,20 @@
+//! HTTP handlers for [`trued_admin::lfs`].
+
+use crate::error::ApiResult;
+use axum::Json;
+use axum::body::Body;
+use axum::extract::{Path, Query, State};
+use trued_admin::Admin;
+use trued_admin::lfs::{self, LfsUploadQuery};
+use trued_api_types::ChangeResponse;
+use trued_runtime::body::into_stream;
+
+/// `PUT /api/v1/repositories/{name}/lfs-objects?oid=&size=BYTES`
+pub async fn upload(
+    State(admin): State<Admin>,
+    Path(name): Path<String>,
+    Query(query): Query<LfsUploadQuery>,
+    body: Body,
+) -> ApiResult<ChangeResponse> {
+    Ok(Json(lfs::upload(&admin, &name, &query, into_stream(body)).await?))
+}

@@ -1,0 +1,108 @@
+//! Deletes chains and unneeded data. An interrupted deletion never leaves a manifest whose data is
+//! gone, and can be repeated.
+
+use crate::{BackupError, ListedPoint, RepositoryBackup};
+use futures::TryStreamExt as _;
+use std::collections::HashSet;
+use trued_model::Timestamp;
+
+impl RepositoryBackup {
+    /// Deletes all points of a chain, and returns their size in bytes. Call
+    /// [`Self::collect_garbage`] afterwards to delete the LFS objects that only this chain needed.
+    ///
+    /// # Errors
+    /// Fails if the store is unavailable.
+    pub async fn delete_chain(&self, chain: Timestamp) -> Result<u64, BackupError> {
+        let (points, others): (Vec<_>, Vec<_>) =
+            self.points().await?.into_iter().partition(|point| point.id.chain == chain);
+        self.delete_names(&points, &others).await?;
+        // Newest first, so that every remaining manifest still has its ancestors.
+        for point in points.iter().rev() {
+            self.store.delete(&self.point_key(point.id, "manifest")).await?;
+            (self.progress)(0);
+        }
+        self.store.delete_prefix(&self.key(&format!("points/{chain}"))).await?;
+        Ok(points.iter().map(|point| point.bytes).sum())
+    }
+
+    /// Deletes the index entries of the names that only `expired` points have. A leftover entry
+    /// would make a fully expired repository appear lost.
+    async fn delete_names(
+        &self,
+        expired: &[ListedPoint],
+        kept: &[ListedPoint],
+    ) -> Result<(), BackupError> {
+        let mut names = HashSet::new();
+        for point in expired.iter().filter(|point| point.complete) {
+            names.extend(self.name_at(point).await?);
+        }
+        for point in kept.iter().filter(|point| point.complete) {
+            if names.is_empty() {
+                break;
+            }
+            // A damaged manifest may have any name.
+            let Some(name) = self.name_at(point).await? else { return Ok(()) };
+            names.remove(&name);
+        }
+        for name in names {
+            self.store.delete(&self.name_key(&name)).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns `None` if the point's manifest is corrupt.
+    async fn name_at(&self, point: &ListedPoint) -> Result<Option<String>, BackupError> {
+        match self.manifest(point.id).await {
+            Ok(manifest) => Ok(Some(manifest.info.name)),
+            Err(BackupError::Corrupt { .. }) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Deletes incomplete points that were started before `before`, and LFS objects that were
+    /// stored before then and that no manifest lists. If no point remains, deletes all LFS objects
+    /// and the removal marker. Returns the deleted bytes.
+    ///
+    /// # Errors
+    /// Fails if the store is unavailable.
+    pub async fn collect_garbage(&self, before: Timestamp) -> Result<u64, BackupError> {
+        let (mut bytes, mut kept) = (0, Vec::new());
+        for point in self.points().await? {
+            if point.complete || point.id.created_at >= before {
+                kept.push(point);
+                continue;
+            }
+            self.store.delete(&self.point_key(point.id, "pack")).await?;
+            self.store.delete(&self.point_key(point.id, "refs")).await?;
+            bytes += point.bytes;
+        }
+        if kept.is_empty() {
+            bytes += self.store.delete_prefix(&self.key("lfs")).await?;
+            self.set_removed(false).await?;
+            return Ok(bytes);
+        }
+        let stored: Vec<_> = self.store.list(&self.key("lfs")).try_collect().await?;
+        let mut needed = HashSet::new();
+        for point in kept {
+            if !point.complete || stored.is_empty() {
+                continue;
+            }
+            match self.manifest(point.id).await {
+                Ok(manifest) => {
+                    needed.extend(manifest.lfs.iter().map(|lfs| self.lfs_key(&lfs.oid)));
+                }
+                // The damaged manifest may list any object.
+                Err(BackupError::Corrupt { .. }) => return Ok(bytes),
+                Err(error) => return Err(error),
+            }
+        }
+        for object in stored {
+            if object.modified_at < before && !needed.contains(&object.key) {
+                self.store.delete(&object.key).await?;
+                (self.progress)(0);
+                bytes += object.size;
+            }
+        }
+        Ok(bytes)
+    }
+}

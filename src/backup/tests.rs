@@ -1,0 +1,208 @@
+use super::*;
+use std::fs;
+use std::io::Write as _;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use trued_git::Git;
+use trued_model::fleet::ObjectFormat;
+use trued_model::labels::Labels;
+use trued_object_store::StoreUrl;
+use trued_object_store::lfs::LfsStore;
+use trued_runtime::http::TrustedRoots;
+
+const ID: RepositoryId = RepositoryId(7);
+
+/// A source repository, its live LFS objects and its backup.
+struct Fixture {
+    directory: tempfile::TempDir,
+    git: Git,
+    live: LfsStore,
+    backup: RepositoryBackup,
+}
+
+fn stream(content: Vec<u8>) -> ByteStream {
+    futures::stream::iter([Ok(content.into())]).boxed()
+}
+
+impl Fixture {
+    fn new() -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let url = StoreUrl::Directory(directory.path().into());
+        let store = Store::open(&url, &TrustedRoots::default()).unwrap();
+        let fixture = Self {
+            git: Git::find(directory.path()).unwrap(),
+            live: LfsStore::new(store.clone(), "fleet"),
+            backup: RepositoryBackup::new(store, "fleet", ID),
+            directory,
+        };
+        fixture.run("init -q --bare --template= --object-format=sha1", "");
+        fixture
+    }
+
+    fn run(&self, arguments: &str, input: &str) -> Vec<u8> {
+        let mut git = Command::new("git");
+        git.env("GIT_DIR", self.file("source.git")).env("GIT_CONFIG_GLOBAL", "/dev/null");
+        git.args(arguments.split(' ')).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut git = git.spawn().unwrap();
+        git.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
+        let output = git.wait_with_output().unwrap();
+        assert!(output.status.success(), "git {arguments}");
+        output.stdout
+    }
+
+    fn file(&self, key: &str) -> PathBuf {
+        self.directory.path().join(key)
+    }
+
+    /// Creates a root commit that `git fsck` rejects, as old histories contain them.
+    fn commit(&self, message: &str) -> String {
+        let tree = String::from_utf8(self.run("mktree", "")).unwrap();
+        let commit = format!("tree {tree}author A 1 +0000\ncommitter A 1 +0000\n\n{message}\n");
+        let oid = self.run("hash-object -w --literally -t commit --stdin", &commit);
+        String::from_utf8(oid).unwrap().trim().to_owned()
+    }
+
+    async fn add_lfs(&self, content: &str) -> LfsObject {
+        let Digest { sha256: oid, size } = Digest::of(content.as_bytes());
+        let object = LfsObject { oid, size };
+        self.live.upload(ID, &object, stream(content.into())).await.unwrap();
+        object
+    }
+
+    /// Backs up a repository whose only branch is at `tip`. The clock never advances.
+    async fn write(&self, parent: Option<&Manifest>, tip: &str, with_pack: bool) -> Manifest {
+        let text = format!("HEAD ref:refs/heads/main\n{tip} refs/heads/main\n");
+        let refs = RefSnapshot::parse(text.as_bytes(), ObjectFormat::Sha1).unwrap();
+        let pack = || stream(self.run("pack-objects -q --revs --stdout", &format!("{tip}\n")));
+        let info = RepositoryInfo {
+            name: "site".to_owned(),
+            object_format: ObjectFormat::Sha1,
+            replication_factor: 3,
+            labels: Labels::default(),
+        };
+        let (pack, lfs) = (with_pack.then(pack), Some(&self.live));
+        let point = NewPoint { parent, now: 1000, version: 1, info, refs: &refs, pack, lfs };
+        self.backup.write_point(point).await.unwrap()
+    }
+
+    /// Returns the point that is blamed if `manifest` cannot be restored.
+    async fn corrupt_point(&self, manifest: &Manifest) -> Option<PointId> {
+        let directory = tempfile::tempdir().unwrap();
+        match self.backup.assemble(&self.git, manifest.id, directory.path()).await {
+            Ok(()) => None,
+            Err(BackupError::Corrupt { point, .. }) => Some(point),
+            Err(error) => panic!("{error}"),
+        }
+    }
+}
+
+#[tokio::test]
+async fn detects_damage_to_anything_that_a_point_needs() {
+    let fixture = Fixture::new();
+    let backup = &fixture.backup;
+    let object = fixture.add_lfs("large").await;
+    let base = fixture.write(None, &fixture.commit("one"), true).await;
+    let next = fixture.write(Some(&base), &fixture.commit("two"), true).await;
+    assert_eq!(fixture.corrupt_point(&next).await, None);
+    for (key, owner) in [
+        (backup.point_key(base.id, "manifest"), base.id),
+        (backup.point_key(base.id, "pack"), base.id),
+        (backup.lfs_key(&object.oid), base.id),
+        (backup.point_key(next.id, "refs"), next.id),
+    ] {
+        let file = fixture.file(&key);
+        let intact = fs::read(&file).unwrap();
+        let mut flipped = intact.clone();
+        flipped[intact.len() / 2] ^= 1;
+        fs::write(&file, flipped).unwrap();
+        assert_eq!(fixture.corrupt_point(&next).await, Some(owner), "flipped {key}");
+        fs::remove_file(&file).unwrap();
+        assert_eq!(fixture.corrupt_point(&next).await, Some(owner), "missing {key}");
+        fs::write(&file, intact).unwrap();
+    }
+    // All hashes match, but the refs need an object that no pack contains.
+    let disconnected = fixture.write(Some(&next), &fixture.commit("three"), false).await;
+    assert_eq!(fixture.corrupt_point(&disconnected).await, Some(disconnected.id));
+}
+
+#[tokio::test]
+async fn an_increment_lists_only_new_lfs_objects_and_a_new_chain_repairs_them() {
+    let fixture = Fixture::new();
+    let (tip, first) = (fixture.commit("one"), fixture.add_lfs("first").await);
+    let base = fixture.write(None, &tip, true).await;
+    let second = fixture.add_lfs("second").await;
+    let next = fixture.write(Some(&base), &tip, false).await;
+    let last = fixture.write(Some(&next), &tip, false).await;
+    assert_eq!([base.lfs, next.lfs, last.lfs], [vec![first], vec![second], vec![]]);
+
+    fs::write(fixture.file(&fixture.backup.lfs_key(&first.oid)), "FIRST").unwrap();
+    let full = fixture.write(None, &tip, true).await;
+    assert_eq!(fixture.corrupt_point(&full).await, None);
+}
+
+#[tokio::test]
+async fn a_corrupt_live_lfs_object_is_missing_until_it_is_uploaded_again() {
+    let fixture = Fixture::new();
+    let (good, bad) = (fixture.add_lfs("good").await, fixture.add_lfs("bad").await);
+    let (tip, file) = (fixture.commit("one"), fixture.file(&format!("lfs/fleet/{ID}/{}", bad.oid)));
+    fs::write(&file, "BAD").unwrap();
+    let base = fixture.write(None, &tip, true).await;
+    assert_eq!((&base.lfs, &base.missing_lfs), (&vec![good], &vec![bad.oid]));
+    assert_eq!(fixture.corrupt_point(&base).await, None);
+    assert_eq!(fixture.write(Some(&base), &tip, false).await, base);
+    assert_eq!(fixture.backup.points().await.unwrap().len(), 1);
+
+    fs::remove_file(&file).unwrap();
+    let tip = fixture.commit("two");
+    let next = fixture.write(Some(&base), &tip, true).await;
+    assert_eq!((next.parent, &next.missing_lfs), (Some(base.id), &vec![bad.oid]));
+    fixture.add_lfs("bad").await;
+    let fixed = fixture.write(Some(&next), &tip, false).await;
+    assert_eq!((fixed.lfs, fixed.missing_lfs), (vec![bad], vec![]));
+}
+
+#[tokio::test]
+async fn expiry_deletes_a_former_name_with_its_last_point() {
+    let fixture = Fixture::new();
+    let (backup, tip) = (&fixture.backup, fixture.commit("one"));
+    let old = fixture.write(None, &tip, true).await;
+    let refs = backup.refs(&old).await.unwrap();
+    let info = RepositoryInfo { name: "renamed".to_owned(), ..old.info.clone() };
+    let point =
+        NewPoint { parent: None, now: 2000, version: 2, info, refs: &refs, pack: None, lfs: None };
+    let new = backup.write_point(point).await.unwrap();
+    backup.delete_chain(old.id.chain).await.unwrap();
+    assert_eq!(indexed(&backup.store, "fleet").await.unwrap(), BTreeSet::from([ID]));
+    assert!(indexed(&backup.store, "other").await.unwrap().is_empty());
+    backup.delete_chain(new.id.chain).await.unwrap();
+    assert!(indexed(&backup.store, "fleet").await.unwrap().is_empty());
+}
+
+#[tokio::test]
+async fn expiry_keeps_the_data_of_other_chains_and_finally_leaves_nothing() {
+    let fixture = Fixture::new();
+    let (backup, tip) = (&fixture.backup, fixture.commit("one"));
+    let dropped = fixture.add_lfs("dropped").await;
+    fixture.add_lfs("shared").await;
+    let old = fixture.write(None, &tip, true).await;
+    fs::remove_file(fixture.file(&format!("lfs/fleet/{ID}/{}", dropped.oid))).unwrap();
+    let new = fixture.write(None, &tip, true).await;
+    let abandoned = fixture.write(Some(&new), &tip, true).await;
+    fs::remove_file(fixture.file(&backup.point_key(abandoned.id, "manifest"))).unwrap();
+
+    backup.delete_chain(old.id.chain).await.unwrap();
+    assert_eq!(backup.collect_garbage(0).await.unwrap(), 0, "recent data may be in use");
+    backup.collect_garbage(i64::MAX).await.unwrap();
+    let points = backup.points().await.unwrap();
+    assert_eq!(points.iter().map(|point| point.id).collect::<Vec<_>>(), [new.id]);
+    assert!(!fixture.file(&backup.lfs_key(&dropped.oid)).exists());
+    assert_eq!(fixture.corrupt_point(&new).await, None);
+    assert_eq!(find(&backup.store, "site").await.unwrap().len(), 1);
+
+    backup.set_removed(true).await.unwrap();
+    backup.delete_chain(new.id.chain).await.unwrap();
+    backup.collect_garbage(0).await.unwrap();
+    for prefix in ["backups", "backup-names"] {
+        assert_eq!(backup.store.list(prefix).count().await, 0, "{prefix}");
+    }
+}

@@ -1,0 +1,108 @@
+//! Git LFS objects, stored under `lfs/FLEET/REPOSITORY_ID/OID`.
+//!
+//! Repositories share no objects, so knowing an object ID never gives access to its content. The
+//! store is the only record of which objects exist.
+
+use crate::{Digest, Sha256Hash, Store, StoreError, verify};
+use futures::stream::BoxStream;
+use futures::{StreamExt as _, TryStreamExt as _, future};
+use serde::{Deserialize, Serialize};
+use trued_model::id::RepositoryId;
+use trued_runtime::body::ByteStream;
+
+/// The ID of an LFS object, which is the SHA-256 hash of its content.
+pub type LfsOid = Sha256Hash;
+
+/// An LFS object, as a pointer file or the batch API describes it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct LfsObject {
+    /// The object ID.
+    pub oid: LfsOid,
+    /// Size in bytes.
+    pub size: u64,
+}
+
+impl LfsObject {
+    /// Returns the digest that the content must have.
+    #[must_use]
+    pub const fn digest(&self) -> Digest {
+        Digest { sha256: self.oid, size: self.size }
+    }
+}
+
+/// The LFS objects of one fleet. Cheap to clone. For errors, see [`Store`].
+#[derive(Debug, Clone)]
+pub struct LfsStore {
+    store: Store,
+    fleet: String,
+}
+
+impl LfsStore {
+    /// Uses the part of `store` that belongs to the fleet with this ID.
+    #[must_use]
+    pub fn new(store: Store, fleet: &str) -> Self {
+        Self { store, fleet: fleet.to_owned() }
+    }
+
+    /// Returns an object's size in bytes, or `None` if the repository does not have it.
+    ///
+    /// # Errors
+    /// Fails if the store is unavailable.
+    pub async fn size(&self, id: RepositoryId, oid: &LfsOid) -> Result<Option<u64>, StoreError> {
+        self.store.size(&self.key(id, oid)).await
+    }
+
+    /// Adds an object to a repository.
+    ///
+    /// # Errors
+    /// Returns [`StoreError::Mismatch`] and stores nothing if the hash or size of `body` is wrong.
+    pub async fn upload(
+        &self,
+        id: RepositoryId,
+        object: &LfsObject,
+        body: ByteStream,
+    ) -> Result<(), StoreError> {
+        self.store.upload(&self.key(id, &object.oid), body, Some(object.digest())).await.map(drop)
+    }
+
+    /// Returns an object's total size in bytes and its content from `offset`. From offset 0, the
+    /// stream fails before its end if the stored content is corrupt.
+    ///
+    /// # Errors
+    /// Returns [`StoreError::NotFound`] if the repository does not have the object.
+    pub async fn download(
+        &self,
+        id: RepositoryId,
+        oid: &LfsOid,
+        offset: u64,
+    ) -> Result<(u64, ByteStream), StoreError> {
+        let (size, body) = self.store.download(&self.key(id, oid), offset).await?;
+        Ok((size, if offset == 0 { verify(body, Digest { sha256: *oid, size }) } else { body }))
+    }
+
+    /// Lists a repository's objects, in no particular order.
+    #[must_use]
+    pub fn list(&self, id: RepositoryId) -> BoxStream<'static, Result<LfsObject, StoreError>> {
+        let objects = self.store.list(&self.prefix(id)).try_filter_map(|object| {
+            let oid = object.key.rsplit('/').next().and_then(|name| name.parse().ok());
+            future::ok(oid.map(|oid| LfsObject { oid, size: object.size }))
+        });
+        objects.boxed()
+    }
+
+    /// Deletes all objects of a repository, and returns their total size in bytes.
+    ///
+    /// # Errors
+    /// Fails if the store is unavailable. Some objects may have been deleted.
+    pub async fn delete_repository(&self, id: RepositoryId) -> Result<u64, StoreError> {
+        self.store.delete_prefix(&self.prefix(id)).await
+    }
+
+    fn prefix(&self, id: RepositoryId) -> String {
+        format!("lfs/{}/{}", self.fleet, id.0)
+    }
+
+    fn key(&self, id: RepositoryId, oid: &LfsOid) -> String {
+        format!("{}/{oid}", self.prefix(id))
+    }
+}

@@ -1,0 +1,351 @@
+//! Directory and S3 storage for backups and Git LFS objects, on top of [`object_store`].
+//!
+//! A write is atomic: an object appears complete and synced, or not at all. Transfers are streamed.
+//! Keys are `/`-separated paths that trued builds itself, never from a name that a client chose.
+
+mod digest;
+pub mod lfs;
+mod s3_client;
+#[cfg(test)]
+mod tests;
+
+pub use digest::{Digest, Sha256Hash, verify};
+
+use bytes::Bytes;
+use digest::DigestBuilder;
+use futures::stream::BoxStream;
+use futures::{StreamExt as _, TryStreamExt as _};
+use object_store::aws::AmazonS3Builder;
+use object_store::local::LocalFileSystem;
+use object_store::path::Path;
+use object_store::prefix::PrefixStore;
+use object_store::{
+    GetOptions, GetRange, ObjectStore, ObjectStoreExt as _, PutMode, PutPayload, RetryConfig,
+    WriteMultipart,
+};
+use std::fmt;
+use std::io;
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::sync::Arc;
+use std::time::Duration;
+use trued_model::Timestamp;
+use trued_runtime::body::ByteStream;
+use trued_runtime::http::TrustedRoots;
+
+/// Smallest part that S3 accepts in a multipart upload.
+const MIN_PART_BYTES: u64 = 5 << 20;
+/// Part size for an upload of unknown length, which may then have up to 156 GiB.
+const DEFAULT_PART_BYTES: u64 = 16 << 20;
+/// Most parts that S3 accepts in one upload.
+const MAX_PARTS: u64 = 10_000;
+
+/// The location of a store: an absolute directory path or `s3://BUCKET[/PREFIX]`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum StoreUrl {
+    /// A directory. Processes on several machines need a shared filesystem.
+    Directory(PathBuf),
+    /// A key prefix in an S3 bucket.
+    S3 {
+        /// The bucket name.
+        bucket: String,
+        /// The prefix without surrounding slashes. May be empty.
+        prefix: String,
+    },
+}
+
+impl FromStr for StoreUrl {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        if let Some(location) = text.strip_prefix("s3://") {
+            let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
+            let prefix = prefix.trim_matches('/');
+            let is_allowed = |c: char| c.is_ascii_alphanumeric() || ".-_".contains(c);
+            if !bucket.is_empty() && bucket.chars().all(is_allowed) && Path::parse(prefix).is_ok() {
+                return Ok(Self::S3 { bucket: bucket.to_owned(), prefix: prefix.to_owned() });
+            }
+        } else if let path = text.strip_prefix("file://").unwrap_or(text)
+            && path.starts_with('/')
+        {
+            return Ok(Self::Directory(path.into()));
+        }
+        Err("expected an absolute directory path or s3://BUCKET/PREFIX".to_owned())
+    }
+}
+
+impl fmt::Display for StoreUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Directory(path) => path.display().fmt(f),
+            Self::S3 { bucket, prefix } => write!(f, "s3://{bucket}/{prefix}"),
+        }
+    }
+}
+
+/// Why a store operation failed.
+#[derive(Debug, thiserror::Error)]
+pub enum StoreError {
+    /// No object has this key.
+    #[error("{0} does not exist")]
+    NotFound(String),
+    /// A create-only write found an object with this key.
+    #[error("{0} already exists")]
+    AlreadyExists(String),
+    /// The content does not have the expected size or hash.
+    #[error("{0}")]
+    Mismatch(String),
+    /// The stream that supplied the content failed.
+    #[error("cannot read the content: {0}")]
+    Source(io::Error),
+    /// The store is unreachable or rejected the request. The object's state is unknown.
+    #[error("object store request failed: {0}")]
+    Unavailable(String),
+}
+
+impl From<object_store::Error> for StoreError {
+    fn from(error: object_store::Error) -> Self {
+        match error {
+            object_store::Error::NotFound { path, .. } => Self::NotFound(path),
+            object_store::Error::AlreadyExists { path, .. } => Self::AlreadyExists(path),
+            other => Self::Unavailable(other.to_string()),
+        }
+    }
+}
+
+impl From<io::Error> for StoreError {
+    /// Converts the error of a content stream. Recovers a [`StoreError`] that the stream wrapped.
+    fn from(error: io::Error) -> Self {
+        error.downcast::<Self>().unwrap_or_else(Self::Source)
+    }
+}
+
+/// An object in a listing.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StoredObject {
+    /// The full key, relative to the store.
+    pub key: String,
+    /// Size in bytes.
+    pub size: u64,
+    /// Time of the write, by the store's clock.
+    pub modified_at: Timestamp,
+}
+
+/// A directory or an S3 prefix. Cheap to clone.
+///
+/// Every operation fails with [`StoreError::Unavailable`] if the store does. Streams report errors
+/// as [`io::Error`]s that `StoreError::from` converts back.
+#[derive(Debug, Clone)]
+pub struct Store {
+    objects: Arc<dyn ObjectStore>,
+    url: StoreUrl,
+}
+
+impl Store {
+    /// Opens a store without contacting it. A directory must exist, so that a typo or a missing
+    /// mount is noticed. S3 takes its endpoint, region and credentials from the `AWS_*` environment
+    /// variables or from the instance's role.
+    ///
+    /// # Errors
+    /// Fails if the directory does not exist or the S3 settings are invalid.
+    pub fn open(url: &StoreUrl, roots: &TrustedRoots) -> anyhow::Result<Self> {
+        let objects: Arc<dyn ObjectStore> = match url {
+            StoreUrl::Directory(path) => {
+                anyhow::ensure!(path.is_dir(), "{url} is not a directory");
+                let files = LocalFileSystem::new_with_prefix(path)?;
+                Arc::new(files.with_fsync(true).with_automatic_cleanup(true))
+            }
+            StoreUrl::S3 { bucket, prefix } => {
+                let retry_timeout = Duration::from_secs(30);
+                let bucket = AmazonS3Builder::from_env()
+                    .with_bucket_name(bucket)
+                    .with_retry(RetryConfig { max_retries: 5, retry_timeout, ..Default::default() })
+                    .with_http_connector(s3_client::S3Client::new(roots)?)
+                    .build()?;
+                Arc::new(PrefixStore::new(bucket, prefix.as_str()))
+            }
+        };
+        Ok(Self { objects, url: url.clone() })
+    }
+
+    /// Returns the store's location, which contains no secret.
+    #[must_use]
+    pub const fn url(&self) -> &StoreUrl {
+        &self.url
+    }
+
+    /// Checks that a directory still exists. After an unmount, writes would recreate it on the wrong
+    /// filesystem and reads would report every object as missing.
+    async fn objects(&self) -> Result<&Arc<dyn ObjectStore>, StoreError> {
+        if let StoreUrl::Directory(path) = &self.url {
+            let unavailable = |error| StoreError::Unavailable(format!("{}: {error}", self.url));
+            tokio::fs::metadata(path).await.map_err(unavailable)?;
+        }
+        Ok(&self.objects)
+    }
+
+    /// Writes a small object, replacing any existing one.
+    ///
+    /// # Errors
+    /// See [`Store`].
+    pub async fn put(&self, key: &str, content: Bytes) -> Result<(), StoreError> {
+        self.objects().await?.put(&key.into(), content.into()).await?;
+        Ok(())
+    }
+
+    /// Writes a small object only if the key is unused.
+    ///
+    /// # Errors
+    /// Returns [`StoreError::AlreadyExists`] otherwise.
+    pub async fn create(&self, key: &str, content: Bytes) -> Result<(), StoreError> {
+        self.objects().await?.put_opts(&key.into(), content.into(), PutMode::Create.into()).await?;
+        Ok(())
+    }
+
+    /// Writes a stream and returns its digest. Buffers at most two parts of the upload.
+    ///
+    /// # Errors
+    /// Returns [`StoreError::Mismatch`] if the content differs from `expected`, and
+    /// [`StoreError::Source`] if the stream fails. An existing object is then unchanged.
+    pub async fn upload(
+        &self,
+        key: &str,
+        body: ByteStream,
+        expected: Option<Digest>,
+    ) -> Result<Digest, StoreError> {
+        let (mut body, part_bytes) = match expected {
+            Some(digest) => {
+                (verify(body, digest), digest.size.div_ceil(MAX_PARTS).max(MIN_PART_BYTES))
+            }
+            None => (body, DEFAULT_PART_BYTES),
+        };
+        let part_bytes = usize::try_from(part_bytes).unwrap_or(usize::MAX);
+        let (path, mut digest, mut first_part) = (key.into(), DigestBuilder::default(), Vec::new());
+        let mut hash = |chunk: &Bytes| {
+            if expected.is_none() {
+                digest.update(chunk);
+            }
+        };
+        while first_part.len() < part_bytes {
+            let Some(chunk) = body.try_next().await? else {
+                self.objects().await?.put(&path, PutPayload::from(first_part)).await?;
+                return Ok(expected.unwrap_or_else(|| digest.finish()));
+            };
+            hash(&chunk);
+            first_part.extend_from_slice(&chunk);
+        }
+        let upload = self.objects().await?.put_multipart(&path).await?;
+        let mut parts = WriteMultipart::new_with_chunk_size(upload, part_bytes);
+        parts.put(first_part.into());
+        let written = async {
+            while let Some(chunk) = body.try_next().await? {
+                hash(&chunk);
+                // Copying releases the network buffer, which may be much larger than the chunk.
+                parts.write(&chunk);
+                parts.wait_for_capacity(2).await?;
+            }
+            Ok::<(), StoreError>(())
+        };
+        if let Err(error) = written.await {
+            let _ = parts.abort().await;
+            return Err(error);
+        }
+        parts.finish().await?;
+        Ok(expected.unwrap_or_else(|| digest.finish()))
+    }
+
+    /// Returns an object's size in bytes, or `None` if it does not exist.
+    ///
+    /// # Errors
+    /// See [`Store`].
+    pub async fn size(&self, key: &str) -> Result<Option<u64>, StoreError> {
+        match self.objects().await?.head(&key.into()).await {
+            Ok(metadata) => Ok(Some(metadata.size)),
+            Err(object_store::Error::NotFound { .. }) => Ok(None),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Reads a whole object into memory.
+    ///
+    /// # Errors
+    /// Returns [`StoreError::NotFound`], or [`StoreError::Mismatch`] if it exceeds `max_bytes`.
+    pub async fn read(&self, key: &str, max_bytes: u64) -> Result<Bytes, StoreError> {
+        let object = self.objects().await?.get(&key.into()).await?;
+        if object.meta.size > max_bytes {
+            return Err(StoreError::Mismatch(format!("{key} is larger than {max_bytes} bytes")));
+        }
+        Ok(object.bytes().await?)
+    }
+
+    /// Returns an object's total size in bytes and its content from `offset`, which must be 0 or
+    /// less than the size. Use [`verify`] to check the content.
+    ///
+    /// # Errors
+    /// Returns [`StoreError::NotFound`] if the object does not exist.
+    pub async fn download(&self, key: &str, offset: u64) -> Result<(u64, ByteStream), StoreError> {
+        let range = (offset > 0).then_some(GetRange::Offset(offset));
+        let options = GetOptions { range, ..GetOptions::default() };
+        let object = self.objects().await?.get_opts(&key.into(), options).await?;
+        let size = object.meta.size;
+        let body = object.into_stream().map_err(|error| io::Error::other(StoreError::from(error)));
+        Ok((size, body.boxed()))
+    }
+
+    /// Lists all objects below a prefix of whole path segments, in no particular order.
+    #[must_use]
+    pub fn list(&self, prefix: &str) -> BoxStream<'static, Result<StoredObject, StoreError>> {
+        let (store, prefix) = (self.clone(), Path::from(prefix));
+        let listing = async move {
+            let objects = store.objects().await?.list(Some(&prefix));
+            Ok::<_, StoreError>(objects.err_into::<StoreError>())
+        };
+        let objects = futures::stream::once(listing).try_flatten().map_ok(|object| StoredObject {
+            key: object.location.into(),
+            size: object.size,
+            modified_at: object.last_modified.timestamp_millis(),
+        });
+        objects.boxed()
+    }
+
+    /// Returns the sorted names of the path segments directly below `prefix` that have children.
+    ///
+    /// # Errors
+    /// See [`Store`].
+    pub async fn subdirectories(&self, prefix: &str) -> Result<Vec<String>, StoreError> {
+        let listing = self.objects().await?.list_with_delimiter(Some(&prefix.into())).await?;
+        let mut names: Vec<String> =
+            listing.common_prefixes.iter().filter_map(Path::filename).map(Into::into).collect();
+        names.sort();
+        Ok(names)
+    }
+
+    /// Deletes an object. A missing object is not an error.
+    ///
+    /// # Errors
+    /// See [`Store`].
+    pub async fn delete(&self, key: &str) -> Result<(), StoreError> {
+        match self.objects().await?.delete(&key.into()).await {
+            Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Deletes all objects below a prefix of whole path segments, and returns their total size in
+    /// bytes.
+    ///
+    /// # Errors
+    /// See [`Store`]. Some objects may have been deleted.
+    pub async fn delete_prefix(&self, prefix: &str) -> Result<u64, StoreError> {
+        let deletions = self.list(prefix).map_ok(|object| {
+            let store = self.clone();
+            async move { store.delete(&object.key).await.map(|()| object.size) }
+        });
+        let mut deletions = deletions.try_buffer_unordered(8).boxed();
+        let mut bytes = 0;
+        while let Some(size) = deletions.try_next().await? {
+            bytes += size;
+        }
+        Ok(bytes)
+    }
+}

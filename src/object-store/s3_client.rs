@@ -1,0 +1,57 @@
+//! The HTTP client for S3. It replaces that of [`object_store`], which would ignore
+//! `outbound.ca_file` and limit the total duration of a download.
+
+use http_body_util::BodyExt as _;
+use object_store::ClientOptions;
+use object_store::client::{
+    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse,
+    HttpResponseBody, HttpService,
+};
+use std::time::Duration;
+use trued_runtime::http::{TrustedRoots, client_builder};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Limits the time until the response starts, including the upload of one part, and each later gap.
+const READ_TIMEOUT: Duration = Duration::from_mins(2);
+
+#[derive(Debug, Clone)]
+pub(crate) struct S3Client(reqwest::Client);
+
+impl S3Client {
+    pub(crate) fn new(roots: &TrustedRoots) -> anyhow::Result<Self> {
+        // Only the scheme matters: it loads the system's certificate authorities.
+        let builder = client_builder(&"https://s3.invalid".parse()?, roots)?;
+        Ok(Self(builder.connect_timeout(CONNECT_TIMEOUT).read_timeout(READ_TIMEOUT).build()?))
+    }
+}
+
+impl HttpConnector for S3Client {
+    fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
+        Ok(HttpClient::new(self.clone()))
+    }
+}
+
+#[async_trait::async_trait]
+impl HttpService for S3Client {
+    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let request = request.map(reqwest::Body::wrap).try_into().map_err(classify)?;
+        let mut response = self.0.execute(request).await.map_err(classify)?;
+        let (status, headers) = (response.status(), std::mem::take(response.headers_mut()));
+        let body = reqwest::Body::from(response).map_err(classify);
+        let mut response = HttpResponse::new(HttpResponseBody::new(body));
+        (*response.status_mut(), *response.headers_mut()) = (status, headers);
+        Ok(response)
+    }
+}
+
+/// Sets the error kind from which [`object_store`] decides whether a retry is safe.
+fn classify(error: reqwest::Error) -> HttpError {
+    let kind = if error.is_builder() {
+        HttpErrorKind::InvalidRequest
+    } else if error.is_connect() {
+        HttpErrorKind::Connect
+    } else {
+        HttpErrorKind::Interrupted
+    };
+    HttpError::new_boxed(kind, trued_runtime::http::describe_error(error).into())
+}

@@ -1,0 +1,216 @@
+//! Serves Git LFS: the batch API, basic transfers and `git-lfs-authenticate`.
+
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use percent_encoding::utf8_percent_encode;
+use serde_json::{Value, json};
+use std::sync::Arc;
+use std::time::Duration;
+use trued_db::routing::Route;
+use trued_db::{DatabaseError, backups, mirrors};
+use trued_model::id::RepositoryId;
+use trued_object_store::StoreError;
+use trued_object_store::lfs::LfsObject;
+use trued_replication::push::CreationFailure;
+use trued_runtime::body::{ByteStream, with_idle_timeout};
+
+use super::authorization::RequestContext;
+use super::{Dispatcher, GitError, GitResponse};
+use crate::authorize::Access;
+use crate::lfs::{DISABLED_MESSAGE, LfsSettings, LfsToken, TOKEN_HEADER, TOKEN_TTL};
+use crate::route_cache::NAME_ESCAPES;
+
+/// Concurrent store lookups for one batch.
+const CONCURRENT_LOOKUPS: usize = 16;
+/// A download fails if the store sends nothing for this long.
+const STORE_IDLE_TIMEOUT: Duration = Duration::from_mins(1);
+
+/// An LFS operation and its parameters.
+pub struct LfsRequest {
+    /// A token that replaces the client's credentials, not yet verified.
+    pub token: Option<String>,
+    /// The HTTP base URL at which the client reaches the routers, or empty if it is unknown.
+    pub base_url: String,
+    /// The operation.
+    pub call: LfsCall,
+}
+
+/// An LFS operation. The first two respond with JSON.
+pub enum LfsCall {
+    /// Returns the URL of the batch API and a token for it.
+    Authenticate(Access),
+    /// Returns the transfers that are needed to download or upload these objects.
+    Batch(Access, Vec<LfsObject>),
+    /// Returns an object's content from an offset, which is 0 or less than its size.
+    Download(LfsObject, u64),
+    /// Stores an object.
+    Upload(LfsObject, ByteStream),
+}
+
+impl LfsCall {
+    /// Returns the access that the operation requires.
+    pub(super) const fn access(&self) -> Access {
+        match self {
+            Self::Authenticate(access) | Self::Batch(access, _) => *access,
+            Self::Download(..) => Access::Read,
+            Self::Upload(..) => Access::Write,
+        }
+    }
+}
+
+impl Dispatcher {
+    pub(super) async fn serve_lfs(
+        &self,
+        context: &RequestContext,
+        route: Option<Arc<Route>>,
+        request: LfsRequest,
+    ) -> Result<GitResponse, GitError> {
+        let LfsRequest { token, base_url, call } = request;
+        let lfs = self.lfs.as_deref().ok_or(GitError::Forbidden(DISABLED_MESSAGE.to_owned()))?;
+        if base_url.is_empty() {
+            let message = "this server has no URL for Git LFS; its operator must set router.url";
+            return Err(GitError::Forbidden(message.to_owned()));
+        }
+        let access = call.access();
+        let route = self.lfs_repository(context, route, access).await?;
+        // A token never yields a new one, or it would outlive the credentials that obtained it.
+        let now = lfs.clock.now();
+        let token = token.and_then(|token| LfsToken::decode(&token, &lfs.key));
+        let token = token.unwrap_or_else(|| LfsToken {
+            repository: route.id,
+            access,
+            expires_at: now + TOKEN_TTL,
+            user: context.client.user.clone(),
+        });
+        let expires_in = ((token.expires_at - now) / 1_000).max(1);
+        let token = token.sign(&lfs.key);
+        // `.git` is not appended, because `NAME.git` may be another repository.
+        let url = format!("{base_url}/{}/info/lfs", utf8_percent_encode(&route.name, NAME_ESCAPES));
+        let response = match call {
+            LfsCall::Authenticate(_) => {
+                let header = json!({ "Authorization": format!("Bearer {token}") });
+                json!({ "href": url, "header": header, "expires_in": expires_in })
+            }
+            LfsCall::Batch(_, objects) => {
+                let action = json!({ "header": { TOKEN_HEADER: token }, "expires_in": expires_in });
+                let entry = |(object, stored)| {
+                    batch_entry(lfs, access, object, stored, &url, action.clone())
+                };
+                let objects = stored_sizes(lfs, route.id, objects).await?;
+                let objects: Vec<Value> = objects.into_iter().map(entry).collect();
+                json!({ "transfer": "basic", "objects": objects })
+            }
+            LfsCall::Download(object, offset) => {
+                let (size, body) = lfs.store.download(route.id, &object.oid, offset).await?;
+                if size != object.size {
+                    return Err(GitError::NotFound);
+                }
+                return Ok(GitResponse::streaming(with_idle_timeout(body, STORE_IDLE_TIMEOUT)));
+            }
+            LfsCall::Upload(object, body) => {
+                if let Some(message) = size_violation(lfs, &object) {
+                    return Err(GitError::InvalidRequest(message));
+                }
+                lfs.store.upload(route.id, &object, body).await?;
+                let marked = backups::mark_changed(&self.creator.database, route.id).await;
+                marked.map_err(|error| database_down(&error))?;
+                json!({})
+            }
+        };
+        Ok(GitResponse::buffered(response.to_string().into()))
+    }
+
+    /// Returns the repository, if it accepts the operation. An upload may create it, because
+    /// git-lfs uploads the objects of a first push before git sends the refs.
+    async fn lfs_repository(
+        &self,
+        context: &RequestContext,
+        route: Option<Arc<Route>>,
+        access: Access,
+    ) -> Result<Arc<Route>, GitError> {
+        match (route, access) {
+            (Some(route), Access::Read) => Ok(route),
+            (Some(route), Access::Write) => {
+                let refusal = mirrors::write_refusal(&self.creator.database, route.id).await;
+                let refusal = refusal.map_err(|error| database_down(&error))?;
+                refusal.map_or(Ok(route), |message| Err(GitError::Forbidden(message)))
+            }
+            (None, Access::Write) if self.creator.enabled => {
+                self.create(context).await.map_err(|failure| match failure {
+                    CreationFailure::Rejected(reason) => GitError::Forbidden(reason),
+                    CreationFailure::Unavailable(reason) => GitError::Unavailable(reason),
+                })
+            }
+            (None, _) => Err(GitError::NotFound),
+        }
+    }
+}
+
+/// Pairs each object with the size that the repository has stored under its ID.
+async fn stored_sizes(
+    lfs: &LfsSettings,
+    repository: RepositoryId,
+    objects: Vec<LfsObject>,
+) -> Result<Vec<(LfsObject, Option<u64>)>, StoreError> {
+    let lookups = stream::iter(objects).map(|object: LfsObject| async move {
+        lfs.store.size(repository, &object.oid).await.map(|size| (object, size))
+    });
+    lookups.buffered(CONCURRENT_LOOKUPS).try_collect().await
+}
+
+/// Returns an object's entry in a batch response. `action` lacks only the URL.
+fn batch_entry(
+    lfs: &LfsSettings,
+    access: Access,
+    object: LfsObject,
+    stored: Option<u64>,
+    url: &str,
+    mut action: Value,
+) -> Value {
+    let LfsObject { oid, size } = object;
+    let error = |code: u16, message: &str| {
+        let error = json!({ "code": code, "message": message });
+        json!({ "oid": oid, "size": size, "error": error })
+    };
+    let operation = match (access, stored) {
+        (_, Some(stored)) if stored != size => {
+            return error(422, &format!("the object has {stored} bytes, not {size}"));
+        }
+        (Access::Read, None) => return error(404, "the object does not exist"),
+        (Access::Read, Some(_)) => "download",
+        (Access::Write, Some(_)) => return json!(object),
+        (Access::Write, None) => match size_violation(lfs, &object) {
+            Some(message) => return error(422, &message),
+            None => "upload",
+        },
+    };
+    action["href"] = format!("{url}/objects/{oid}/{size}").into();
+    json!({ "oid": oid, "size": size, "authenticated": true, "actions": { operation: action } })
+}
+
+/// Returns the error message if an object is too large to upload.
+fn size_violation(lfs: &LfsSettings, object: &LfsObject) -> Option<String> {
+    let (size, limit) = (object.size, lfs.max_object_size);
+    (limit > 0 && size > limit)
+        .then(|| format!("the object has {size} bytes, but lfs.max_object_size is {limit} bytes"))
+}
+
+fn database_down(error: &DatabaseError) -> GitError {
+    tracing::warn!(%error, "LFS upload rejected");
+    GitError::Unavailable("the database is down: LFS uploads are unavailable".to_owned())
+}
+
+impl From<StoreError> for GitError {
+    fn from(error: StoreError) -> Self {
+        match error {
+            StoreError::NotFound(_) => Self::NotFound,
+            StoreError::Mismatch(_) | StoreError::Source(_) => {
+                Self::InvalidRequest(format!("the object was not stored: {error}"))
+            }
+            // The store's message contains its location, which is not meant for clients.
+            _ => {
+                tracing::warn!(%error, "LFS store request failed");
+                Self::Unavailable("the LFS store is unavailable; try again later".to_owned())
+            }
+        }
+    }
+}

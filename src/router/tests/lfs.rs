@@ -1,0 +1,248 @@
+//! Tests the Git LFS endpoints over HTTP, with a directory as the store.
+
+use super::*;
+use crate::lfs::{LfsToken, TOKEN_HEADER};
+use futures::TryStreamExt as _;
+use reqwest::{Method, RequestBuilder};
+use serde_json::{Value, json};
+use trued_db::mirrors::{self, MirrorSettings};
+use trued_db::with_pool;
+use trued_object_store::lfs::{LfsObject, LfsStore};
+use trued_object_store::{Digest, Store, StoreUrl};
+use trued_runtime::clock::{self, SyncedClock};
+use trued_runtime::http::TrustedRoots;
+
+const CONTENT: &str = "0123456789";
+const KEY: [u8; 32] = [5; 32];
+/// The ID of `team/it`.
+const IT: RepositoryId = RepositoryId(1);
+
+/// A router with the repositories `team/it` and `other`.
+struct LfsFixture {
+    router: Fixture,
+    store: LfsStore,
+    /// A Git token that may write to `team/*`.
+    writer: String,
+    /// A Git token that may read everything.
+    reader: String,
+    directory: tempfile::TempDir,
+}
+
+fn object(content: &str) -> LfsObject {
+    let Digest { sha256, size } = Digest::of(content.as_bytes());
+    LfsObject { oid: sha256, size }
+}
+
+fn object_path(name: &str, object: LfsObject) -> String {
+    format!("/{name}/info/lfs/objects/{}/{}", object.oid, object.size)
+}
+
+async fn send(request: RequestBuilder) -> (u16, String) {
+    let (status, text) = status_and_body(request.send().await.unwrap()).await;
+    (status.as_u16(), text)
+}
+
+/// Returns the first object of a successful batch.
+async fn entry(request: RequestBuilder) -> Value {
+    let (status, text) = send(request).await;
+    assert_eq!(status, 200, "{text}");
+    serde_json::from_str::<Value>(&text).unwrap()["objects"][0].take()
+}
+
+/// Builds the request that a batch entry describes.
+fn follow(entry: &Value, operation: &str) -> RequestBuilder {
+    let action = &entry["actions"][operation];
+    let method = if operation == "upload" { Method::PUT } else { Method::GET };
+    trued_runtime::testing::http_client()
+        .request(method, action["href"].as_str().unwrap())
+        .header(TOKEN_HEADER, action["header"][TOKEN_HEADER].as_str().unwrap())
+}
+
+impl LfsFixture {
+    async fn start(anonymous: Option<Access>, settings: RouterSettings) -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let url = StoreUrl::Directory(directory.path().to_owned());
+        let store = LfsStore::new(Store::open(&url, &TrustedRoots::default()).unwrap(), "fleet");
+        let clock = SyncedClock::default();
+        let lfs = LfsSettings { store: store.clone(), max_object_size: 100, key: KEY, clock };
+        let (agents, authorizer) = ([AgentBehaviour::Serve], Authorizer::new(anonymous, None));
+        let router = Fixture::start_with_lfs(&agents, authorizer, settings, Some(lfs)).await;
+        let db = router.scratch.database();
+        let server = fileservers::all(db).await.unwrap()[0].id;
+        let plan =
+            repositories::plan_import(db, "other", ObjectFormat::Sha1, 1, 1, &[server]).await;
+        let checksum = Checksum { key: 1, sum: [7; 32] };
+        repositories::finish_import(db, plan.unwrap().id, &checksum, &[(server, 1)]).await.unwrap();
+        let writer = create_token(db, 1, Access::Write, "team/*", None).await;
+        let reader = create_token(db, 2, Access::Read, "**", None).await;
+        Self { router, store, writer, reader, directory }
+    }
+
+    /// Builds a request, which is anonymous if `secret` is empty.
+    fn request(&self, method: Method, path: &str, secret: &str) -> RequestBuilder {
+        let url = format!("{}{path}", self.router.url);
+        let request = trued_runtime::testing::http_client().request(method, url);
+        if secret.is_empty() { request } else { request.bearer_auth(secret) }
+    }
+
+    fn batch(&self, name: &str, secret: &str, operation: &str, of: LfsObject) -> RequestBuilder {
+        self.request(Method::POST, &format!("/{name}/info/lfs/objects/batch"), secret)
+            .json(&json!({ "operation": operation, "objects": [of] }))
+    }
+
+    async fn store_content(&self) {
+        let body = futures::stream::iter([Ok(Bytes::from(CONTENT))]).boxed();
+        self.store.upload(IT, &object(CONTENT), body).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn stores_only_matching_content_and_resumes_downloads() {
+    let lfs = LfsFixture::start(None, settings()).await;
+    let (wanted, writer, db) = (object(CONTENT), &lfs.writer, lfs.router.scratch.database());
+    let changes = async || -> i64 {
+        let sql = "SELECT backup_changes FROM repositories WHERE id = 1";
+        with_pool!(db, p => sqlx::query_scalar(sql).fetch_one(p).await).unwrap()
+    };
+    let before = changes().await;
+    let upload = entry(lfs.batch("team/it.git", writer, "upload", wanted)).await;
+    for (wrong, reason) in
+        [("9876543210", "SHA-256"), ("012", "has 3 bytes"), ("0123456789!", "longer than")]
+    {
+        let (status, text) = send(follow(&upload, "upload").body(wrong)).await;
+        assert!(status == 400 && text.contains(reason), "{status} {text}");
+    }
+    assert_eq!(std::fs::read_dir(lfs.directory.path()).unwrap().count(), 0);
+    assert_eq!(send(follow(&upload, "upload").body(CONTENT)).await.0, 200);
+    assert_eq!(lfs.store.list(IT).try_collect::<Vec<_>>().await.unwrap(), [wanted]);
+    assert_eq!(changes().await, before + 1, "a backup should be due");
+    assert_eq!(entry(lfs.batch("team/it", writer, "upload", wanted)).await, json!(wanted));
+
+    let download = entry(lfs.batch("team/it", &lfs.reader, "download", wanted)).await;
+    assert_eq!(send(follow(&download, "download")).await, (200, CONTENT.into()));
+    for (range, content) in
+        [("7-", "789"), ("7-9", "789"), ("2-3", CONTENT), ("10-", CONTENT), ("-3", CONTENT)]
+    {
+        let request = follow(&download, "download").header("range", format!("bytes={range}"));
+        let response = request.send().await.unwrap();
+        let is_partial = content != CONTENT;
+        let header = response.headers().get("content-range").map(|value| value.to_str().unwrap());
+        assert_eq!(header, is_partial.then_some("bytes 7-9/10"), "{range}");
+        assert_eq!(response.status(), if is_partial { 206 } else { 200 }, "{range}");
+        assert_eq!(response.text().await.unwrap(), content);
+    }
+
+    let large = object(&"x".repeat(101));
+    for refused in [large, LfsObject { size: 9, ..wanted }] {
+        let refused = entry(lfs.batch("team/it", writer, "upload", refused)).await;
+        assert_eq!(refused["error"]["code"], 422, "{refused}");
+    }
+    let (status, text) =
+        send(lfs.request(Method::PUT, &object_path("team/it", large), writer)).await;
+    assert!(status == 400 && text.contains("lfs.max_object_size"), "{status} {text}");
+    for (objects, status) in [
+        (json!(vec![wanted; 1_000]), 200),
+        (json!(vec![wanted; 1_001]), 413),
+        (json!([{ "oid": "../2/x", "size": 1 }]), 422),
+    ] {
+        let request = lfs.request(Method::POST, "/team/it/info/lfs/objects/batch", writer);
+        let request = request.json(&json!({ "operation": "download", "objects": objects }));
+        assert_eq!(send(request).await.0, status);
+    }
+    assert_eq!(lfs.router.get("/team/it.git/info/lfs/locks/verify").await.0, 501);
+    lfs.router.close().await;
+}
+
+#[tokio::test]
+async fn authorizes_like_git_and_separates_repositories() {
+    let lfs = LfsFixture::start(None, settings()).await;
+    lfs.store_content().await;
+    let (stored, writer, reader) = (object(CONTENT), lfs.writer.as_str(), lfs.reader.as_str());
+    for (name, secret, read, write) in [
+        ("team/it", "", 401, 401),
+        ("missing", "", 401, 401),
+        ("team/it", reader, 200, 403),
+        ("other", writer, 404, 404),
+        ("team/missing", writer, 404, 404),
+    ] {
+        let path = object_path(name, stored);
+        for (request, status) in [
+            (lfs.batch(name, secret, "download", stored), read),
+            (lfs.request(Method::GET, &path, secret), read),
+            (lfs.batch(name, secret, "upload", stored), write),
+            (lfs.request(Method::PUT, &path, secret), write),
+        ] {
+            assert_eq!(send(request).await.0, status, "{name}");
+        }
+    }
+    let hidden = send(lfs.batch("other", writer, "download", stored)).await;
+    assert_eq!(hidden, send(lfs.batch("team/missing", writer, "download", stored)).await);
+
+    // Another repository answers as if no repository had the object.
+    let elsewhere = entry(lfs.batch("other", reader, "download", stored)).await;
+    assert_eq!(elsewhere["error"]["code"], 404);
+    assert_eq!(send(lfs.request(Method::GET, &object_path("other", stored), reader)).await.0, 404);
+    let db = lfs.router.scratch.database();
+    let owner = create_token(db, 3, Access::Write, "other", None).await;
+    let upload = entry(lfs.batch("other", &owner, "upload", stored)).await;
+    assert!(upload["actions"]["upload"].is_object(), "{upload}");
+
+    repositories::rename(db, IT, "team/new").await.unwrap();
+    let renamed = entry(lfs.batch("team/it.git", reader, "download", stored)).await;
+    assert_eq!(send(follow(&renamed, "download")).await, (200, CONTENT.into()));
+
+    let url = "https://upstream.example/it";
+    let mirror = MirrorSettings { url, refs: "refs/*", interval_ms: 60_000, credentials: None };
+    mirrors::set(db, IT, mirror).await.unwrap();
+    for request in [
+        lfs.batch("team/new", writer, "upload", stored),
+        lfs.request(Method::PUT, &object_path("team/new", stored), writer),
+    ] {
+        let (status, text) = send(request).await;
+        assert!(status == 403 && text.contains("mirror"), "{status} {text}");
+    }
+    lfs.router.close().await;
+}
+
+#[tokio::test]
+async fn token_is_limited_to_its_repository_operation_and_lifetime() {
+    let lfs = LfsFixture::start(None, settings()).await;
+    lfs.store_content().await;
+    let (stored, expires_at) = (object(CONTENT), clock::now() + 600_000);
+    let token = LfsToken { repository: IT, access: Access::Read, expires_at, user: "a.b".into() };
+    let valid = token.sign(&KEY);
+    let download = entry(lfs.batch("team/it", &valid, "download", stored)).await;
+    let issued = &download["actions"]["download"]["header"][TOKEN_HEADER];
+    assert_eq!(*issued, valid, "a token must not renew itself");
+    let expired = LfsToken { expires_at: clock::now() - 1, ..token.clone() }.sign(&KEY);
+    for (name, secret, operation, status) in [
+        ("other", valid.clone(), "download", 404),
+        ("team/it", valid.clone(), "upload", 401),
+        ("team/it", valid.replace(".read.", ".write."), "upload", 401),
+        ("team/it", token.sign(&[6; 32]), "download", 401),
+        ("team/it", expired, "download", 401),
+    ] {
+        assert_eq!(send(lfs.batch(name, &secret, operation, stored)).await.0, status, "{secret}");
+    }
+    let git = lfs.request(Method::GET, REFS, &valid).header(TOKEN_HEADER, &valid);
+    assert_eq!(send(git).await.0, 401);
+    lfs.router.close().await;
+}
+
+#[tokio::test]
+async fn links_use_the_public_url_or_the_headers_of_a_proxy() {
+    for (url, expected) in
+        [("", "https://proxy.example"), ("https://git.example/sub", "https://git.example/sub")]
+    {
+        let settings = RouterSettings { url: url.to_owned(), ..settings() };
+        let lfs = LfsFixture::start(Some(Access::Read), settings).await;
+        lfs.store_content().await;
+        let stored = object(CONTENT);
+        let request = lfs.batch("team/it.git", "", "download", stored);
+        let request = request.header("host", "proxy.example").header("x-forwarded-proto", "https");
+        let href = format!("{expected}{}", object_path("team/it", stored));
+        assert_eq!(entry(request).await["actions"]["download"]["href"], href);
+        assert_eq!(send(lfs.batch("team/it", "", "upload", stored)).await.0, 401);
+        lfs.router.close().await;
+    }
+}

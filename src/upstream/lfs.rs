@@ -1,0 +1,287 @@
+//! Finds Git LFS pointers in a local repository and downloads their objects from an upstream.
+//!
+//! `.lfsconfig` is ignored, because anyone who can push could use it to choose the server.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use futures::{StreamExt as _, TryStreamExt as _};
+use reqwest::header::{ACCEPT, CONTENT_TYPE};
+use reqwest::{RequestBuilder, Response, StatusCode, Url};
+use serde::Deserialize;
+use serde_json::json;
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use trued_git::Git;
+use trued_object_store::lfs::LfsObject;
+use trued_runtime::body::ByteStream;
+use trued_runtime::http::describe_error;
+
+use crate::url::Location;
+use crate::{MAX_REDIRECTS, QUERY_TIMEOUT, Upstream, redirect_target};
+
+/// Lists the blobs that are small enough to be pointers.
+const LIST_SMALL_BLOBS: &str = "rev-list --objects --no-object-names --filter=blob:limit=1024 \
+     --filter=object:type=blob --filter-provided-objects --ignore-missing --stdin";
+/// First lines of a pointer, in the current and the pre-release format.
+const POINTER_VERSIONS: [&str; 2] =
+    ["version https://git-lfs.github.com/spec/v1", "version https://hawser.github.com/spec/v1"];
+/// Maximum number of pointers per search.
+const MAX_POINTERS: usize = 5_000_000;
+const MEDIA_TYPE: &str = "application/vnd.git-lfs+json";
+/// Objects per batch request. Forges reject more.
+const BATCH_SIZE: usize = 100;
+/// Age at which a batch's remaining download links are requested again, because links expire.
+const BATCH_LIFETIME: Duration = Duration::from_mins(1);
+/// Maximum size of a JSON response in bytes.
+const MAX_RESPONSE: usize = 4 << 20;
+
+/// Returns the distinct LFS objects whose pointers are reachable from the object IDs `tips` but not
+/// from `known`. IDs that the repository lacks are ignored. Calls `on_progress` for each blob read.
+/// There is no timeout: drop the future to cancel.
+///
+/// # Errors
+/// Fails if the repository is corrupt or has more than five million pointers.
+pub async fn find_pointers(
+    git: &Git,
+    repository: &Path,
+    tips: &[String],
+    known: &[String],
+    on_progress: &(dyn Fn() + Send + Sync),
+) -> anyhow::Result<Vec<LfsObject>> {
+    let spawn = |arguments: &str| {
+        git.command(Some(repository), arguments.split(' ').map(OsString::from).collect()).spawn()
+    };
+    let (mut list, mut read) = (spawn(LIST_SMALL_BLOBS)?, spawn("cat-file --batch --buffer")?);
+    let pipes = (list.stdin.take(), list.stdout.take(), read.stdin.take(), read.stdout.take());
+    let (Some(mut revisions), Some(mut ids), Some(mut requests), Some(blobs)) = pipes else {
+        bail!("git has no pipes");
+    };
+    let excluded = known.iter().map(|id| format!("^{id}\n"));
+    let input: String = tips.iter().map(|id| format!("{id}\n")).chain(excluded).collect();
+    let feed = async move {
+        // A pipe breaks only if git fails, which its exit status explains.
+        let _ = revisions.write_all(input.as_bytes()).await;
+        drop(revisions);
+        let _ = tokio::io::copy(&mut ids, &mut requests).await;
+        anyhow::Ok(())
+    };
+    let parse = async {
+        let (mut blobs, mut header, mut found) =
+            (BufReader::new(blobs), String::new(), BTreeSet::<LfsObject>::new());
+        while blobs.read_line(&mut header).await? > 0 {
+            let size = header.split_whitespace().nth(2).and_then(|size| size.parse::<u16>().ok());
+            let size = size.with_context(|| format!("cannot read object {}", header.trim()))?;
+            let mut blob = vec![0; usize::from(size) + 1];
+            blobs.read_exact(&mut blob).await?;
+            found.extend(parse_pointer(&blob));
+            ensure!(found.len() <= MAX_POINTERS, "more than {MAX_POINTERS} LFS objects");
+            header.clear();
+            on_progress();
+        }
+        anyhow::Ok(found)
+    };
+    let ((), found) = tokio::try_join!(feed, parse)?;
+    for process in [list, read] {
+        let output = process.finish(QUERY_TIMEOUT, &CancellationToken::new()).await?;
+        ensure!(output.ok(), "cannot search for LFS pointers: {}", output.error_message());
+    }
+    Ok(found.into_iter().collect())
+}
+
+/// Parses a pointer file. Returns `None` for an empty object, which Git LFS never stores.
+fn parse_pointer(blob: &[u8]) -> Option<LfsObject> {
+    let text = std::str::from_utf8(blob).ok()?;
+    text.lines().next().filter(|line| POINTER_VERSIONS.contains(line))?;
+    let field = |prefix: &str| text.lines().find_map(|line| line.strip_prefix(prefix));
+    let size = field("size ")?.parse().ok().filter(|size| *size > 0)?;
+    Some(LfsObject { oid: field("oid sha256:")?.parse().ok()?, size })
+}
+
+/// A URL with the headers that authorize requests to it. Both may be secret.
+#[derive(Deserialize)]
+struct Action {
+    href: String,
+    header: Option<BTreeMap<String, String>>,
+}
+
+#[derive(Deserialize)]
+struct BatchResponse {
+    objects: Vec<BatchObject>,
+}
+
+#[derive(Deserialize)]
+struct BatchObject {
+    oid: String,
+    actions: Option<BatchActions>,
+    error: Option<BatchError>,
+}
+
+#[derive(Deserialize)]
+struct BatchActions {
+    download: Option<Action>,
+}
+
+#[derive(Deserialize)]
+struct BatchError {
+    code: u16,
+}
+
+impl Upstream {
+    /// Downloads LFS objects one at a time and passes each to `store`, which must verify its size
+    /// and hash. Returns the objects that the upstream lacks: all of them if it has no LFS server.
+    ///
+    /// # Errors
+    /// Fails if a request or `store` fails. The objects stored until then are complete.
+    pub async fn download_lfs<F: Future<Output = anyhow::Result<()>>>(
+        &self,
+        objects: &[LfsObject],
+        mut store: impl FnMut(LfsObject, ByteStream) -> F,
+    ) -> anyhow::Result<Vec<LfsObject>> {
+        let (mut done, mut missing) = (0, Vec::new());
+        while done < objects.len() {
+            let batch = &objects[done..objects.len().min(done + BATCH_SIZE)];
+            let links = self.request_links(batch).await?;
+            let expiry = Instant::now() + BATCH_LIFETIME;
+            for object in batch {
+                let context = || format!("cannot copy LFS object {}", object.oid);
+                let body = match links.get(&object.oid.to_string()) {
+                    Some(link) => self.open_link(link).await.with_context(context)?,
+                    None => None,
+                };
+                match body {
+                    Some(body) => {
+                        let stored = self.options.cancel.run_until_cancelled(store(*object, body));
+                        stored
+                            .await
+                            .context("the download was cancelled")?
+                            .with_context(context)?;
+                    }
+                    None => missing.push(*object),
+                }
+                done += 1;
+                if Instant::now() > expiry {
+                    break;
+                }
+            }
+        }
+        Ok(missing)
+    }
+
+    /// Returns the LFS server's address, or `None` if the SSH server does not support LFS.
+    async fn lfs_endpoint(&self) -> anyhow::Result<Option<Action>> {
+        let (destination, port, path) = match &self.url.location {
+            Location::Ssh { destination, port, path } => (destination, port, path),
+            Location::Http(url) => {
+                let (path, mut url) = (url.path().trim_end_matches('/'), url.clone());
+                url.set_path(&format!(
+                    "{}.git/info/lfs",
+                    path.strip_suffix(".git").unwrap_or(path)
+                ));
+                return Ok(Some(Action { href: url.into(), header: None }));
+            }
+        };
+        let port = port.map(|port| format!("-p{port}"));
+        let remote_command = format!("git-lfs-authenticate {path} download");
+        let mut arguments = vec!["ssh"];
+        arguments.extend(port.as_deref());
+        arguments.extend(["--", destination.as_str(), remote_command.as_str()]);
+        let command = self.command(None, &arguments);
+        let output = command.run(b"", MAX_RESPONSE, QUERY_TIMEOUT, &self.options.cancel).await?;
+        // The remote shell's code for an unknown command.
+        if output.code == Some(127) {
+            return Ok(None);
+        }
+        self.check(&output).context("git-lfs-authenticate failed")?;
+        // A parse error could quote the token.
+        let endpoint = serde_json::from_slice(&output.stdout).ok();
+        endpoint.map(Some).context("git-lfs-authenticate returned an invalid response")
+    }
+
+    /// Calls the batch API. Returns the download links by object ID, for the objects that exist.
+    async fn request_links(&self, batch: &[LfsObject]) -> anyhow::Result<BTreeMap<String, Action>> {
+        let mut links = BTreeMap::new();
+        let Some(endpoint) = self.lfs_endpoint().await? else { return Ok(links) };
+        let url = format!("{}/objects/batch", endpoint.href.trim_end_matches('/'));
+        let url = Url::parse(&url).context("the LFS server's URL is invalid")?;
+        let objects: Vec<_> = batch
+            .iter()
+            .map(|entry| json!({"oid": entry.oid.to_string(), "size": entry.size}))
+            .collect();
+        let body = json!({"operation": "download", "transfers": ["basic"], "objects": objects});
+        let request = self.http.post(url.clone()).header(ACCEPT, MEDIA_TYPE);
+        let request = request.header(CONTENT_TYPE, MEDIA_TYPE).body(body.to_string());
+        let response = self.send(self.authorize_action(request, &url, &endpoint)).await?;
+        match response.status() {
+            StatusCode::OK => {}
+            StatusCode::NOT_FOUND | StatusCode::NOT_IMPLEMENTED => return Ok(links),
+            status => bail!("the upstream's LFS server returned {status}"),
+        }
+        let mut body = Vec::new();
+        let reader = tokio_util::io::StreamReader::new(body_stream(response));
+        reader.take(MAX_RESPONSE as u64).read_to_end(&mut body).await?;
+        let response: Option<BatchResponse> = serde_json::from_slice(&body).ok();
+        for object in response.context("the upstream's LFS response is invalid")?.objects {
+            match (object.error, object.actions.and_then(|actions| actions.download)) {
+                (Some(BatchError { code: 404 | 410 | 422 }), _) | (None, None) => {}
+                (Some(BatchError { code }), _) => {
+                    bail!(
+                        "the upstream returned {code} for LFS object {}",
+                        self.redact(&object.oid)
+                    )
+                }
+                (None, Some(link)) => {
+                    links.insert(object.oid, link);
+                }
+            }
+        }
+        Ok(links)
+    }
+
+    /// Starts a download, which may be on any host. Returns `None` if the object does not exist.
+    async fn open_link(&self, link: &Action) -> anyhow::Result<Option<ByteStream>> {
+        let mut url = Url::parse(&link.href).context("the download link is invalid")?;
+        for _ in 0..=MAX_REDIRECTS {
+            let request = self.authorize_action(self.http.get(url.clone()), &url, link);
+            let response = self.send(request).await?;
+            match (redirect_target(&response), response.status()) {
+                (Some(target), _) => url = target,
+                (None, StatusCode::OK) => return Ok(Some(body_stream(response))),
+                (None, StatusCode::NOT_FOUND | StatusCode::GONE) => return Ok(None),
+                (None, status) => bail!("the download returned {status}"),
+            }
+        }
+        bail!("the download redirects more than {MAX_REDIRECTS} times")
+    }
+
+    /// Adds the action's headers if `url` has the action's origin. Adds the upstream's credentials
+    /// if `url` has the upstream's origin and the action supplies none.
+    fn authorize_action(
+        &self,
+        request: RequestBuilder,
+        url: &Url,
+        action: &Action,
+    ) -> RequestBuilder {
+        let (mut request, mut is_authorized) = (request, false);
+        if Url::parse(&action.href).is_ok_and(|href| href.origin() == url.origin()) {
+            for (name, value) in action.header.iter().flatten() {
+                is_authorized |= name.eq_ignore_ascii_case("authorization");
+                request = request.header(name, value);
+            }
+        }
+        match &self.url.location {
+            Location::Http(own) if !is_authorized && own.origin() == url.origin() => {
+                self.authorize(request)
+            }
+            _ => request,
+        }
+    }
+}
+
+fn body_stream(response: Response) -> ByteStream {
+    response.bytes_stream().map_err(|error| std::io::Error::other(describe_error(error))).boxed()
+}

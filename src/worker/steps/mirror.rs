@@ -1,0 +1,230 @@
+//! The pull step: makes a mirror's refs equal to those of its upstream.
+//!
+//! LFS objects are copied before the refs that need them move. A failure is recorded for the mirror
+//! and blames no fileserver.
+
+use super::StepResult;
+use crate::Worker;
+use crate::completion::StepOutcome;
+use anyhow::{Context as _, ensure};
+use cache::MirrorCache;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+use trued_db::mirrors::{self, Mirror};
+use trued_db::{backups, repositories};
+use trued_model::DurationMs;
+use trued_model::attempt::Attempt;
+use trued_model::checksum::RefTarget;
+use trued_model::humanize::{format_count, truncate};
+use trued_model::mirror::{MirrorCredentials, matches_pattern, plan_pull};
+use trued_model::wire::OperationProgress;
+use trued_object_store::StoreError;
+use trued_object_store::lfs::{LfsObject, LfsStore};
+use trued_replication::push;
+use trued_rpc::CallControl;
+use trued_upstream::{Upstream, UpstreamOptions, UpstreamUrl};
+
+mod cache;
+
+/// The pusher of a mirror's updates in the push log.
+const ACTOR: &str = "mirror";
+/// Timeout for one git command. The repair's deadline detects a stall much earlier.
+const GIT_TIMEOUT: Duration = Duration::from_hours(24);
+/// How long a failure to copy LFS objects delays the refs.
+const LFS_GRACE_PERIOD: DurationMs = 15 * 60_000;
+/// Starts the error of a pull that could not copy LFS objects.
+const LFS_FAILED: &str = "cannot copy LFS objects";
+/// Maximum length of a stored error, in characters.
+const MAX_ERROR_LEN: usize = 1_000;
+
+pub(crate) async fn pull_mirror(
+    worker: &Worker,
+    attempt: &Attempt,
+    control: &CallControl,
+) -> StepResult {
+    let id = attempt.plan.repository_id;
+    let id = id.ok_or_else(|| StepOutcome::Stale("the plan has no repository".into()))?;
+    let Some(mirror) = mirrors::by_id(&worker.database, id).await? else {
+        return Err(StepOutcome::Stale("the repository is not a mirror".into()));
+    };
+    let pull = Pull { worker, mirror: &mirror, control };
+    match Box::pin(pull.run()).await {
+        Ok(outcome) => {
+            mirrors::record_pull(&worker.database, &mirror).await?;
+            Ok(outcome)
+        }
+        Err(error) => {
+            let message = truncate(&format!("{error:#}"), MAX_ERROR_LEN);
+            mirrors::record_error(&worker.database, id, &message).await?;
+            Err(StepOutcome::failed(message))
+        }
+    }
+}
+
+/// One pull of one mirror.
+struct Pull<'a> {
+    worker: &'a Worker,
+    mirror: &'a Mirror,
+    control: &'a CallControl,
+}
+
+impl Pull<'_> {
+    async fn run(&self) -> anyhow::Result<StepOutcome> {
+        let Self { worker, mirror, control } = *self;
+        let (db, id) = (&worker.database, mirror.repository_id);
+        let name = format!("{}-{id}", worker.agents.fleet());
+        let cache = MirrorCache::lock(&worker.stores.scratch, name, control).await?;
+        let upstream = self.connect(&cache).await?;
+        let remote = upstream.list_refs().await?;
+        let format =
+            repositories::by_id(db, id).await?.context("no such repository")?.object_format;
+        ensure!(
+            remote.format.is_none_or(|remote| remote == format),
+            "the upstream does not use the repository's object format, {format}"
+        );
+        // Git fails if a ref that is named exactly does not exist.
+        let exists = |pattern: &&str| remote.refs.keys().any(|name| matches_pattern(pattern, name));
+        let patterns: Vec<_> = mirror.refs.split(' ').filter(exists).map(str::to_owned).collect();
+        let (current, head) = (push::list_refs(&worker.coordinator, id).await?, remote.head);
+        let listed = remote.refs.into_iter().map(|(name, oid)| (name, RefTarget::Object(oid)));
+        let is_equal = plan_pull(&current, &mirror.refs, head.as_deref(), listed)?.is_empty();
+        let rescan = self.rescans_lfs();
+        if is_equal && (!rescan || patterns.is_empty()) {
+            return Ok(StepOutcome::Succeeded { message: "already up to date".into(), bytes: 0 });
+        }
+
+        cache.evict_others(worker.settings.mirror_cache_bytes).await?;
+        // Refs may have moved since the listing, so the fetched ones decide.
+        let fetched = cache.fetch(&upstream, format, &patterns).await?;
+        let all_tips = object_ids(fetched.iter().map(|(_, target)| target));
+        let updates = plan_pull(&current, &mirror.refs, head.as_deref(), fetched)?;
+        let known = cache.existing(&object_ids(current.refs.values())).await?;
+        let pointers = cache.lfs_pointers(&all_tips, if rescan { &[] } else { &known }).await?;
+        let warning = self.copy_lfs(&upstream, &pointers).await?;
+        if rescan || warning.is_some() {
+            mirrors::set_lfs_warning(db, id, warning.as_deref()).await?;
+        }
+
+        let (count, mut bytes) = (updates.iter().map(Vec::len).sum::<usize>(), 0);
+        for commands in updates {
+            let tips = object_ids(commands.iter().filter_map(|command| command.new.as_ref()));
+            let (size, pack) = cache.pack(&tips, &known).await?.unzip();
+            bytes += size.unwrap_or(0);
+            let latest = mirrors::by_id(db, id).await?;
+            let is_same = latest.is_some_and(|latest| latest.created_at == mirror.created_at);
+            ensure!(is_same, "the mirror was removed during the pull");
+            let update =
+                push::update_refs_with_pack(&worker.coordinator, id, ACTOR, commands, pack);
+            self.without_deadline("committing", update).await.context("cannot update the refs")?;
+        }
+        let note = warning.map_or_else(String::new, |warning| format!("; {warning}"));
+        let message = format!("updated {}{note}", format_count(count, "ref"));
+        Ok(StepOutcome::Succeeded { message, bytes: i64::try_from(bytes).unwrap_or(i64::MAX) })
+    }
+
+    async fn connect(&self, cache: &MirrorCache) -> anyhow::Result<Upstream> {
+        let stored = mirrors::credentials(&self.worker.database, self.mirror).await?;
+        // A parse error could quote a secret.
+        let credentials: MirrorCredentials = stored
+            .and_then(|text| serde_json::from_str(&text).ok())
+            .context("the mirror's credentials are missing or invalid")?;
+        let options = UpstreamOptions {
+            git: cache.git.clone(),
+            scratch: cache.temporary_directory(),
+            roots: self.worker.settings.trusted_roots.clone(),
+            timeout: GIT_TIMEOUT,
+            cancel: self.control.cancel.clone(),
+        };
+        let url: UpstreamUrl = self.mirror.url.parse()?;
+        Upstream::connect(&url, credentials.into(), options).await
+    }
+
+    /// Whether to check the LFS objects of the whole history: on the first pull, and on a requested
+    /// pull while objects are missing.
+    fn rescans_lfs(&self) -> bool {
+        let Mirror { pulled_at, due_at, interval_ms, lfs_warning, .. } = self.mirror;
+        let is_incomplete = lfs_warning.is_some() && self.worker.stores.lfs.is_some();
+        pulled_at.is_none_or(|pulled_at| is_incomplete && *due_at < pulled_at + interval_ms)
+    }
+
+    /// Copies the LFS objects that the repository lacks. Returns a warning if any stay missing.
+    async fn copy_lfs(
+        &self,
+        upstream: &Upstream,
+        objects: &[LfsObject],
+    ) -> anyhow::Result<Option<String>> {
+        let Some(store) = &self.worker.stores.lfs else {
+            let warning = "LFS objects are not copied, because lfs.url is not set";
+            return Ok((!objects.is_empty()).then(|| warning.to_owned()));
+        };
+        let Mirror { error, now, due_at, .. } = self.mirror;
+        let keeps_failing = now - due_at > LFS_GRACE_PERIOD
+            && error.as_ref().is_some_and(|error| error.starts_with(LFS_FAILED));
+        let copy = self.download_lfs(upstream, store, objects);
+        match self.without_deadline("copying LFS objects", copy).await.context(LFS_FAILED) {
+            Ok(0) => Ok(None),
+            Ok(count) => Ok(Some(format!(
+                "{} missing or corrupt upstream",
+                format_count(count, "LFS object")
+            ))),
+            Err(error) if keeps_failing => Ok(Some(truncate(&format!("{error:#}"), MAX_ERROR_LEN))),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the number of objects that are missing or corrupt upstream.
+    async fn download_lfs(
+        &self,
+        upstream: &Upstream,
+        store: &LfsStore,
+        objects: &[LfsObject],
+    ) -> anyhow::Result<usize> {
+        let (id, mut needed) = (self.mirror.repository_id, Vec::new());
+        for object in objects {
+            if store.size(id, &object.oid).await?.is_none() {
+                needed.push(*object);
+            }
+        }
+        let stored = &AtomicUsize::new(0);
+        let result = upstream
+            .download_lfs(&needed, |object, body| async move {
+                match store.upload(id, &object, body).await {
+                    Err(StoreError::Mismatch(_)) => return Ok(()),
+                    result => result?,
+                }
+                stored.fetch_add(1, Ordering::Relaxed);
+                anyhow::Ok(())
+            })
+            .await;
+        let stored = stored.load(Ordering::Relaxed);
+        if stored > 0 {
+            backups::mark_changed(&self.worker.database, id).await?;
+        }
+        result.map(|_| needed.len() - stored)
+    }
+
+    /// Reports progress while running work that has its own idle timeouts.
+    async fn without_deadline<T>(&self, phase: &str, work: impl Future<Output = T>) -> T {
+        let (mut work, mut seconds) = (Box::pin(work), 0_u64);
+        loop {
+            let phase = format!("{phase} ({seconds} s)");
+            let progress = OperationProgress { phase, bytes: 0, total: 0 };
+            self.control.progress.send_replace(Some(progress));
+            if let Ok(result) = tokio::time::timeout(Duration::from_secs(1), &mut work).await {
+                return result;
+            }
+            seconds += 1;
+        }
+    }
+}
+
+/// Returns the object IDs among `targets`.
+fn object_ids<'a>(targets: impl Iterator<Item = &'a RefTarget>) -> Vec<String> {
+    let mut ids = Vec::new();
+    for target in targets {
+        if let RefTarget::Object(oid) = target {
+            ids.push(oid.clone());
+        }
+    }
+    ids
+}

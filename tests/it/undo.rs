@@ -1,0 +1,164 @@
+//! Tests the push log and undo with real pushes, repacks and moves.
+
+use crate::push::wait_for_identical_refs;
+use crate::router::{clone_url, git_client_ok, on_engines};
+use crate::support::source::{git, git_succeeds, small};
+use crate::support::up::LocalFleet;
+use crate::support::{secs, wait_until};
+use serde_json::{Value, json};
+use std::path::{Path, PathBuf};
+
+/// Creates the repository `site`. Returns a local repository with three commits, and the URL.
+fn create_site(up: &LocalFleet) -> (PathBuf, String) {
+    let source = small(&up.sources(), "site", 3);
+    git(&source, &["symbolic-ref", "--delete", "refs/heads/alias"]);
+    up.run_ok(&["repo", "create", "site"]);
+    (source, clone_url(up, "site"))
+}
+
+/// Creates a branch with a commit that no other ref reaches.
+fn add_branch(source: &Path, name: &str) {
+    let commit = git(source, &["commit-tree", "-m", name, "-p", "main", "main^{tree}"]);
+    git(source, &["branch", name, &commit]);
+}
+
+fn identical_refs(up: &LocalFleet) -> String {
+    wait_for_identical_refs(|| up.replicas("site"), 3)
+}
+
+fn log(up: &LocalFleet, arguments: &[&str]) -> Value {
+    up.json(&[&["repo", "log", "site"], arguments].concat())
+}
+
+/// Runs an undo that must fail, and returns its error output.
+fn refused_undo(up: &LocalFleet, arguments: &[&str]) -> String {
+    let output = up.run(&[&["repo", "undo", "site"], arguments].concat());
+    let error = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(!output.status.success(), "{error}");
+    error
+}
+
+fn has_cruft_pack(replica: &Path) -> bool {
+    let mut files = std::fs::read_dir(replica.join("objects/pack")).unwrap().flatten();
+    files.any(|file| file.path().extension().is_some_and(|extension| extension == "mtimes"))
+}
+
+fn drop_unreachable(replica: &Path) {
+    git(replica, &["repack", "-adnq"]);
+    git(replica, &["prune"]);
+}
+
+#[test]
+fn a_mirror_push_is_undone_after_a_repack_and_the_replacement_of_every_replica() {
+    let up = LocalFleet::start(&["--fileservers", "6"]);
+    let (source, url) = create_site(&up);
+    let branches: Vec<_> = (0..40).map(|n| format!("topic/{n}")).collect();
+    let mut delete = vec!["branch", "-qD"];
+    for branch in &branches {
+        add_branch(&source, branch);
+        delete.push(branch);
+    }
+    git_client_ok(&source, &["push", "-q", "--mirror", &url]);
+    let before = identical_refs(&up);
+    git(&source, &delete);
+    git_client_ok(&source, &["push", "-q", "--mirror", &url]);
+    let after = identical_refs(&up);
+    assert!(before.contains("topic/39") && !after.contains("topic/"), "{after}");
+    let table = up.run_ok(&["repo", "log", "site", "--limit", "1"]);
+    assert!(table.contains("deleted") && table.contains("and 20 more"), "{table}");
+
+    let set_goal = |arguments: &[&str]| {
+        up.run_ok(&[&["goal", "set", "replicas-packed", "--reason", "test"], arguments].concat());
+    };
+    set_goal(&["--param", "size=1KiB"]);
+    let old = up.replicas("site");
+    wait_until("every replica is repacked", secs(120), || {
+        let is_done = old.iter().all(|replica| has_cruft_pack(&replica.path));
+        if is_done { Ok(()) } else { Err(up.run_ok(&["why", "site"])) }
+    });
+    set_goal(&["--unset", "param.size"]);
+    let drained: Vec<_> = old.iter().map(|replica| replica.fileserver.as_str()).collect();
+    up.run_ok(
+        &[&["fileserver", "evacuate", "--watch", "--timeout", "120s"], &drained[..]].concat(),
+    );
+    let new = up.replicas("site");
+    for replica in &new {
+        assert!(!drained.contains(&replica.fileserver.as_str()) && has_cruft_pack(&replica.path));
+    }
+
+    let done = up.run_ok(&["repo", "undo", "site", "--yes", "--reason", "stale mirror"]);
+    assert!(done.contains("reverted 40 refs"), "{done}");
+    assert_eq!(identical_refs(&up), before);
+    assert_eq!(log(&up, &[])["pushes"][0]["pusher"], "local");
+    assert!(up.run_ok(&["audit", "--action", "repo.undo"]).contains("stale mirror"));
+    up.run_ok(&["repo", "undo", "site", "--yes"]);
+    assert_eq!(identical_refs(&up), after, "an undo can be undone");
+
+    // These replicas now resemble ones that missed both the creation and the deletion.
+    drop_unreachable(&new[0].path);
+    drop_unreachable(&new[1].path);
+    up.run_ok(&["repo", "undo", "site", "--yes"]);
+    assert_eq!(identical_refs(&up), before);
+    for replica in &new {
+        assert!(git_succeeds(&replica.path, &["fsck", "--connectivity-only"]), "{replica:?}");
+    }
+
+    up.run_ok(&["repo", "undo", "site", "--yes"]);
+    assert_eq!(identical_refs(&up), after);
+    for replica in &new {
+        drop_unreachable(&replica.path);
+    }
+    let error = refused_undo(&up, &["--dry-run"]);
+    assert!(error.contains("expired") && error.contains("refs/heads/topic/7"), "{error}");
+    assert_eq!(log(&up, &["--ref", "topic/7"])["pushes"].as_array().unwrap().len(), 6);
+}
+
+#[test]
+fn the_log_marks_forced_updates_and_undo_refuses_moved_refs() {
+    on_engines("undo", |up| {
+        let (source, url) = create_site(up);
+        let push = |refspecs: &str| {
+            let mut arguments = vec!["push", "-qf", &url];
+            arguments.extend(refspecs.split(' '));
+            git_client_ok(&source, &arguments);
+            log(up, &[])["pushes"][0]["id"].to_string()
+        };
+        let empty = identical_refs(up);
+        // The first push also points HEAD at `master`.
+        let first = push("v1:refs/heads/master v1:refs/heads/a v1:refs/heads/b");
+        let before = identical_refs(up);
+        let second = push("v0:refs/heads/master v2:refs/heads/b :refs/heads/a v0:refs/heads/a/b");
+        let third = push("v0:refs/heads/b");
+
+        let forced = |name: &str| {
+            let pushes = log(up, &["--ref", name])["pushes"].as_array().unwrap().clone();
+            pushes.iter().map(|push| push["refs"][0]["forced"].clone()).collect::<Value>()
+        };
+        assert_eq!(forced("b"), json!([true, false, false]));
+        assert_eq!(forced("refs/heads/master"), json!([true, false]));
+        assert_eq!(forced("HEAD"), json!([null]));
+        let page = log(up, &["--ref", "master", "--limit", "1"]);
+        assert_eq!(page["next"].to_string(), second, "{page:#}");
+        assert_ne!(page["pushes"][0]["pusher"], "");
+        assert_eq!(log(up, &["--before", &second])["pushes"][0]["id"].to_string(), first);
+        let table = up.run_ok(&["repo", "log", "site", &second]);
+        for change in ["created", "deleted", "forced", "fast-forward"] {
+            assert_eq!(table.matches(change).count(), 1, "{table}");
+        }
+
+        let error = refused_undo(up, &[&second, "--yes"]);
+        assert!(error.contains("moved since: refs/heads/b\n"), "{error}");
+        let preview = up.json(&["repo", "undo", "site", &second, "--skip-moved", "--dry-run"]);
+        assert_eq!(preview["skipped"], json!(["refs/heads/b"]), "{preview:#}");
+        assert!(refused_undo(up, &[]).contains("--yes"));
+        assert_eq!(log(up, &[])["pushes"][0]["id"].to_string(), third, "nothing was changed");
+
+        for id in [&third, &second] {
+            up.run_ok(&["repo", "undo", "site", id, "--yes"]);
+        }
+        assert_eq!(identical_refs(up), before);
+        assert_eq!(up.json(&["repo", "undo", "site", &second, "--yes"])["changed"], false);
+        up.run_ok(&["repo", "undo", "site", &first, "--yes"]);
+        assert_eq!(identical_refs(up), empty);
+    });
+}
