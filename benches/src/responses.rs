@@ -24,9 +24,10 @@ use trued_admin::{Admin, AdminHooks, ConfiguredLimits};
 use trued_api::auth::AuthConfig;
 use trued_api::{ApiState, bind, router, serve, v1};
 use trued_db::goals::{self, GoalRegistration};
+use trued_db::mirrors::{self, MirrorSettings};
 use trued_db::report::{self, BacklogFilter};
 use trued_db::scratch::{ScratchDatabase, SyntheticBacklog};
-use trued_db::{Database, synthetic_fleet};
+use trued_db::{Database, prunes, synthetic_fleet};
 use trued_goals::library::GoalEntry;
 use trued_goals::session::GoalEvaluator;
 use trued_goals::{Goal, builtin};
@@ -140,6 +141,7 @@ pub async fn measure(
     goals::register(db, &declared).await?;
     SyntheticBacklog { fileservers: FILESERVERS, open, due: open }.fill(db).await?;
     SyntheticBacklog::add_rare_findings(db).await?;
+    add_mirror_and_purge(db).await?;
     synthetic_fleet::vacuum_and_checkpoint(db).await?;
     let first = report::backlog::ids(db, &BacklogFilter::default(), 0, 1).await?;
     let finding = first.first().copied().unwrap_or_default();
@@ -167,6 +169,15 @@ pub async fn measure(
     };
     tasks.finish(SHUTDOWN_TIMEOUT).await;
     costs
+}
+
+/// Gives the first repository the records without which some routes return 404.
+async fn add_mirror_and_purge(db: &Database) -> anyhow::Result<()> {
+    let id = trued_model::id::RepositoryId(1);
+    let (url, refs) = ("https://git.example/a.git", "refs/heads/*");
+    mirrors::set(db, id, MirrorSettings { url, refs, interval_ms: 60_000, credentials: None })
+        .await?;
+    Ok(prunes::request(db, id, &[]).await?)
 }
 
 /// Serves the API on a free local port until shutdown and returns its URL.

@@ -34,7 +34,7 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("repo set-head", "demo v --reason x", 0),
     ("repo log", "demo", 0),
     ("repo undo", "demo --yes", 0),
-    ("repo undo", "demo 999999 --yes", 1),
+    ("repo undo", "demo 999999 --yes", 2),
     ("repo adopt", "demo --from HOLDER --reason x --yes --dry-run", 0),
     ("repo rename", "demo demo-2 --dry-run", 0),
     ("repo scrub", "demo --dry-run", 0),
