@@ -205,7 +205,7 @@ mod tests {
 
     // Checks the role matrix itself, which the previous test takes as given.
     #[test]
-    fn routers_cannot_repair_and_workers_cannot_push() {
+    fn routers_cannot_repair_and_agents_cannot_write() {
         let (_directory, authorizer) = authorizer();
         for (role, action, allowed) in [
             (Role::Router, Action::Read, true),
@@ -215,7 +215,9 @@ mod tests {
             (Role::Worker, Action::Read, true),
             (Role::Worker, Action::Repair, true),
             (Role::Worker, Action::RecoverPush, true),
-            (Role::Worker, Action::Push, false),
+            // Workers commit the pulls of mirrors.
+            (Role::Worker, Action::Push, true),
+            (Role::Worker, Action::Configure, false),
             (Role::Agent, Action::Repair, false),
             (Role::Agent, Action::Push, false),
         ] {

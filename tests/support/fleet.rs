@@ -326,7 +326,8 @@ impl TestFleet {
 
     /// Waits until all fileservers are online and countable.
     pub fn wait_until_countable(&self) {
-        wait_until("all fileservers are online and countable", secs(60), || {
+        // Inventories are compared four at a time, and some tests have over 100 fileservers.
+        wait_until("all fileservers are online and countable", secs(180), || {
             let listed = self.json(&["fileserver", "list"]);
             let all = listed["fileservers"].as_array().expect("fileservers");
             let ready = all.iter().all(|fileserver| {
