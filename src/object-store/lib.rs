@@ -174,8 +174,8 @@ impl Store {
         &self.url
     }
 
-    /// Checks that a directory still exists. After an unmount, writes would recreate it on the wrong
-    /// filesystem and reads would report every object as missing.
+    /// Checks that a directory still exists. After an unmount, writes would recreate it on the
+    /// wrong filesystem and reads would report every object as missing.
     async fn objects(&self) -> Result<&Arc<dyn ObjectStore>, StoreError> {
         if let StoreUrl::Directory(path) = &self.url {
             let unavailable = |error| StoreError::Unavailable(format!("{}: {error}", self.url));
