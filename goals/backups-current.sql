@@ -6,6 +6,7 @@
 -- population: SELECT value + 1 FROM counters WHERE name = 'repositories'
 -- breaker:    none
 -- batch:      20000 order by due_since
+-- health:     routine
 -- param:      delay = 5m
 --
 -- Returns nothing unless backup.url is set. Changes within :delay share one backup point. A busy

@@ -5,6 +5,7 @@
 -- triggers:   repair-finished
 -- population: SELECT value + 1 FROM counters WHERE name = 'repositories'
 -- breaker:    100, 5%
+-- health:     routine
 -- param:      retention = 30d
 --
 -- A chain is superseded by a new chain or by the removal of its repository. Each attempt deletes

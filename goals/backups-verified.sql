@@ -6,6 +6,7 @@
 -- population: SELECT value + 1 FROM counters WHERE name = 'repositories'
 -- breaker:    none
 -- batch:      20000 order by verified_at
+-- health:     routine
 -- param:      age = 30d
 --
 -- A new chain is verified at once, and every chain again after backup.url has changed. After a

@@ -6,6 +6,7 @@
 -- triggers:   fileserver-changed, repair-finished
 -- breaker:    none
 -- severity:   low
+-- health:     routine
 -- param:      start = 10%
 -- param:      stop = 7%
 -- param:      linger = 10m

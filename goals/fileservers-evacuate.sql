@@ -6,6 +6,7 @@
 -- timeout:    60s
 -- population: replicas
 -- scope:      candidates
+-- health:     routine
 --
 -- Other goals create the replacements first. An abandoned removal has the highest priority, because
 -- until it finishes the replica may be either in place or in quarantine.

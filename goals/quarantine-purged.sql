@@ -4,6 +4,7 @@
 -- repair:     purge
 -- population: replicas
 -- breaker:    none
+-- health:     routine
 -- param:      age = 7d
 --
 -- The delay gives operators time to recover a replica that was removed by mistake. A quarantined

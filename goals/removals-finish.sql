@@ -5,6 +5,7 @@
 -- timeout:    60s
 -- population: replicas
 -- breaker:    none
+-- health:     routine
 -- param:      retention = 7d
 --
 -- `trued repo remove` deletes no data, and `trued repo undelete` restores the repository until the

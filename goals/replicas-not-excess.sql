@@ -7,6 +7,7 @@
 -- population: replicas
 -- scope:      candidates
 -- reason:     {replicas} replicas (replication factor {replication_factor})
+-- health:     routine
 -- param:      grace = 1h
 --
 -- A surplus replica is harmless, so it is removed only after all replicas have been healthy for

@@ -6,6 +6,7 @@
 -- population: replicas
 -- breaker:    none
 -- batch:      20000 order by repository_id, fileserver_id
+-- health:     routine
 -- param:      packs = 20
 -- param:      loose = 2000
 -- param:      size = 64MiB

@@ -6,6 +6,7 @@
 -- population: replicas
 -- breaker:    none
 -- batch:      20000 shared by fileserver_id order by last_scrubbed
+-- health:     routine
 -- param:      age = 30d
 --
 -- Only reading every object detects a flipped bit. A new replica was fully checked when it was

@@ -5,6 +5,7 @@
 -- population: replicas
 -- breaker:    none
 -- batch:      30000 shared by fileserver_id order by last_verified
+-- health:     routine
 -- param:      age = 7d
 --
 -- Out-of-sync replicas are left to replicas-match, and replicas with drift to inventory-matches.

@@ -26,15 +26,28 @@ git_is_new_enough() {
     [ "${major:-0}" -gt 2 ] 2>/dev/null || { [ "${major:-0}" -eq 2 ] && [ "${minor:-0}" -ge 39 ]; } 2>/dev/null
 }
 
-# Requires git 2.39 or newer, a C compiler (SQLite is built from source) and cargo.
+# Requires git 2.39 or newer, a C compiler (SQLite is built from source) and cargo. Also installs
+# the parts of a standard Debian system that a minimal one lacks.
 need_tools() {
+    [ -e /proc/self/exe ] || die "/proc is not mounted. In a chroot, mount /proc and /dev first"
+    # dpkg, runuser and pgbouncer need these directories, which su and chroot may omit.
+    PATH=$PATH:/usr/sbin:/sbin
+    # With a locale that is not installed, bash and perl print warnings.
+    if [ -n "$(locale 2>&1 >/dev/null)" ]; then export LC_ALL=C.UTF-8; fi
     local missing=()
     command -v git >/dev/null || missing+=(git)
-    command -v cc >/dev/null || missing+=(gcc libc6-dev)
+    command -v cc >/dev/null || missing+=(gcc)
+    if [ -e /etc/debian_version ]; then
+        [ -e /usr/include/stdio.h ] || missing+=(libc6-dev)
+        # cargo downloads over HTTPS.
+        [ -e /etc/ssl/certs/ca-certificates.crt ] || missing+=(ca-certificates)
+        # netbase creates /etc/hosts.
+        getent hosts localhost >/dev/null || missing+=(netbase)
+    fi
     [ "${#missing[@]}" -eq 0 ] || install_packages "${missing[@]}"
     git_is_new_enough || die "git 2.39 or newer is required; found $(git --version)"
     # A shell opened before rustup was installed does not have cargo on its PATH.
-    command -v cargo >/dev/null || PATH="$PATH:${CARGO_HOME:-$HOME/.cargo}/bin"
+    command -v cargo >/dev/null || PATH=$PATH:${CARGO_HOME:-~/.cargo}/bin
     command -v cargo >/dev/null \
         || die "cargo is missing. Install Rust with rustup (https://rustup.rs), then retry"
     # Unlike rustup, a distribution's cargo ignores rust-toolchain.toml and may be too old.

@@ -214,6 +214,7 @@ async fn status(State(agents): AgentsState, Path(name): Path<String>) -> Respons
         locks_removed: 0,
         highest_repair_epoch: 0,
         highest_push_epoch: 0,
+        highest_repository: RepositoryId(0),
         saturation: None,
         traffic: trued_model::traffic::TrafficStatus::default(),
         self_test_error: None,

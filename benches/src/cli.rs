@@ -15,7 +15,8 @@ use trued_runtime::telemetry;
 pub fn main() -> ExitCode {
     let arguments = trued_cli::args::parse(Arguments::command(), std::env::args_os());
     trued_cli::execute(arguments, async |Arguments { global, benchmark }| {
-        telemetry::init(global.log_format.into(), "warn,sqlx=error", false, None)?;
+        let level = global.log_level.unwrap_or(tracing::Level::WARN);
+        telemetry::init(global.log_format.into(), level, false, None)?;
         let exit = Box::pin(commands::run(&global, benchmark)).await?;
         output::check_written()?;
         Ok(exit)

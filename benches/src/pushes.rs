@@ -255,7 +255,7 @@ async fn round_trip(servers: &Servers, sizes: Sizes) -> anyhow::Result<Vec<Figur
         let agent = servers.fleet.agent_address(&name)?;
         let proxy = DelayProxy::start(agent, ROUND_TRIP / 2).await?;
         let url = format!("https://{}", proxy.address);
-        servers.fleet.cli(["fileserver", "set", &name, "--url", &url])?;
+        servers.fleet.cli(["fileserver", "set", &name, "--agent-url", &url])?;
         proxies.push(proxy);
     }
     // Also gives the router time to load the new URLs.

@@ -3,7 +3,8 @@
 //!
 //! The real routes run in-process over synthetic findings, without a network or browser. Commands
 //! run as separate processes over HTTP. Metrics are prefetched, as they are in a controller
-//! process. One warm-up request per target prepares its statements.
+//! process. The first request for each target prepares its statements and may fill a cache, so it
+//! is reported separately.
 
 use super::{median, ms};
 use axum::Router;
@@ -22,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use tower::ServiceExt as _;
 use trued_admin::{Admin, AdminHooks, ConfiguredLimits};
 use trued_api::auth::AuthConfig;
-use trued_api::{ApiState, bind, router, serve, v1};
+use trued_api::{ApiState, bind_anywhere, router, serve, v1};
 use trued_db::goals::{self, GoalRegistration};
 use trued_db::mirrors::{self, MirrorSettings};
 use trued_db::report::{self, BacklogFilter};
@@ -41,6 +42,8 @@ const FILESERVERS: i64 = 300;
 /// All web UI pages.
 pub(super) const PAGES: &[&str] = &[
     "/",
+    "/traffic",
+    "/components",
     "/fleet",
     "/fileservers",
     "/fileservers/{name}",
@@ -51,6 +54,7 @@ pub(super) const PAGES: &[&str] = &[
     "/backlog/{id}",
     "/repositories",
     "/repositories/{name}",
+    "/search",
     "/attempts",
     "/limits",
     "/audit",
@@ -66,6 +70,21 @@ const BACKLOG_FILTERS: &[&str] = &[
     "goal=copies-suffice",
     "state=stuck",
     "state=waiting",
+    "goal=low-priority",
+    "fileserver=fs-2",
+    "fileserver=fs-3",
+    "state=held",
+];
+
+/// Page variants to measure: the fileserver with most findings, searches and later pages.
+const PAGE_VARIANTS: &[&str] = &[
+    "/fileservers/fs-2",
+    "/fileservers/fs-2?after=100000",
+    "/search?q=crowd",
+    "/search?q=fs-1",
+    "/repositories?name=crowd%2F",
+    "/repositories?which=under-replicated",
+    "/backlog?after=2.0",
 ];
 
 /// All read-only commands.
@@ -83,6 +102,7 @@ const COMMANDS: &[&str] = &[
     "repair show re-replicate",
     "repo list",
     "repo list --under-replicated",
+    "repo list --behind",
     "repo show crowd/1",
     "fileserver list",
     "fileserver show fs-1",
@@ -115,6 +135,8 @@ pub struct ResponseCost {
     pub path: String,
     /// HTTP status or exit code. The other figures are meaningless after an error.
     pub status: u16,
+    /// Duration of the first run, which the other figures exclude.
+    pub first_ms: f64,
     /// Median duration.
     pub median_ms: f64,
     /// Maximum duration.
@@ -140,6 +162,7 @@ pub async fn measure(
     let declared: Vec<_> = (api.admin.hooks.goals)().iter().map(goal_registration).collect();
     goals::register(db, &declared).await?;
     SyntheticBacklog { fileservers: FILESERVERS, open, due: open }.fill(db).await?;
+    SyntheticBacklog::skew(db).await?;
     SyntheticBacklog::add_rare_findings(db).await?;
     add_mirror_and_purge(db).await?;
     synthetic_fleet::vacuum_and_checkpoint(db).await?;
@@ -189,7 +212,7 @@ pub async fn serve_api(db: &Database, tasks: &Shutdown) -> anyhow::Result<String
 }
 
 async fn listen(api: ApiState, tasks: &Shutdown) -> anyhow::Result<String> {
-    let listener = bind(SocketAddr::from(([127, 0, 0, 1], 0)), "trued-bench").await?;
+    let listener = bind_anywhere(SocketAddr::from(([127, 0, 0, 1], 0)), "trued-bench").await?;
     let url = format!("http://{}", listener.local_addr()?);
     let proxies = trued_runtime::listener::TrustedProxies::default();
     tasks.spawn_once(serve(listener, None, proxies, api, tasks.clone()));
@@ -203,7 +226,9 @@ async fn measure_all(
 ) -> anyhow::Result<Vec<ResponseCost>> {
     let mut costs = Vec::new();
     for path in targets {
+        let first_start = Instant::now();
         let (status, bytes) = execute(&path).await?;
+        let first_ms = ms(first_start.elapsed());
         let mut durations = Vec::new();
         for _ in 0..rounds.max(1) {
             let start = Instant::now();
@@ -214,6 +239,7 @@ async fn measure_all(
         costs.push(ResponseCost {
             path,
             status,
+            first_ms,
             median_ms: ms(median(durations)),
             slowest_ms: ms(slowest),
             bytes,
@@ -252,6 +278,7 @@ fn readable_paths(finding: i64) -> Vec<String> {
     let filtered = filtered
         .iter()
         .flat_map(|path| BACKLOG_FILTERS.iter().map(move |filter| format!("{path}?{filter}")));
+    let pages = pages.chain(PAGE_VARIANTS.iter().map(|&path| path.to_owned()));
     api.chain(pages).chain(filtered).chain(["/metrics".to_owned()]).collect()
 }
 

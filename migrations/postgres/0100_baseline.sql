@@ -145,6 +145,8 @@ CREATE TABLE traffic_minutes (
     shed          BIGINT NOT NULL,  -- requests that were shed
     PRIMARY KEY (minute, fileserver_id, dimension, name, bucket)
 );
+-- Fleet-wide totals skip the far more numerous rows of repositories, users and addresses.
+CREATE INDEX traffic_operations ON traffic_minutes (minute) WHERE dimension = 'operation';
 CREATE INDEX traffic_by_repository ON traffic_minutes (repository_id, minute)
     WHERE repository_id IS NOT NULL;
 
@@ -178,6 +180,8 @@ CREATE TABLE components (
     seen_at    BIGINT,            -- time of the last heartbeat
     saturation TEXT,              -- the limit that last caused the rejection of a Git client
     saturated_at BIGINT,          -- when saturation was last reported
+    key_error  TEXT,              -- why the last update of an agent's trusted keys failed
+    key_error_at BIGINT,          -- time of that update
     revoked_at BIGINT             -- when the key was revoked
 );
 
@@ -191,6 +195,19 @@ CREATE TABLE tokens (
     expires_at BIGINT,                           -- expiry, or NULL if valid until revoked
     used_at    BIGINT,                           -- last use, accurate to ten minutes
     revoked_at BIGINT                            -- when the token was revoked
+);
+
+-- Tokens with which components join the fleet. Only hashes are stored.
+CREATE TABLE join_tokens (
+    name       TEXT PRIMARY KEY,           -- token name, never reused
+    hash       BYTEA NOT NULL UNIQUE,      -- SHA-256 of the token
+    role       TEXT NOT NULL CHECK (role IN ('controller', 'worker', 'router', 'agent')),  -- role that may join
+    uses       BIGINT NOT NULL DEFAULT 0,  -- components that have joined
+    max_uses   BIGINT NOT NULL,            -- components that may join
+    created_at BIGINT NOT NULL,            -- creation time
+    created_by TEXT NOT NULL,              -- creator
+    expires_at BIGINT NOT NULL,            -- expiry
+    revoked_at BIGINT                      -- when the token was revoked
 );
 
 -- Tokens of Git clients. Only hashes are stored.
@@ -729,14 +746,17 @@ CREATE INDEX findings_eligible ON findings (goal, eligible_evaluation)
 -- Last replicas become ready first, however many other findings are due.
 CREATE INDEX findings_due_last ON findings (next_at)
     WHERE state = 'waiting' AND repair IS NOT NULL AND repaired_at IS NULL AND priority_class = -1;
-CREATE INDEX findings_by_urgency ON findings (priority DESC, id) WHERE repair IS NOT NULL;
+-- The last three columns let a filtered backlog skip other findings without reading their rows.
+CREATE INDEX findings_by_urgency ON findings (priority DESC, id, goal, fileserver_id, state)
+    WHERE repair IS NOT NULL;
 CREATE INDEX findings_deferred ON findings (goal, id) WHERE state = 'ready' AND deferral IS NOT NULL;
 CREATE INDEX findings_stuck ON findings (id) WHERE state = 'stuck';
 -- Keyed by repair, so that a repair at its limit cannot starve the others.
 CREATE INDEX findings_ready ON findings (priority_class, repair, priority DESC, id) WHERE state = 'ready';
 -- One slot in eight goes to the oldest finding of a priority class.
 CREATE INDEX findings_oldest ON findings (priority_class, repair, id) WHERE state = 'ready';
-CREATE INDEX findings_by_fileserver ON findings (fileserver_id) WHERE fileserver_id IS NOT NULL;
+CREATE INDEX findings_by_fileserver ON findings (fileserver_id, priority DESC, id)
+    WHERE fileserver_id IS NOT NULL;
 
 -- Closed findings. Columns without a comment are copied from findings.
 CREATE TABLE finding_history (
@@ -1178,15 +1198,40 @@ CREATE VIEW repair_history AS
     LEFT JOIN fileservers s ON s.id = h.source_id
     LEFT JOIN fileservers d ON d.id = h.destination_id;
 
+-- Defines a repository's availability for the CLI, the web UI and the metrics.
 CREATE VIEW repository_health AS
   SELECT p.id AS repository_id, p.name AS repository, p.replication_factor, p.voter_count, p.version, p.bytes,
          p.replica_count AS replicas, p.rack_count AS racks,
-         (SELECT count(*) FROM replicas r JOIN fileservers f ON f.id = r.fileserver_id
-           WHERE r.repository_id = p.id AND r.state IN ('live', 'leaving') AND r.in_sync AND f.health = 'online') AS healthy,
+         (SELECT count(*) FROM healthy_replicas r WHERE r.repository_id = p.id) AS healthy,
          (SELECT count(*) FROM findings n WHERE n.repository_id = p.id) AS findings,
-         p.miscounted, p.shares_rack
+         p.miscounted, p.shares_rack,
+         (SELECT CASE WHEN count(*) = 0 THEN 'unavailable'
+                      WHEN count(*) <= p.voter_count / 2 THEN 'read-only'
+                      WHEN count(*) < p.replication_factor THEN 'degraded'
+                      ELSE 'healthy' END
+            FROM healthy_replicas r WHERE r.repository_id = p.id) AS availability
     FROM repositories p
    WHERE p.removed_at IS NULL;
+
+-- The rows of repository_health that are not healthy, found through indexes. A single-fault
+-- candidate keeps its write quorum, so its rows are not read: it is degraded if it has no spare
+-- replica and the fault is an offline or empty fileserver or an out-of-sync replica.
+CREATE VIEW impaired_repositories AS
+  SELECT a.repository_id,
+         (SELECT p.name FROM repositories p WHERE p.id = a.repository_id) AS repository,
+         a.availability
+    FROM (SELECT c.repository_id,
+                 CASE WHEN NOT c.single_fault
+                      THEN (SELECT h.availability FROM repository_health h
+                             WHERE h.repository_id = c.repository_id)
+                      WHEN c.replica_count = c.replication_factor
+                       AND c.faulty_fileserver_id IN (
+                             SELECT id FROM fileservers
+                              WHERE health = 'offline' OR empty_since IS NOT NULL
+                                 OR (counts_for_replication AND health = 'online'))
+                      THEN 'degraded' END AS availability
+            FROM live_candidates c) AS a
+   WHERE a.availability <> 'healthy';
 
 -- Goals can read this view too.
 CREATE VIEW traffic AS
@@ -1197,6 +1242,7 @@ CREATE VIEW traffic AS
 CREATE VIEW dashboard_views AS
   SELECT 'fileserver_status' AS name, 1 AS version
   UNION ALL SELECT 'goal_status', 1
+  UNION ALL SELECT 'impaired_repositories', 1
   UNION ALL SELECT 'repair_backlog', 1
   UNION ALL SELECT 'repair_history', 1
   UNION ALL SELECT 'repository_health', 1

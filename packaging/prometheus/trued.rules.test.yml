@@ -148,6 +148,22 @@ tests:
       - eval_time: 55m
         alertname: TruedRoutersFailing
         exp_alerts: []
+  - name: TruedUnavailable
+    interval: 1m
+    input_series:
+      - series: 'trued_health_code{code="REPOSITORY_READ_ONLY",instance="ctl-1"}'
+        values: '0 1x9 0x10'
+    alert_rule_test:
+      - eval_time: 8m
+        alertname: TruedUnavailable
+        exp_alerts:
+          - exp_labels: { severity: page, code: REPOSITORY_READ_ONLY }
+            exp_annotations:
+              summary: "Git clients cannot read or push: REPOSITORY_READ_ONLY"
+              runbook: docs/runbook/REPOSITORY_UNAVAILABLE.md
+      - eval_time: 15m
+        alertname: TruedUnavailable
+        exp_alerts: []
   - name: TruedBacklogStalled
     interval: 1m
     input_series:
@@ -161,7 +177,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket }
             exp_annotations:
-              summary: "Repairs are ready but have made no progress for 15 minutes"
+              summary: "Repairs make no progress or keep failing"
               runbook: docs/runbook/BACKLOG_STALLED.md
       - eval_time: 15m
         alertname: TruedBacklogStalled

@@ -1,4 +1,4 @@
-# Alerting rules for trued. Keep to at most thirteen alerts, each requiring operator action.
+# Alerting rules for trued. Keep to at most fourteen alerts, each requiring operator action.
 # The `runbook` annotation names the page with instructions. All controllers export the same
 # values, so expressions aggregate with max().
 # `trued health mute CODE` silences the alerts that use that code. Alerts on counts also test the
@@ -29,6 +29,14 @@ groups:
         annotations:
           summary: "A repository has no healthy replica"
           runbook: docs/runbook/NO_REPLICA.md
+
+      - alert: TruedUnavailable
+        expr: max by (code) (trued_health_code{code=~"ROUTERS_DOWN|REPOSITORY_UNAVAILABLE|REPOSITORY_READ_ONLY"}) == 1
+        for: 2m
+        labels: { severity: page }
+        annotations:
+          summary: "Git clients cannot read or push: {{ $labels.code }}"
+          runbook: docs/runbook/REPOSITORY_UNAVAILABLE.md
 
       - alert: TruedLastReplica
         expr: max(trued_health_code{code="LAST_REPLICA"}) == 1
@@ -68,11 +76,11 @@ groups:
           runbook: docs/runbook/ROUTERS_FAILING.md
 
       - alert: TruedBacklogStalled
-        expr: max(trued_health_code{code="BACKLOG_STALLED"}) == 1
+        expr: max(trued_health_code{code=~"BACKLOG_STALLED|REPAIR_FAILING"}) == 1
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: "Repairs are ready but have made no progress for 15 minutes"
+          summary: "Repairs make no progress or keep failing"
           runbook: docs/runbook/BACKLOG_STALLED.md
 
       - alert: TruedGoalUnknown

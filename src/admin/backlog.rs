@@ -5,7 +5,7 @@ use super::state::Admin;
 use super::{fileservers, goals, overrides};
 use serde::Deserialize;
 use std::str::FromStr;
-use trued_api_types::BacklogList;
+use trued_api_types::{BacklogList, BacklogRow};
 use trued_db::goals::states;
 use trued_db::report::backlog::BacklogCursor;
 use trued_db::report::{self, BacklogFilter};
@@ -154,4 +154,19 @@ pub async fn list(admin: &Admin, query: BacklogQuery) -> Result<BacklogList, Adm
         .filter(|_| more)
         .map(|row| BacklogCursor { priority: row.priority, id: row.id }.to_string());
     Ok(BacklogList { findings, more, next, note })
+}
+
+/// Returns up to `limit` open findings of a goal with their evidence, including report-only ones.
+/// They are sorted by priority, but selected by subject, which takes constant time.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn sample(
+    admin: &Admin,
+    goal: &str,
+    limit: i64,
+) -> Result<Vec<(BacklogRow, serde_json::Value)>, AdminError> {
+    let mut rows = report::backlog::of_goal(&admin.db, goal, limit).await?;
+    rows.sort_by_key(|(row, _)| (std::cmp::Reverse(row.priority), row.id));
+    Ok(rows)
 }

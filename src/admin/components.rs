@@ -95,7 +95,7 @@ pub async fn revoke(
     }
     if !all.iter().any(|other| other.role == role && other.id != name) {
         return Err(AdminError::refused(format!("{name} is the only {role} in the fleet"))
-            .hint(format!("add another first: `trued component add {role} NAME`")));
+            .hint(format!("join another first: `trued join-token create NAME --role {role}`")));
     }
     if request.dry_run {
         let message = format!("{role} {name} would be revoked");
@@ -147,7 +147,7 @@ pub async fn rotate_in(
     let Some(component) = all.iter().find(|component| component.id == name) else {
         if components::is_revoked(db, name).await? {
             return Err(AdminError::refused(format!("component {name} is revoked"))
-                .hint("add a new one with `trued component add ROLE NAME`"));
+                .hint("join under a new name, with a token from `trued join-token create`"));
         }
         return Err(not_found(name, &all));
     };

@@ -11,7 +11,6 @@ use trued_api_types::{
 use trued_db::audit::AuditEvent;
 use trued_db::drains::{self, Drain, EvacuationTotals};
 use trued_db::{Database, fileservers, flows};
-use trued_model::finding::Deferral;
 use trued_model::fleet::{Fileserver, Health, Intent};
 use trued_model::forecast::{BacklogSample, Forecast, forecast};
 use trued_model::goal::GoalEvent;
@@ -27,7 +26,8 @@ use utoipa::ToSchema;
 
 use super::error::{AdminError, MAX_REASON_BYTES};
 use super::fileservers::{find, record_audit, with_audit};
-use super::forecasts;
+use super::forecasts::{self, Outlook};
+use super::health_checks::STALLED_AFTER;
 use super::state::Admin;
 
 /// Maximum number of findings examined for blockers. At most [`MAX_BLOCKERS`] are reported.
@@ -177,23 +177,39 @@ pub async fn list(admin: &Admin, query: DrainQuery) -> Result<DrainList, AdminEr
         ids.push(find(admin, name).await?.id);
     }
     let (mut rows, now) = (Vec::new(), admin.db.now().await?);
+    let outlooks = forecasts::outlooks(admin, now).await?;
     for drain in drains::all(&admin.db).await? {
         if ids.is_empty() || ids.contains(&drain.id) {
-            rows.push(drain_details(admin, drain, now).await?);
+            rows.push(drain_details(admin, drain, &outlooks, now).await?);
         }
     }
     Ok(DrainList { drains: rows })
 }
 
+/// Returns the progress and blockers of one fileserver's evacuation, if it has one.
+pub(crate) async fn of_fileserver(
+    admin: &Admin,
+    id: FileserverId,
+    now: Timestamp,
+) -> Result<Option<DrainDetails>, AdminError> {
+    match drains::all(&admin.db).await?.into_iter().find(|drain| drain.id == id) {
+        Some(drain) => {
+            let outlooks = forecasts::outlooks(admin, now).await?;
+            drain_details(admin, drain, &outlooks, now).await.map(Some)
+        }
+        None => Ok(None),
+    }
+}
+
 async fn drain_details(
     admin: &Admin,
     drain: Drain,
+    outlooks: &[Outlook],
     now: Timestamp,
 ) -> Result<DrainDetails, AdminError> {
     let (left, bytes) = admin.sampler.usage(&admin.db, drain.id).await?;
-    let (_, estimate) = progress(&drain, &admin.sampler.drain_history.samples(&drain, now), now);
-    let [seconds_left, min_seconds_left, max_seconds_left] =
-        forecast_seconds(estimate.filter(|_| left > 0));
+    let samples = admin.sampler.drain_history.samples(&drain, now);
+    let (_, estimate) = progress(&drain, &samples, outlooks, now);
     let mut blockers = Vec::new();
     if drain.lost_at.is_none() {
         let online = drain.health == Health::Online.as_str();
@@ -205,6 +221,8 @@ async fn drain_details(
     let (repair_blockers, bottleneck) =
         if left > 0 { repair_blockers(admin, drain.id).await? } else { (Vec::new(), None) };
     blockers.extend(repair_blockers);
+    let [seconds_left, min_seconds_left, max_seconds_left] =
+        forecast_seconds(estimate.filter(|_| left > 0 && blockers.is_empty()));
     Ok(DrainDetails {
         bottleneck,
         done: drain.is_done(left),
@@ -277,24 +295,12 @@ async fn retention_blocker(
 /// Returns a blocker if the finding needs an operator. Limits and cooldowns clear by themselves;
 /// repeated failures do not.
 fn finding_blocker(found: drains::DrainBlocker) -> Option<DrainBlocker> {
-    let is_transient = |cause: &Deferral| {
-        matches!(
-            cause,
-            Deferral::RepositoryBusy
-                | Deferral::RepairAtLimit { .. }
-                | Deferral::FileserverAtLimit { .. }
-                | Deferral::RackAtLimit { .. }
-                | Deferral::FleetAtLimit { .. }
-                | Deferral::CoolingDown { .. }
-                | Deferral::AwaitingConfirmation { .. }
-        )
-    };
     let fails = found.failure.map(|last_error| {
         let colon = if last_error.is_empty() { "" } else { ": " };
         format!("attempts are failing{colon}{last_error}")
     });
     let cause = match found.deferral {
-        Some(cause) if is_transient(&cause) && found.state != "stuck" => fails?,
+        Some(cause) if cause.is_transient() && found.state != "stuck" => fails?,
         Some(cause) => cause.to_string(),
         None => fails.unwrap_or_else(|| format!("{} ({})", found.state, found.goal)),
     };
@@ -413,16 +419,29 @@ pub async fn ensure_retirable(admin: &Admin, fileserver: &Fileserver) -> Result<
     .hint(format!("trued fileserver evacuate {} --watch, then retire it", fileserver.name)))
 }
 
+/// A drain may move no replica for this long without losing its forecast.
+const MIN_IDLE_TIME: DurationMs = 10_000;
+
 /// Returns a drain's progress in percent and a forecast of its end. There is no forecast if no
-/// replica has moved yet or all have.
-#[must_use]
-pub fn progress(
+/// replica has moved yet or all have, or if the drain is stalled or blocked.
+pub(super) fn progress(
     drain: &Drain,
     samples: &[BacklogSample],
+    outlooks: &[Outlook],
     now: Timestamp,
 ) -> (i64, Option<Forecast>) {
     let total = drain.replicas.max(drain.left).max(1);
-    ((total - drain.left) * 100 / total, forecast(samples, now, 0))
+    // Replicas move in batches, so a long drain has longer pauses.
+    let max_idle = ((drain.moved_at - drain.since) / 4).clamp(MIN_IDLE_TIME, STALLED_AFTER);
+    let is_reachable = drain.lost_at.is_some() || drain.health == Health::Online.as_str();
+    let mut estimate =
+        forecast(samples, now, 0).filter(|_| is_reachable && now - drain.moved_at <= max_idle);
+    for outlook in outlooks.iter().filter(|outlook| outlook.serves_drains) {
+        estimate = estimate.filter(|_| outlook.forecast.blocked.is_none()).map(|found| {
+            outlook.start_limit.map_or(found, |limit| found.limited(drain.left, limit))
+        });
+    }
+    ((total - drain.left) * 100 / total, estimate)
 }
 
 /// Converts a forecast to seconds: likely, minimum and maximum.
@@ -481,6 +500,7 @@ impl DrainHistory {
 
 #[cfg(test)]
 mod tests {
+    use trued_model::finding::Deferral;
     use trued_model::forecast::Forecast;
     use trued_model::rng::Rng;
 
@@ -523,7 +543,8 @@ mod tests {
     #[test]
     fn progress_reports_percent_and_time_left() {
         let progress = |drain: &Drain| {
-            progress(drain, &DrainHistory::default().samples(drain, 61_000), 61_000)
+            let drain = &Drain { moved_at: 61_000, ..drain.clone() };
+            progress(drain, &DrainHistory::default().samples(drain, 61_000), &[], 61_000)
         };
         let (percent, estimate) = progress(&Drain { left: 100, ..drain() });
         let estimate = estimate.unwrap();
@@ -536,6 +557,28 @@ mod tests {
         assert_eq!(progress(&drain()), (100, None));
         let [likely, least, most] = forecast_seconds(Some(estimate));
         assert!(likely == Some(60) && least < likely && most > likely, "{least:?} to {most:?}");
+    }
+
+    #[test]
+    fn stalled_blocked_or_limited_drain_has_no_optimistic_forecast() {
+        let moving = Drain { replicas: 30, left: 20, ..drain() };
+        let likely = |drain: &Drain, outlooks: &[Outlook], now| {
+            let samples = DrainHistory::default().samples(drain, now);
+            progress(drain, &samples, outlooks, now).1.map(|estimate| estimate.likely)
+        };
+        assert_eq!(likely(&moving, &[], 6_000), Some(10_000));
+        assert_eq!(likely(&moving, &[], 16_000), None, "nothing has moved for 11 s");
+        assert_eq!(likely(&Drain { health: "offline".into(), ..moving.clone() }, &[], 6_000), None);
+        let outlook = |blocked: Option<&str>| Outlook {
+            forecast: trued_api_types::GoalForecast {
+                blocked: blocked.map(str::to_owned),
+                ..trued_api_types::GoalForecast::default()
+            },
+            serves_drains: true,
+            start_limit: Some(2),
+        };
+        assert_eq!(likely(&moving, &[outlook(None)], 6_000), Some(600_000));
+        assert_eq!(likely(&moving, &[outlook(Some("no space"))], 6_000), None);
     }
 
     #[test]
@@ -590,8 +633,8 @@ mod tests {
         while left > 0 {
             now += 10_000;
             left = (left - rng.up_to(4)).max(0);
-            let drain = Drain { since: 0, replicas: 600, left, ..drain() };
-            let (_, forecast) = progress(&drain, &history.samples(&drain, now), now);
+            let drain = Drain { since: 0, replicas: 600, left, moved_at: now, ..drain() };
+            let (_, forecast) = progress(&drain, &history.samples(&drain, now), &[], now);
             forecasts.extend(forecast.map(|forecast| (now, left, forecast)));
         }
         (forecasts, now)

@@ -2,38 +2,40 @@
 //! contains the audit log helpers.
 
 use super::error::{AdminError, MAX_REASON_BYTES, did_you_mean};
+use super::history::truncate_page;
+use super::repositories::exclusion_reason;
 use super::state::Admin;
 use super::{components, drains, status};
-use std::collections::BTreeMap;
 use trued_api_types::{
     AddFileserverRequest, ChangeResponse, EvacuateRequest, FileserverDetails, FileserverList,
     FileserverSummary, FleetMembership, MAX_WEIGHT, SetIntentRequest, SetUrlRequest,
-    SetWeightRequest,
+    SetWeightRequest, replica_health,
 };
 use trued_db::audit::{self, AuditEvent};
-use trued_db::{Database, fileservers, report};
+use trued_db::report::replicas::{self, StoredReplica};
+use trued_db::{Database, fileservers};
 use trued_model::fleet::{Fileserver, Intent};
 use trued_model::goal::GoalEvent;
 use trued_model::grant::{Component, Role};
 use trued_model::humanize::truncate;
-use trued_model::id::FileserverId;
+use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::operator::Operator;
 
-/// Lists all fileservers.
+/// Lists the fileservers that are not retired.
 ///
 /// # Errors
 /// Fails on a database error.
 pub async fn list(admin: &Admin) -> Result<FileserverList, AdminError> {
-    let all = fileservers::all(&admin.db).await?;
+    let all = fileservers::active(&admin.db).await?;
     Ok(FileserverList { fileservers: status::rows(admin, &all).await? })
 }
 
-/// Returns the details of all fileservers.
+/// Returns the details of the fileservers that are not retired.
 ///
 /// # Errors
 /// Fails on a database error.
 pub async fn all(admin: &Admin) -> Result<Vec<FileserverDetails>, AdminError> {
-    let all = fileservers::all(&admin.db).await?;
+    let all = fileservers::active(&admin.db).await?;
     load_details(admin, all).await
 }
 
@@ -58,13 +60,41 @@ pub async fn details(
     details.ok_or_else(|| AdminError::failed("the fileserver was removed during the request"))
 }
 
+/// A page of a fileserver's replicas.
+#[derive(Debug)]
+pub struct ReplicaPage {
+    /// Replicas in repository ID order, each with its [`replica_health`].
+    pub replicas: Vec<(StoredReplica, &'static str)>,
+    /// Value of `after` for the next page; `None` on the last page.
+    pub next: Option<RepositoryId>,
+}
+
+/// Lists up to `limit` replicas of a fileserver with a repository ID above `after`.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn replica_page(
+    admin: &Admin,
+    fileserver: &Fileserver,
+    after: RepositoryId,
+    limit: i64,
+) -> Result<ReplicaPage, AdminError> {
+    let rows = replicas::page(&admin.db, fileserver.id, after, limit + 1).await?;
+    let (rows, more) = truncate_page(rows, limit);
+    let next = rows.last().filter(|_| more).map(|row| row.repository_id);
+    let with_health = |row: StoredReplica| {
+        let health = replica_health(row.state, row.in_sync, exclusion_reason(fileserver));
+        (row, health)
+    };
+    Ok(ReplicaPage { replicas: rows.into_iter().map(with_health).collect(), next })
+}
+
 async fn load_details(
     admin: &Admin,
     all: Vec<Fileserver>,
 ) -> Result<Vec<FileserverDetails>, AdminError> {
     let rows = status::rows(admin, &all).await?;
-    let findings: BTreeMap<_, _> =
-        report::backlog::by_fileserver(&admin.db).await?.into_iter().collect();
+    let findings = admin.sampler.findings_by_fileserver(&admin.db).await?;
     let count = |fileserver: &Fileserver| findings.get(&fileserver.id.0).copied().unwrap_or(0);
     Ok(all
         .into_iter()

@@ -1,80 +1,133 @@
-//! Forecasts when goals will be met and identifies the limit that is the bottleneck.
+//! Forecasts when goals will be met, and identifies what blocks them or limits their rate.
 
+use super::health_checks::STALLED_AFTER;
 use super::state::Admin;
-use trued_api_types::{BacklogRow, GoalForecast};
-use trued_db::report::backlog::{self, BacklogFilter};
-use trued_db::report::trend;
+use super::{limits, status};
+use trued_api_types::GoalForecast;
+use trued_db::report::trend::{self, FindingSample};
+use trued_db::{circuit_breakers, pauses};
+use trued_model::attempt::Step;
+use trued_model::circuit_breaker::{CircuitBreaker, PARTITIONED, START};
 use trued_model::finding::Deferral;
 use trued_model::forecast::{BacklogSample, Forecast, forecast};
 use trued_model::goal::GoalMode;
+use trued_model::grant::Role;
 use trued_model::{DurationMs, Timestamp};
 
-/// Findings are inspected individually only up to this count. In a larger set some are assumed to
-/// make progress.
-const MAX_INSPECTED_FINDINGS: i64 = 100;
+/// Number of each goal's findings that are checked for blockers. Blocked findings outlast the
+/// others, so they soon appear in the sample.
+const SAMPLE_SIZE: i64 = 200;
 
-/// Returns one row per goal whose findings are being repaired or are waiting on a limit.
+/// A goal may close no finding for this long without being considered stalled.
+const MIN_IDLE_TIME: DurationMs = 60_000;
+
+/// A goal's forecast with the facts that also apply to drains.
+#[derive(Debug)]
+pub(super) struct Outlook {
+    pub(super) forecast: GoalForecast,
+    /// Whether its repair adds or removes the replicas that a drain waits for.
+    pub(super) serves_drains: bool,
+    /// The repair's limit on starts per minute, if more findings than that are open.
+    pub(super) start_limit: Option<i64>,
+}
+
+/// Returns one row per goal whose findings are being repaired or are waiting.
 ///
 /// # Errors
 /// Fails on a database error.
 pub async fn rows(admin: &Admin, now: Timestamp) -> trued_db::Result<Vec<GoalForecast>> {
-    let goals = trend::recent_evaluations(&admin.db).await?;
+    Ok(outlooks(admin, now).await?.into_iter().map(|outlook| outlook.forecast).collect())
+}
+
+pub(super) async fn outlooks(admin: &Admin, now: Timestamp) -> trued_db::Result<Vec<Outlook>> {
+    let db = &admin.db;
+    let goals = trend::recent_evaluations(db).await?;
     if goals.is_empty() {
         return Ok(Vec::new());
     }
-    let entries = (admin.hooks.goals)();
-    let is_repaired = |name: &str| {
-        let goal = entries
-            .iter()
-            .find(|entry| entry.name == name)
-            .and_then(|entry| entry.running.as_deref());
-        goal.is_none_or(|goal| goal.repair.is_some() && goal.mode == GoalMode::Repair)
-    };
-    let breakers = trued_db::circuit_breakers::all(&admin.db).await?;
-    // Findings that wait for approval do not close at their earlier rate.
-    let is_breaker_tripped =
-        |name: &str| breakers.iter().any(|breaker| breaker.tripped && breaker.goal() == Some(name));
-    let mut rows = Vec::new();
-    for (goal, samples) in goals.into_iter().filter(|(goal, _)| is_repaired(goal)) {
-        let bottleneck =
-            trend::top_deferral(&admin.db, &goal).await?.and_then(|deferral| limit_name(&deferral));
-        let mut estimate = forecast(&samples, now, evaluation_interval(&samples))
-            .filter(|_| !is_breaker_tripped(&goal));
-        if estimate.is_some()
-            && samples.last().is_some_and(|last| last.left <= MAX_INSPECTED_FINDINGS)
-        {
-            let filter = BacklogFilter { goal: Some(goal.clone()), ..BacklogFilter::default() };
-            let open = backlog::list(&admin.db, &filter, None, MAX_INSPECTED_FINDINGS).await?;
-            estimate = estimate.filter(|_| !all_ineffective(&open));
+    let (entries, repairs) = ((admin.hooks.goals)(), admin.limits.repairs.snapshot());
+    let (breakers, pauses) = (circuit_breakers::all(db).await?, pauses::all(db).await?);
+    let limits = limits::rows(admin).await?;
+    let workers = status::role_count(&status::components(admin, now).await?, Role::Worker);
+    let mut outlooks = Vec::new();
+    for (name, samples) in goals {
+        let entry = entries.iter().find(|entry| entry.name == name);
+        let goal = entry.and_then(|entry| entry.running.as_deref());
+        if goal.is_some_and(|goal| goal.repair.is_none() || goal.mode != GoalMode::Repair) {
+            continue;
         }
-        rows.push(goal_forecast(goal, estimate, bottleneck));
+        let repair = goal.and_then(|goal| repairs.by_name.get(goal.repair.as_deref()?));
+        let blocked = if workers.is_outage() {
+            Some("no worker is running".to_owned())
+        } else if pauses.iter().any(|pause| pause.goal() == Some(name.as_str())) {
+            Some("the goal is paused".to_owned())
+        } else {
+            blocker(&name, &trend::sample(db, &name, SAMPLE_SIZE).await?, &breakers)
+        };
+        // Last replicas are exempt from the limit.
+        let start_limit = repair
+            .filter(|_| goal.is_some_and(|goal| !goal.last_replicas))
+            .map(|repair| format!("{}.starts_per_minute", repair.name))
+            .and_then(|key| limits.iter().find(|limit| limit.name == key))
+            .map(|limit| limit.value);
+        let measured = measure(&samples, now).filter(|_| blocked.is_none());
+        let left = samples.last().map_or(0, |last| last.left);
+        let estimate =
+            measured.map(|found| start_limit.map_or(found, |limit| found.limited(left, limit)));
+        let bottleneck = trend::top_deferral(db, &name).await?.as_ref().and_then(limit_name);
+        outlooks.push(Outlook {
+            serves_drains: repair.is_some_and(|repair| {
+                matches!(repair.step, Step::Replicate | Step::Remove) && !repair.is_relocation()
+            }),
+            start_limit: start_limit.filter(|limit| left > *limit),
+            forecast: GoalForecast {
+                goal: name,
+                per_hour: estimate.map_or(0, |estimate| estimate.per_hour),
+                seconds: estimate.map(|estimate| estimate.likely / 1_000),
+                min_seconds: estimate.map(|estimate| estimate.earliest / 1_000),
+                max_seconds: estimate.and_then(|estimate| Some(estimate.latest? / 1_000)),
+                bottleneck,
+                blocked,
+            },
+        });
     }
-    Ok(rows)
+    Ok(outlooks)
 }
 
-/// Whether every remaining finding has had an ineffective repair, in which case the past rate
-/// predicts nothing.
-fn all_ineffective(open: &[BacklogRow]) -> bool {
-    !open.is_empty() && open.iter().all(|finding| finding.ineffective > 0)
+/// Forecasts from the past rate. Returns `None` if no finding has closed for longer than the rest
+/// should take.
+fn measure(samples: &[BacklogSample], now: Timestamp) -> Option<Forecast> {
+    let interval = if let [.., before, last] = samples { last.at - before.at } else { 0 };
+    let idle = now - samples.iter().rfind(|sample| sample.completed > 0)?.at;
+    forecast(samples, now, interval)
+        .filter(|estimate| idle <= estimate.likely.clamp(MIN_IDLE_TIME, STALLED_AFTER) + interval)
 }
 
-/// Returns the interval between the last two evaluations.
-fn evaluation_interval(samples: &[BacklogSample]) -> DurationMs {
-    if let [.., before, last] = samples { last.at - before.at } else { 0 }
-}
-
-fn goal_forecast(
-    goal: String,
-    estimate: Option<Forecast>,
-    bottleneck: Option<String>,
-) -> GoalForecast {
-    GoalForecast {
-        goal,
-        per_hour: estimate.map_or(0, |estimate| estimate.per_hour),
-        seconds: estimate.map(|estimate| estimate.likely / 1_000),
-        min_seconds: estimate.map(|estimate| estimate.earliest / 1_000),
-        max_seconds: estimate.and_then(|estimate| estimate.latest).map(|most| most / 1_000),
-        bottleneck,
+/// Returns why a goal will not be met at its past rate, given some of its findings.
+fn blocker(goal: &str, findings: &[FindingSample], breakers: &[CircuitBreaker]) -> Option<String> {
+    let mut tripped = breakers.iter().filter(|breaker| breaker.tripped);
+    let blocks_goal = |breaker: &&CircuitBreaker| {
+        breaker.goal() == Some(goal) || [START, PARTITIONED].contains(&breaker.name.as_str())
+    };
+    if let Some(breaker) = tripped.find(blocks_goal) {
+        return Some(format!("circuit breaker {} is tripped", breaker.name));
+    }
+    let blocks = |deferral: &&Deferral| match deferral {
+        // An approved breaker releases its findings gradually.
+        Deferral::BreakerTripped { name } => {
+            breakers.iter().any(|breaker| breaker.tripped && breaker.name == *name)
+        }
+        other => !other.is_transient(),
+    };
+    let mut deferrals = findings.iter().filter_map(|finding| finding.deferral.as_ref());
+    if let Some(deferral) = deferrals.find(blocks) {
+        Some(deferral.to_string())
+    } else if findings.iter().any(|finding| finding.is_failing) {
+        Some("attempts keep failing".to_owned())
+    } else if !findings.is_empty() && findings.iter().all(|finding| finding.is_ineffective) {
+        Some("attempts have had no effect".to_owned())
+    } else {
+        None
     }
 }
 
@@ -104,33 +157,27 @@ fn limit_name(deferral: &Deferral) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use trued_model::finding::FindingState;
 
     #[test]
-    fn detects_when_all_repairs_were_ineffective() {
-        let finding = |ineffective| BacklogRow {
-            id: 1,
-            goal: "small".into(),
-            subject: "repository:1".into(),
-            repository: None,
-            fileserver: None,
-            repair: Some("trim".into()),
-            state: FindingState::Waiting,
-            priority: 100,
-            reason: None,
-            wait_reason: None,
-            occupied_fileservers: None,
-            countable: None,
-            replication_factor: None,
-            opened_at: 0,
-            tries: 0,
-            ineffective,
-            next_at: 0,
-            progress: None,
-        };
-        assert!(all_ineffective(&[finding(1), finding(2)]));
-        assert!(!all_ineffective(&[finding(1), finding(0)]));
-        assert!(!all_ineffective(&[]));
+    fn only_lasting_obstacles_block_a_forecast() {
+        let idle = FindingSample { deferral: None, is_failing: false, is_ineffective: false };
+        let waits = |deferral| FindingSample { deferral: Some(deferral), ..idle.clone() };
+        let blocks = |findings: &[FindingSample]| blocker("a", findings, &[]).is_some();
+        assert!(!blocks(&[]) && !blocks(&[waits(Deferral::FleetAtLimit { limit: 1 })]));
+        assert!(blocks(&[idle.clone(), waits(Deferral::NoSource)]));
+        assert!(blocks(&[idle.clone(), FindingSample { is_failing: true, ..idle.clone() }]));
+        let ineffective = FindingSample { is_ineffective: true, ..idle.clone() };
+        assert!(blocks(std::slice::from_ref(&ineffective)) && !blocks(&[ineffective, idle]));
+    }
+
+    #[test]
+    fn stalled_goal_has_no_forecast() {
+        let sample = |at, left, completed| BacklogSample { at, left, completed, added: 0 };
+        let mut samples = vec![sample(0, 30, 0), sample(5_000, 3, 27)];
+        assert!(measure(&samples, 6_000).is_some());
+        samples.extend((2..20).map(|n| sample(n * 5_000, 3, 0)));
+        assert!(forecast(&samples, 96_000, 5_000).is_some());
+        assert_eq!(measure(&samples, 96_000), None);
     }
 
     #[test]

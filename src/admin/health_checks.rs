@@ -7,10 +7,13 @@
 use std::collections::BTreeMap;
 
 use chrono::DateTime;
-use trued_api_types::{HealthCode, HealthReport, MutedCode};
+use trued_api_types::{
+    GoalForecast, HealthCode, HealthReport, MutedCode, RepositoryCounts, RoleCount,
+};
 use trued_db::drains::Drain;
 use trued_db::pauses::Pause;
 use trued_db::pushes::RecentPushCounts;
+use trued_db::report::backlog::FAILING_AFTER;
 use trued_db::report::{self, BacklogCounts, activity, tally};
 use trued_db::{Database, Result};
 use trued_model::circuit_breaker::{CircuitBreaker, PARTITIONED, START};
@@ -27,6 +30,7 @@ pub use repairs::missing_repair_files;
 
 pub mod muted;
 mod repairs;
+mod service;
 
 /// Eligible work that makes no progress for this long is stalled.
 pub const STALLED_AFTER: DurationMs = 600_000;
@@ -36,6 +40,9 @@ pub const PUSH_FAILURE_WINDOW: DurationMs = 600_000;
 
 /// How long `SATURATED` stays raised after a component last reported saturation.
 pub const SATURATION_WINDOW: DurationMs = 240_000;
+
+/// How long `KEYS_OUTDATED` stays raised after a failed update, which is retried at each heartbeat.
+pub const KEY_ERROR_WINDOW: DurationMs = 120_000;
 
 /// Minimum number of aborted pushes for `PUSHES_FAILING`. They must also be at least one in
 /// [`ABORTED_PUSH_RATIO`] of the finished pushes.
@@ -48,15 +55,22 @@ const MAX_NAMES: usize = 3;
 /// All health codes, most urgent first.
 pub const ALL: &[&str] = &[
     "DATABASE_DOWN",
+    "ROUTERS_DOWN",
     "NO_REPLICA",
+    "REPOSITORY_UNAVAILABLE",
+    "REPOSITORY_READ_ONLY",
     "LAST_REPLICA",
     "FILESERVER_EMPTY",
     "CONTROLLER_PARTITIONED",
     "DATABASE_BEHIND",
+    "FILESERVER_DOWN",
+    "COMPONENT_DOWN",
     "PUSHES_FAILING",
     "SATURATED",
     "UNKNOWN_REPOSITORY",
     "REPOSITORY_STUCK",
+    "REPAIR_FAILING",
+    "KEYS_OUTDATED",
     "GOAL_NO_DATA",
     "GOAL_STALE",
     "GOAL_INVALID",
@@ -66,7 +80,6 @@ pub const ALL: &[&str] = &[
     "BACKLOG_STALLED",
     "DRAIN_STALLED",
     "HEADROOM_LOW",
-    "FILESERVER_DOWN",
     "REDIS_DOWN",
 ];
 
@@ -79,6 +92,16 @@ pub struct HealthInputs<'a> {
     pub goal_codes: &'a BTreeMap<String, GoalHealthCode>,
     /// Backlog counts.
     pub backlog: &'a BacklogCounts,
+    /// Repositories by availability, if known.
+    pub repositories: Option<&'a RepositoryCounts>,
+    /// Components that are up and down.
+    pub roles: &'a [RoleCount],
+    /// Forecasts of the goals that are being repaired.
+    pub forecasts: &'a [GoalForecast],
+    /// Names of the repairs that restore redundancy.
+    pub restoring_repairs: &'a [String],
+    /// `(fileserver, error)` pairs of key updates that failed during the last [`KEY_ERROR_WINDOW`].
+    pub key_errors: &'a [(String, String)],
     /// All fileservers.
     pub fileservers: &'a [Fileserver],
     /// Fileservers being evacuated.
@@ -183,8 +206,8 @@ pub fn report(inputs: &HealthInputs<'_>) -> HealthReport {
         GoalState::Unmet => !muted::is_goal_muted(&item.goal, inputs.pauses, inputs.goal_codes),
         GoalState::Unknown => true,
     };
-    let unmet = inputs.goals.iter().any(warns);
-    let has_error = details.iter().any(|item| is_error(&item.code));
+    let unmet = inputs.goals.iter().any(warns) || inputs.repositories.is_none();
+    let has_error = details.iter().any(|item| item.is_error);
     let level = match (has_error, details.is_empty() && !unmet) {
         (true, _) => "HEALTH_ERR",
         (false, true) => "HEALTH_OK",
@@ -194,12 +217,15 @@ pub fn report(inputs: &HealthInputs<'_>) -> HealthReport {
     HealthReport { level: level.to_owned(), codes, details, muted }
 }
 
-/// Whether the code means that data is at risk. Other codes are warnings.
+/// Whether the code means that data is at risk or unavailable. Other codes are warnings.
 fn is_error(code: &str) -> bool {
     matches!(
         code,
         "DATABASE_DOWN"
+            | "ROUTERS_DOWN"
             | "NO_REPLICA"
+            | "REPOSITORY_UNAVAILABLE"
+            | "REPOSITORY_READ_ONLY"
             | "LAST_REPLICA"
             | "FILESERVER_EMPTY"
             | "CONTROLLER_PARTITIONED"
@@ -210,6 +236,12 @@ fn is_error(code: &str) -> bool {
 fn run_check(code: &str, inputs: &HealthInputs<'_>) -> Option<HealthCode> {
     let (message, hint) = match code {
         "DATABASE_DOWN" => database_down(inputs),
+        "ROUTERS_DOWN" => service::routers_down(inputs),
+        "COMPONENT_DOWN" => service::component_down(inputs),
+        "REPOSITORY_UNAVAILABLE" => service::unavailable(inputs),
+        "REPOSITORY_READ_ONLY" => service::read_only(inputs),
+        "REPAIR_FAILING" => repair_failing(inputs),
+        "KEYS_OUTDATED" => keys_outdated(inputs),
         "NO_REPLICA" => no_replica(inputs),
         "LAST_REPLICA" => last_replica(inputs),
         "FILESERVER_EMPTY" => fileserver_empty(inputs),
@@ -231,7 +263,9 @@ fn run_check(code: &str, inputs: &HealthInputs<'_>) -> Option<HealthCode> {
         "HEADROOM_LOW" => headroom_low(inputs),
         _ => fileserver_down(inputs),
     }?;
-    Some(HealthCode { code: code.to_owned(), message, hint })
+    let (impact, action) = (service::impact(code, inputs), service::action(code, inputs));
+    let is_error = is_error(code);
+    Some(HealthCode { code: code.to_owned(), is_error, message, impact, action, hint })
 }
 
 /// The message and hint of a raised code, or `None` if the check passes.
@@ -261,10 +295,7 @@ fn database_behind(inputs: &HealthInputs<'_>) -> CheckResult {
     let names = summarize_names(inputs.ahead_of_database.iter().map(String::as_str))?;
     let message =
         format!("{names}: a replica is ahead of the database; nothing will be overwritten");
-    Some((
-        message,
-        "the database was rolled back: read the runbook before taking any action".to_owned(),
-    ))
+    Some((message, "the database was rolled back: run trued inventory import --dry-run".to_owned()))
 }
 
 /// Reports a high rate of aborted pushes.
@@ -304,8 +335,8 @@ fn unknown_repository(inputs: &HealthInputs<'_>) -> CheckResult {
     let message = format!("{replicas} of unknown repositories {verb} on {names}");
     Some((
         message,
-        "check whether the database was rolled back; these replicas are never deleted \
-         automatically"
+        "if the database was rolled back, run trued inventory import; these replicas are never \
+         deleted automatically"
             .to_owned(),
     ))
 }
@@ -319,6 +350,31 @@ fn repository_stuck(inputs: &HealthInputs<'_>) -> CheckResult {
     };
     let message = format!("{} {need} no effect", format_count(stuck, "finding"));
     (stuck > 0).then(|| (message, "trued backlog --state stuck, then trued why SUBJECT".to_owned()))
+}
+
+/// Reports findings whose attempts keep failing. This includes routine work, which raises no other
+/// warning while it is retried.
+fn repair_failing(inputs: &HealthInputs<'_>) -> CheckResult {
+    let mut by_goal: BTreeMap<&str, i64> = BTreeMap::new();
+    for entry in inputs.backlog.goals.iter().filter(|entry| entry.failing > 0) {
+        *by_goal.entry(&entry.goal).or_default() += entry.failing;
+    }
+    let first = by_goal.keys().next()?;
+    let names = summarize_names(by_goal.keys().copied())?;
+    let findings = format_count(by_goal.values().sum::<i64>(), "finding");
+    Some((
+        format!("{names}: {FAILING_AFTER} or more attempts failed for {findings}"),
+        format!("trued backlog --goal {first}, then trued backlog show ID"),
+    ))
+}
+
+fn keys_outdated(inputs: &HealthInputs<'_>) -> CheckResult {
+    let (_, error) = inputs.key_errors.first()?;
+    let names = summarize_names(inputs.key_errors.iter().map(|(name, _)| name.as_str()))?;
+    Some((
+        format!("cannot update the trusted keys of {names}: {error}"),
+        "check the agent's log and disk".to_owned(),
+    ))
 }
 
 fn circuit_breaker_tripped(inputs: &HealthInputs<'_>) -> CheckResult {
@@ -401,14 +457,20 @@ pub fn is_retired_or_lost(fileserver: &Fileserver, drains: &[Drain]) -> bool {
         || drains.iter().any(|drain| drain.id == fileserver.id && drain.lost_at.is_some())
 }
 
-fn fileserver_down(inputs: &HealthInputs<'_>) -> CheckResult {
-    let offline = inputs.fileservers.iter().filter(|fileserver| {
+/// Returns the fileservers that are offline but expected to respond.
+fn offline<'a>(inputs: &HealthInputs<'a>) -> Vec<&'a Fileserver> {
+    let is_down = |fileserver: &&Fileserver| {
         fileserver.health == Health::Offline && !is_retired_or_lost(fileserver, inputs.drains)
-    });
-    let names = summarize_names(offline.map(|fileserver| fileserver.name.as_str()))?;
+    };
+    inputs.fileservers.iter().filter(is_down).collect()
+}
+
+fn fileserver_down(inputs: &HealthInputs<'_>) -> CheckResult {
+    let offline = offline(inputs);
+    let names = summarize_names(offline.iter().map(|fileserver| fileserver.name.as_str()))?;
     Some((
         format!("no response from {names}"),
-        "run trued fileserver show NAME, then check the agent's log".to_owned(),
+        format!("run trued fileserver show {}, then check the agent's log", offline.first()?.name),
     ))
 }
 

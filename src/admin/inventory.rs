@@ -1,24 +1,27 @@
-//! Compares disks with the database, or rebuilds the database from disks.
+//! Compares disks with the database, or updates the database from disks.
 //!
 //! These operations call agents with a controller's credentials and do not need a running API. They
 //! never modify a disk. They are safe to run on a live fleet, but concurrent changes can make the
 //! comparison out of date.
 
+mod importer;
 pub mod rebuild;
 mod reconcile;
+mod roll_forward;
 pub mod verify;
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use futures::future::join_all;
-use trued_db::{Database, SchemaState, fileservers};
+use trued_db::{Database, SchemaState, drains, fileservers};
 use trued_model::contents::StoredReplica;
 use trued_model::grant::{Credentials, Endpoint};
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_rpc::{AgentClient, CallError};
 
 use crate::AdminError;
+use crate::health_checks::is_retired_or_lost;
 
 /// Connections and credentials for reading the disks of a fleet.
 pub struct InventoryContext {
@@ -67,7 +70,7 @@ impl InventoryContext {
         self.db.close().await;
     }
 
-    /// Returns the named fileservers, or all of them if `names` is empty.
+    /// Returns the named fileservers, or all that are not retired or lost if `names` is empty.
     async fn fileservers(&self, names: &[String]) -> anyhow::Result<Vec<ScanTarget>> {
         let all = fileservers::all(&self.db).await?;
         if let Some(unknown) =
@@ -79,9 +82,11 @@ impl InventoryContext {
             .hint("specify an unregistered fileserver as NAME=RACK@URL")
             .into());
         }
-        let selected = all
-            .into_iter()
-            .filter(|fileserver| names.is_empty() || names.contains(&fileserver.name));
+        let drains = drains::all(&self.db).await?;
+        let selected = all.into_iter().filter(|fileserver| {
+            names.contains(&fileserver.name)
+                || (names.is_empty() && !is_retired_or_lost(fileserver, &drains))
+        });
         Ok(selected
             .map(|fileserver| ScanTarget { id: fileserver.id, endpoint: fileserver.endpoint() })
             .collect())
@@ -194,10 +199,7 @@ async fn fetch_page(
             }
             Err(error @ (CallError::Unreachable { .. } | CallError::TimedOut { .. })) => {
                 return Err(AdminError::unavailable(error.to_string())
-                    .hint(
-                        "every fileserver must be reachable; select the reachable ones with \
-                         --fileserver",
-                    )
+                    .hint("start its agent, or select the reachable ones with --fileserver")
                     .into());
             }
             Err(error) => {

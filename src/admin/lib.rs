@@ -9,6 +9,7 @@
 //! agents directly.
 
 pub mod adopt;
+pub mod availability;
 pub mod backlog;
 pub mod backups;
 pub mod circuit_breakers;
@@ -26,6 +27,7 @@ pub mod health_checks;
 pub mod history;
 pub mod imports;
 pub mod inventory;
+pub mod join;
 pub mod labels;
 pub mod lfs;
 pub mod limits;
@@ -49,6 +51,7 @@ pub mod state;
 pub mod status;
 pub mod tokens;
 pub mod top;
+pub mod trends;
 pub mod upload;
 pub mod webhooks;
 pub mod why;

@@ -16,7 +16,7 @@ pub async fn list(admin: &Admin) -> Result<LimitList, AdminError> {
 }
 
 /// Returns all limits with their effective values.
-pub(super) async fn rows(admin: &Admin) -> Result<Vec<LimitDetails>, AdminError> {
+pub(super) async fn rows(admin: &Admin) -> trued_db::Result<Vec<LimitDetails>> {
     let rows = limits::all(&admin.db).await?;
     let set = override_values(&rows);
     let definitions = admin.limits.repairs.snapshot();

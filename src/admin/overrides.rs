@@ -129,7 +129,7 @@ pub async fn set(
     let reason = validate_text("reason", &request.reason)?;
     if request.set.is_empty() && request.unset.is_empty() {
         return Err(AdminError::bad_request("no overrides were given")
-            .hint("use --mode, --schedule, --breaker, --param NAME=VALUE or --unset NAME"));
+            .hint("use --mode, --schedule, --breaker-threshold, --param or --unset"));
     }
     let mut candidate = goal.as_deref().cloned();
     for (key, value) in &request.set {

@@ -8,15 +8,18 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use trued_api_types::{
-    ChangeResponse, DefaultReplicationFactor, ExclusionReason, MAX_REPLICATION_FACTOR,
-    ReplicaDetails, RepositoryDetails, RepositoryList, RepositorySummary, ScrubRequest,
-    SetReplicationFactorRequest,
+    ChangeResponse, DefaultReplicationFactor, ExclusionReason, LaggingReplicaList,
+    MAX_REPLICATION_FACTOR, ReplicaDetails, RepositoryDetails, RepositoryList, RepositorySummary,
+    ScrubRequest, SetReplicationFactorRequest,
 };
 use trued_db::labels::{self, LabelOwner};
 use trued_db::pushes::{self, PushBlockers};
+use trued_db::report::availability;
 use trued_db::{fileservers, fleet_settings, repositories, scrubs};
 use trued_model::attempt::Step;
-use trued_model::fleet::{Fileserver, Health, Intent, Replica, ReplicaState, Repository, quorum};
+use trued_model::fleet::{
+    Availability, Fileserver, Health, Intent, Replica, ReplicaState, Repository, quorum,
+};
 use trued_model::goal::GoalEvent;
 use trued_model::humanize::format_count;
 use trued_model::id::{FileserverId, RepositoryId};
@@ -65,16 +68,45 @@ pub async fn list(admin: &Admin, query: RepositoryQuery) -> Result<RepositoryLis
     let ids: Vec<_> = page.iter().map(|repository| repository.id).collect();
     let replicas = repositories::replicas_of(&admin.db, &ids).await?;
     let fleet = fileservers_by_id(admin).await?;
+    let availabilities = availability::of(&admin.db, &ids).await?;
     let repositories = page.into_iter().map(|repository| {
         let id = repository.id;
         let own = replicas.iter().filter(|replica| replica.repository_id == id);
-        repository_summary(repository, own, &fleet)
+        repository_summary(repository, availabilities.get(&id).copied(), own, &fleet)
     });
     Ok(RepositoryList { repositories: repositories.collect(), next })
 }
 
+/// Pagination parameters of the list of lagging replicas.
+#[derive(Debug, Clone, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct LagQuery {
+    #[serde(default)]
+    after: String,
+    limit: Option<i64>,
+}
+
+/// Lists the replicas that are out of sync, whether or not they have a finding.
+///
+/// # Errors
+/// Fails if `after` is not from a previous page, or on a database error.
+pub async fn lagging(admin: &Admin, query: LagQuery) -> Result<LaggingReplicaList, AdminError> {
+    let limit = query.limit.unwrap_or(DEFAULT_PAGE_SIZE).clamp(1, MAX_PAGE_SIZE);
+    let cursor = if query.after.is_empty() { "0:0" } else { &query.after };
+    let after = cursor
+        .split_once(':')
+        .and_then(|(repository, fileserver)| repository.parse().ok().zip(fileserver.parse().ok()))
+        .ok_or_else(|| AdminError::bad_request("after must be the `next` value of a page"))?;
+    let mut replicas = trued_db::report::lag::page(&admin.db, after, limit + 1).await?;
+    let more = i64::try_from(replicas.len()).is_ok_and(|count| count > limit);
+    replicas.truncate(replicas.len() - usize::from(more));
+    let last = replicas.last().filter(|_| more);
+    let next = last.map(|row| format!("{}:{}", row.repository_id, row.fileserver_id));
+    Ok(LaggingReplicaList { replicas, next })
+}
+
 /// Returns why no replica on this fileserver counts as healthy, regardless of its last known state.
-fn exclusion_reason(server: &Fileserver) -> Option<ExclusionReason> {
+pub(super) fn exclusion_reason(server: &Fileserver) -> Option<ExclusionReason> {
     if server.health == Health::Offline {
         Some(ExclusionReason::Offline)
     } else if server.empty_since.is_some() {
@@ -88,6 +120,7 @@ fn exclusion_reason(server: &Fileserver) -> Option<ExclusionReason> {
 
 fn repository_summary<'a>(
     repository: Repository,
+    availability: Option<Availability>,
     replicas: impl Iterator<Item = &'a Replica>,
     fleet: &BTreeMap<FileserverId, Fileserver>,
 ) -> RepositorySummary {
@@ -107,6 +140,7 @@ fn repository_summary<'a>(
         voter_count: repository.voter_count,
         version: repository.version,
         bytes: repository.bytes,
+        availability,
         under_replicated: healthy < repository.replication_factor
             && repository.removed_at.is_none(),
         removed_at: repository.removed_at,
@@ -162,6 +196,7 @@ pub async fn details(
     let mut labels = labels::of(&admin.db, LabelOwner::Repository, vec![repository.id.0]).await?;
     Ok(RepositoryDetails {
         id: repository.id,
+        availability: availability::of(&admin.db, &[repository.id]).await?.remove(&repository.id),
         clone_url: clone_url(&admin.clone_base, &repository),
         ssh_url: clone_url(&admin.ssh_base, &repository),
         labels: labels.remove(&repository.id.0).unwrap_or_default(),

@@ -4,23 +4,23 @@
 //! In a controller, samples are refreshed in the background while scrapes keep arriving, because
 //! counting a large backlog can exceed the scrape timeout.
 
-use super::forecasts;
-use super::health_checks::{self, HealthInputs};
-use super::overrides;
+use super::availability::AvailabilityCounter;
 use super::state::Admin;
+use super::{health_checks, status};
 use crate::drains::DrainHistory;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
+use trued_api_types::FleetStatus;
 use trued_db::drains::DrainBlocker;
 use trued_db::report::BacklogCounts;
 use trued_db::{
-    Database, DatabaseError, Result, candidates, circuit_breakers, components, drains, fileservers,
-    goals, inventory, maintenance, pauses, pushes, report,
+    Database, DatabaseError, Result, candidates, drains, fileservers, goals, maintenance, pauses,
+    report,
 };
 use trued_model::finding::FindingState;
-use trued_model::fleet::Health;
+use trued_model::fleet::{Availability, Health, Intent};
 use trued_model::goal::{GoalState, GoalStatus};
 use trued_model::id::FileserverId;
 use trued_model::{DurationMs, Timestamp};
@@ -72,12 +72,16 @@ pub struct MetricsSampler {
     /// When the sample state was last locked.
     last_locked_at: AtomicI64,
     backlog_cache: parking_lot::Mutex<Option<(Timestamp, BacklogCounts)>>,
+    /// Open findings per fileserver and the time of the count, while the backlog is large.
+    fileserver_findings_cache: parking_lot::Mutex<(Timestamp, BTreeMap<i64, i64>)>,
     /// Cached totals of large fileservers: time, replica count and bytes.
     usage_cache: parking_lot::Mutex<BTreeMap<FileserverId, (Timestamp, i64, i64)>>,
     /// Cached drain blockers per fileserver, with their expiry.
     blocker_cache: parking_lot::Mutex<BTreeMap<FileserverId, (Instant, Vec<DrainBlocker>)>>,
     /// Schedule of goals that define none, if known.
     pub(super) default_schedule: Option<cron::Schedule>,
+    /// Counts repositories by availability.
+    pub(super) availability: AvailabilityCounter,
     /// Drain progress history, used for forecasts.
     pub(super) drain_history: DrainHistory,
 }
@@ -123,6 +127,13 @@ impl MetricsSampler {
 
     /// Refreshes samples in the background until shutdown.
     pub async fn run_refresh_loop(&self, admin: &Admin) {
+        tokio::select! {
+            () = Box::pin(self.refresh_until_stopped(admin)) => {}
+            () = Box::pin(self.availability.run(&admin.db)) => {}
+        }
+    }
+
+    async fn refresh_until_stopped(&self, admin: &Admin) {
         self.background_refresh.store(true, Ordering::Relaxed);
         loop {
             tokio::select! {
@@ -200,6 +211,24 @@ impl MetricsSampler {
             }
         }
         self.count_backlog(db).await
+    }
+
+    /// Counts open findings by fileserver ID. Large counts may be a few seconds old.
+    ///
+    /// # Errors
+    /// Fails on a database error.
+    pub async fn findings_by_fileserver(&self, db: &Database) -> Result<BTreeMap<i64, i64>> {
+        let now = clock::now();
+        let (at, counts) = self.fileserver_findings_cache.lock().clone();
+        if counts.values().sum::<i64>() >= LARGE_BACKLOG
+            && (0..MAX_SAMPLE_AGE).contains(&(now - at))
+        {
+            return Ok(counts);
+        }
+        let counts: BTreeMap<_, _> =
+            report::backlog::by_fileserver(db).await?.into_iter().collect();
+        *self.fileserver_findings_cache.lock() = (now, counts.clone());
+        Ok(counts)
     }
 
     /// Returns a fileserver's replica count and bytes. For a large fileserver the bytes are scaled
@@ -282,7 +311,10 @@ impl MetricsSampler {
             );
         }
         super::goals::export_severities(&self.metrics, &(admin.hooks.goals)(), &states);
-        let (all, drains) = (fileservers::all(db).await?, drains::all(db).await?);
+        let (mut all, drains) = (fileservers::all(db).await?, drains::all(db).await?);
+        for retired in all.extract_if(.., |item| item.intent == Intent::Retire) {
+            self.metrics.remove_fileserver(&retired.name, &retired.rack);
+        }
         for health in Health::ALL {
             let count = all
                 .iter()
@@ -295,10 +327,6 @@ impl MetricsSampler {
         for item in &all {
             self.metrics.set_disk_usage(&item.name, &item.rack, item.disk_used, item.capacity);
         }
-        let estimates = forecasts::rows(admin, now).await?;
-        self.metrics.set_forecasts(
-            estimates.iter().filter_map(|item| Some((item.goal.as_str(), item.seconds?))),
-        );
         for (name, count) in maintenance::locks_removed(db).await? {
             self.metrics.set_locks_removed(&name, count);
         }
@@ -308,44 +336,9 @@ impl MetricsSampler {
         }
         self.metrics
             .set_backlog_age(backlog.oldest.map_or(0, |oldest| (now - oldest).max(0) / 1_000));
-        let breakers = circuit_breakers::all(db).await?;
-        let stalled = health_checks::stalled(db, &backlog, now).await?;
-        let (goals, backlog, fileservers) = (&states, &backlog, &all);
-        let unknown = inventory::count_unknown(db).await?;
-        let ahead = pushes::repositories_ahead_of_database(db).await?;
-        let overdue = health_checks::overdue_goals(admin, &states, now).await?;
-        let recent_pushes =
-            pushes::recent_counts(db, now - health_checks::PUSH_FAILURE_WINDOW).await?;
-        let saturated = components::saturated(db, now - health_checks::SATURATION_WINDOW).await?;
-        let invalid_overrides = overrides::invalid_overrides(admin).await?;
-        let (redis, sql) = (admin.redis_error(), admin.db.health().problem());
-        let (repairs, missing_files) =
-            (admin.limits.repairs.load_error(), health_checks::missing_repair_files(admin));
-        let inputs = HealthInputs {
-            goals,
-            goal_codes,
-            backlog,
-            fileservers,
-            drains: &drains,
-            breakers: &breakers,
-            unknown_replicas: &unknown,
-            ahead_of_database: &ahead,
-            recent_pushes,
-            saturated: &saturated,
-            stalled: &stalled,
-            overdue_goals: &overdue,
-            invalid_overrides: &invalid_overrides,
-            repair_file_error: repairs.as_deref(),
-            missing_repair_files: &missing_files,
-            database_error: sql.as_deref(),
-            redis_error: redis.as_deref(),
-            pauses: &pauses,
-            now,
-        };
-        let raised = health_checks::report(&inputs).codes;
-        for code in health_checks::ALL {
-            self.metrics.set_health_code(code, raised.iter().any(|item| item == code));
-        }
+        let db_error = db.health().problem();
+        let assessed = Box::pin(status::assess(admin, &backlog, &all, db_error.as_deref())).await?;
+        self.export_status(&assessed);
         let drift = candidates::background_scan::total_drift(db).await?;
         self.metrics.count_scan_drift(
             u64::try_from(drift - sample_state.drift.unwrap_or(drift)).unwrap_or_default(),
@@ -353,6 +346,23 @@ impl MetricsSampler {
         sample_state.drift = Some(drift);
         self.count_evaluations(db, sample_state).await?;
         self.count_attempts(db, sample_state, now - COMMIT_DELAY).await
+    }
+
+    /// Exports the values that `trued status` shows.
+    fn export_status(&self, status: &FleetStatus) {
+        for code in health_checks::ALL {
+            self.metrics.set_health_code(code, status.health.codes.iter().any(|item| item == code));
+        }
+        for count in &status.roles {
+            self.metrics.set_component_counts(count.role, count.up, count.total() - count.up);
+        }
+        for availability in Availability::ALL {
+            let count = status.repositories.as_ref().map(|counts| counts.of(*availability));
+            self.metrics.set_repository_count(*availability, count);
+        }
+        self.metrics.set_forecasts(
+            status.forecasts.iter().filter_map(|item| Some((item.goal.as_str(), item.seconds?))),
+        );
     }
 
     /// Exports each goal's state and removes the series of deleted goals, which would otherwise

@@ -3,7 +3,7 @@
 use super::debug_rules;
 use super::drains::{forecast_seconds, progress};
 use super::error::AdminError;
-use super::forecasts;
+use super::forecasts::{self, Outlook};
 use super::goals::with_file_errors;
 use super::health_checks::{self, HealthInputs};
 use super::overrides;
@@ -12,20 +12,25 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use trued_api_types::{
-    BacklogSummary, BackpressureStatus, CircuitBreakerStatus, ComponentStatus, DrainSummary,
-    FileserverSummary, FleetStatus, GoalSummary,
+    BacklogSummary, BackpressureStatus, CapacitySummary, CircuitBreakerStatus, ComponentStatus,
+    DrainSummary, FileserverSummary, FleetStatus, GoalSummary, RoleCount, TrafficGroup,
+    TrafficSort, TrafficSummary,
 };
 use trued_db::components::{self, ComponentHeartbeat};
 use trued_db::drains::{self, Drain};
 use trued_db::labels::{self, LabelOwner};
 use trued_db::pauses::{self, Pause};
-use trued_db::report::BacklogCounts;
-use trued_db::{circuit_breakers, fileservers, goals, inventory, pushes};
+use trued_db::report::traffic::{self, TrafficFilter};
+use trued_db::report::{BacklogCounts, tally};
+use trued_db::{Database, circuit_breakers, fileservers, goals, inventory, pushes};
 use trued_goals::Goal;
+use trued_model::attempt::Step;
 use trued_model::circuit_breaker::CircuitBreaker;
 use trued_model::finding::FindingState;
-use trued_model::fleet::Fileserver;
-use trued_model::goal::GoalStatus;
+use trued_model::fleet::{Fileserver, Health};
+use trued_model::goal::{GoalHealthCode, GoalStatus};
+use trued_model::grant::Role;
+use trued_model::humanize::percent;
 use trued_model::labels::Labels;
 use trued_model::{DurationMs, Timestamp};
 
@@ -35,9 +40,12 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(8);
 const MAX_RETRIES: usize = 20;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Components send a heartbeat every 30 seconds. After this long without one they are reported as
-/// down.
-const HEARTBEAT_TIMEOUT: DurationMs = 120_000;
+/// Interval between the heartbeats of a controller, worker or router.
+const HEARTBEAT_INTERVAL: DurationMs = 5_000;
+/// After this long without a heartbeat, a component is down.
+const HEARTBEAT_TIMEOUT: DurationMs = 20_000;
+
+const MINUTE: DurationMs = 60_000;
 
 /// Returns the fleet status.
 ///
@@ -93,6 +101,11 @@ fn status_without_database(admin: &Admin, db_error: &str) -> FleetStatus {
         goals: &[],
         goal_codes: &BTreeMap::new(),
         backlog: &BacklogCounts::default(),
+        repositories: None,
+        roles: &[],
+        forecasts: &[],
+        restoring_repairs: &[],
+        key_errors: &[],
         fileservers: &[],
         drains: &[],
         breakers: &[],
@@ -112,8 +125,12 @@ fn status_without_database(admin: &Admin, db_error: &str) -> FleetStatus {
     };
     FleetStatus {
         fleet_id: admin.fleet.clone(),
+        roles: Vec::new(),
+        repositories: None,
+        capacity: CapacitySummary::default(),
+        traffic: TrafficSummary::default(),
         goals: Vec::new(),
-        backlog: backlog_summary(inputs.backlog, 0),
+        backlog: BacklogSummary::default(),
         forecasts: Vec::new(),
         fileservers: Vec::new(),
         components: Vec::new(),
@@ -126,25 +143,50 @@ fn status_without_database(admin: &Admin, db_error: &str) -> FleetStatus {
 }
 
 async fn read_all(admin: &Admin, db_error: Option<&str>) -> Result<FleetStatus, AdminError> {
-    let now = admin.db.now().await?;
     (admin.hooks.reload_goals)().await;
+    let counts = admin.sampler.backlog(&admin.db).await?;
+    let all = fileservers::active(&admin.db).await?;
+    let status = Box::pin(assess(admin, &counts, &all, db_error)).await?;
+    Ok(FleetStatus {
+        traffic: recent_traffic(&admin.db).await?,
+        fileservers: rows(admin, &all).await?,
+        notes: [debug_rules::notes(admin).await?, collect_notes(admin)].concat(),
+        ..status
+    })
+}
+
+/// Builds the part of the status that the metrics share: everything except `traffic`,
+/// `fileservers` and `notes`.
+pub(super) async fn assess(
+    admin: &Admin,
+    counts: &BacklogCounts,
+    all: &[Fileserver],
+    db_error: Option<&str>,
+) -> trued_db::Result<FleetStatus> {
+    let now = admin.db.now().await?;
     let entries = (admin.hooks.goals)();
     let states = with_file_errors(goals::states(&admin.db).await?, &entries);
-    let counts = admin.sampler.backlog(&admin.db).await?;
-    let all = fileservers::all(&admin.db).await?;
     let breakers = circuit_breakers::all(&admin.db).await?;
     let held: BTreeMap<_, _> =
         circuit_breakers::held_counts(&admin.db).await?.into_iter().collect();
-    let rows = rows(admin, &all).await?;
-    let heartbeats = components::heartbeats(&admin.db).await?;
     let drains = drains::all(&admin.db).await?;
+    let is_expected = |server: &&Fileserver| !health_checks::is_retired_or_lost(server, &drains);
+    let expected: Vec<&Fileserver> = all.iter().filter(is_expected).collect();
+    let components = components(admin, now).await?;
+    let roles = role_counts(&components, &expected);
+    let repositories = admin.sampler.availability.counts(&admin.db).await?;
+    let outlooks = forecasts::outlooks(admin, now).await?;
+    let forecasts: Vec<_> = outlooks.iter().map(|outlook| outlook.forecast.clone()).collect();
+    let key_errors =
+        components::key_errors(&admin.db, now - health_checks::KEY_ERROR_WINDOW).await?;
+    let goal_codes = health_checks::goal_codes(admin);
     let unknown = inventory::count_unknown(&admin.db).await?;
     let ahead = pushes::repositories_ahead_of_database(&admin.db).await?;
     let recent_pushes =
         pushes::recent_counts(&admin.db, now - health_checks::PUSH_FAILURE_WINDOW).await?;
     let saturated =
         components::saturated(&admin.db, now - health_checks::SATURATION_WINDOW).await?;
-    let stalled = health_checks::stalled(&admin.db, &counts, now).await?;
+    let stalled = health_checks::stalled(&admin.db, counts, now).await?;
     let overdue = health_checks::overdue_goals(admin, &states, now).await?;
     let invalid_overrides = overrides::invalid_overrides(admin).await?;
     let (redis, repairs) = (admin.redis_error(), admin.limits.repairs.load_error());
@@ -152,9 +194,14 @@ async fn read_all(admin: &Admin, db_error: Option<&str>) -> Result<FleetStatus, 
     let pauses = pauses::all(&admin.db).await?;
     let inputs = HealthInputs {
         goals: &states,
-        goal_codes: &health_checks::goal_codes(admin),
-        backlog: &counts,
-        fileservers: &all,
+        goal_codes: &goal_codes,
+        backlog: counts,
+        repositories: repositories.as_ref(),
+        roles: &roles,
+        forecasts: &forecasts,
+        restoring_repairs: &restoring_repairs(admin),
+        key_errors: &key_errors,
+        fileservers: all,
         drains: &drains,
         breakers: &breakers,
         unknown_replicas: &unknown,
@@ -181,14 +228,15 @@ async fn read_all(admin: &Admin, db_error: Option<&str>) -> Result<FleetStatus, 
     Ok(FleetStatus {
         fleet_id: admin.fleet.clone(),
         goals: states.into_iter().map(summary).collect(),
-        backlog: backlog_summary(&counts, now),
-        forecasts: forecasts::rows(admin, now).await?,
-        fileservers: rows,
-        components: heartbeats
-            .into_iter()
-            .map(|item| component_status(item, &admin.component_id, now))
-            .collect(),
-        drains: drains.iter().map(|item| drain_summary(admin, item, now)).collect(),
+        roles,
+        repositories,
+        capacity: capacity(&expected),
+        traffic: TrafficSummary::default(),
+        backlog: backlog_summary(counts, &goal_codes, now),
+        forecasts,
+        fileservers: Vec::new(),
+        components,
+        drains: drains.iter().map(|item| drain_summary(admin, item, &outlooks, now)).collect(),
         breakers: breakers
             .into_iter()
             .filter(|item| !item.is_reset())
@@ -196,8 +244,45 @@ async fn read_all(admin: &Admin, db_error: Option<&str>) -> Result<FleetStatus, 
             .collect(),
         backpressure: backpressure(admin),
         health,
-        notes: [debug_rules::notes(admin).await?, collect_notes(admin)].concat(),
+        notes: Vec::new(),
     })
+}
+
+/// Returns the names of the repairs that add a missing replica or update a stale one.
+fn restoring_repairs(admin: &Admin) -> Vec<String> {
+    let repairs = admin.limits.repairs.snapshot();
+    let restoring = repairs.by_name.values().filter(|repair| {
+        matches!(repair.step, Step::Replicate | Step::Resync) && !repair.is_relocation()
+    });
+    restoring.map(|repair| repair.name.clone()).collect()
+}
+
+fn capacity(fileservers: &[&Fileserver]) -> CapacitySummary {
+    let mut sum = CapacitySummary::default();
+    for server in fileservers.iter().filter(|server| server.health != Health::Offline) {
+        sum.total = sum.total.saturating_add(server.capacity);
+        sum.used = sum.used.saturating_add(server.disk_used);
+        sum.free = sum.free.saturating_add(server.disk_free);
+        sum.max_utilization = sum.max_utilization.max(percent(server.disk_used, server.capacity));
+    }
+    sum
+}
+
+/// Sums the traffic of the current minute and the one before it.
+async fn recent_traffic(db: &Database) -> trued_db::Result<TrafficSummary> {
+    const MAX_OPERATIONS: i64 = 100;
+    let now = db.now().await?;
+    let since = now - now % MINUTE - MINUTE;
+    let pushes = tally::pushes_since(db, since).await?;
+    let mut sum = TrafficSummary { period_ms: now - since, pushes, ..TrafficSummary::default() };
+    let filter = TrafficFilter { since, fileserver: None, sort: TrafficSort::Requests };
+    for entry in traffic::heaviest(db, TrafficGroup::Operation, filter, MAX_OPERATIONS).await? {
+        sum.requests = sum.requests.saturating_add(entry.totals.requests);
+        sum.bytes = sum.bytes.saturating_add(entry.totals.bytes);
+        sum.cache_hits = sum.cache_hits.saturating_add(entry.totals.cache_hits);
+        sum.shed = sum.shed.saturating_add(entry.totals.shed);
+    }
+    Ok(sum)
 }
 
 /// Collects warnings that raise no health code.
@@ -220,23 +305,71 @@ fn backpressure(admin: &Admin) -> Option<BackpressureStatus> {
     })
 }
 
-fn component_status(
-    heartbeat: ComponentHeartbeat,
-    own_id: &str,
+/// Returns the status of every controller, worker and router.
+pub(super) async fn components(
+    admin: &Admin,
     now: Timestamp,
-) -> ComponentStatus {
-    ComponentStatus {
-        down: heartbeat.seen_at.is_none_or(|at| now - at > HEARTBEAT_TIMEOUT),
-        is_self: heartbeat.id == own_id,
-        name: heartbeat.id,
-        role: heartbeat.role,
-        seen_at: heartbeat.seen_at,
-    }
+) -> trued_db::Result<Vec<ComponentStatus>> {
+    Ok(component_statuses(components::heartbeats(&admin.db).await?, &admin.component_id, now))
 }
 
-fn drain_summary(admin: &Admin, drain: &Drain, now: Timestamp) -> DrainSummary {
-    let (percent, estimate) =
-        progress(drain, &admin.sampler.drain_history.samples(drain, now), now);
+fn component_statuses(
+    heartbeats: Vec<ComponentHeartbeat>,
+    own_id: &str,
+    now: Timestamp,
+) -> Vec<ComponentStatus> {
+    // While this controller cannot record its own heartbeat, the others cannot either.
+    let own = heartbeats.iter().find(|heartbeat| heartbeat.id == own_id);
+    let now = own.and_then(|own| own.seen_at).map_or(now, |at| now.min(at + HEARTBEAT_INTERVAL));
+    let status = |heartbeat: ComponentHeartbeat| {
+        let is_self = heartbeat.id == own_id;
+        ComponentStatus {
+            down: !is_self && heartbeat.seen_at.is_none_or(|at| now - at > HEARTBEAT_TIMEOUT),
+            is_self,
+            name: heartbeat.id,
+            role: heartbeat.role,
+            seen_at: heartbeat.seen_at,
+        }
+    };
+    heartbeats.into_iter().map(status).collect()
+}
+
+/// Counts the controllers, routers or workers that are up and down.
+pub(super) fn role_count(components: &[ComponentStatus], role: Role) -> RoleCount {
+    let members = components.iter().filter(|component| component.role == role);
+    count_members(role, members.map(|component| (&component.name, component.down)))
+}
+
+fn role_counts(components: &[ComponentStatus], fileservers: &[&Fileserver]) -> Vec<RoleCount> {
+    let agents = fileservers.iter().map(|server| (&server.name, server.health == Health::Offline));
+    [Role::Controller, Role::Router, Role::Worker]
+        .into_iter()
+        .map(|role| role_count(components, role))
+        .chain([count_members(Role::Agent, agents)])
+        .collect()
+}
+
+/// Counts `(name, is_down)` pairs.
+fn count_members<'a>(role: Role, members: impl Iterator<Item = (&'a String, bool)>) -> RoleCount {
+    let mut count = RoleCount { role, up: 0, down: Vec::new() };
+    for (name, is_down) in members {
+        if is_down {
+            count.down.push(name.clone());
+        } else {
+            count.up += 1;
+        }
+    }
+    count
+}
+
+fn drain_summary(
+    admin: &Admin,
+    drain: &Drain,
+    outlooks: &[Outlook],
+    now: Timestamp,
+) -> DrainSummary {
+    let samples = admin.sampler.drain_history.samples(drain, now);
+    let (percent, estimate) = progress(drain, &samples, outlooks, now);
     let [seconds_left, min_seconds_left, max_seconds_left] = forecast_seconds(estimate);
     DrainSummary {
         name: drain.name.clone(),
@@ -317,8 +450,15 @@ pub fn goal_summary(
     }
 }
 
-fn backlog_summary(counts: &BacklogCounts, now: Timestamp) -> BacklogSummary {
+fn backlog_summary(
+    counts: &BacklogCounts,
+    goal_codes: &BTreeMap<String, GoalHealthCode>,
+    now: Timestamp,
+) -> BacklogSummary {
+    let is_routine = |goal: &str| goal_codes.get(goal) == Some(&GoalHealthCode::Routine);
+    let routine = counts.goals.iter().filter(|entry| is_routine(&entry.goal));
     BacklogSummary {
+        routine: routine.map(|entry| entry.count).sum(),
         total: counts.total(),
         waiting: counts.of(FindingState::Waiting),
         ready: counts.of(FindingState::Ready),
@@ -333,7 +473,6 @@ fn backlog_summary(counts: &BacklogCounts, now: Timestamp) -> BacklogSummary {
 mod tests {
     use super::*;
     use trued_model::goal::GoalState;
-    use trued_model::grant::Role;
 
     fn goal(name: &str, state: GoalState, findings: i64) -> GoalStatus {
         GoalStatus {
@@ -362,7 +501,8 @@ mod tests {
             .zip([1, 20, 300, 4_000, 50_000])
             .map(|(s, n)| (*s, n))
             .collect();
-        let summary = backlog_summary(&BacklogCounts { states, ..BacklogCounts::default() }, 0);
+        let counts = BacklogCounts { states, ..BacklogCounts::default() };
+        let summary = backlog_summary(&counts, &BTreeMap::new(), 0);
         assert_eq!(summary.total, 54_321);
         assert_eq!(
             summary.waiting + summary.ready + summary.running + summary.held + summary.stuck,
@@ -372,15 +512,17 @@ mod tests {
 
     #[test]
     fn component_is_down_without_recent_heartbeat() {
-        let row = |seen_at| {
-            component_status(
-                ComponentHeartbeat { id: "c-1".into(), role: Role::Controller, seen_at },
-                "c-1",
-                1_000_000,
-            )
+        let is_down = |own, other| {
+            let heartbeats = [("c-1", own), ("c-2", other)].map(|(id, seen_at)| {
+                ComponentHeartbeat { id: id.into(), role: Role::Controller, seen_at }
+            });
+            let all = component_statuses(heartbeats.into(), "c-1", 100_000);
+            assert!(all[0].is_self && !all[0].down);
+            all[1].down
         };
-        assert!(row(Some(940_000)).is_self && !row(Some(940_000)).down);
-        assert!(row(Some(870_000)).down && row(None).down);
+        assert!(!is_down(Some(99_000), Some(85_000)));
+        assert!(is_down(Some(99_000), Some(75_000)) && is_down(Some(99_000), None));
+        assert!(!is_down(Some(40_000), Some(38_000)), "the database accepted no heartbeat");
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use super::error::{AdminError, did_you_mean};
 use super::state::Admin;
-use super::{fileservers, overrides, repositories};
+use super::{drains, fileservers, overrides, repositories};
 use serde::Deserialize;
 use trued_api_types::{BacklogRow, SubjectGoalResult, SubjectReport};
 use trued_db::pauses::Pause;
@@ -88,6 +88,10 @@ pub async fn show(admin: &Admin, query: SubjectQuery) -> Result<SubjectReport, A
             Some(item) => Some(repositories::details(admin, item.clone()).await?),
             None => None,
         },
+        evacuation: match &resolved {
+            ResolvedSubject::Fileserver(item) => drains::of_fileserver(admin, item.id, now).await?,
+            _ => None,
+        },
         fileserver: match resolved {
             ResolvedSubject::Fileserver(item) => Some(fileservers::details(admin, item).await?),
             _ => None,
@@ -122,6 +126,7 @@ async fn key_report(admin: &Admin, subject: &str) -> Result<SubjectReport, Admin
         now: admin.db.now().await?,
         repository: None,
         fileserver: None,
+        evacuation: None,
         goals: states
             .into_iter()
             .map(|status| goal_result(status, &open, false, &entries, &pauses))

@@ -13,6 +13,7 @@
 //! ROOT/quarantine/<id>-<time>.git    quarantined replica; a .json file records the reason
 //! ROOT/journal/ab/cd/<id>.json       highest epochs and fence
 //! ROOT/journal/highest.json          highest epochs across all repositories
+//! ROOT/journal/highest-repository    highest repository ID ever stored
 //! ROOT/journal/spare                 space reserved for epochs on a full disk
 //! ROOT/journal/pushes/<id>.json      prepared push, until it is finished
 //! ROOT/log/operations.jsonl          operation log; older files end in .1 to .3
@@ -134,6 +135,12 @@ impl RootLayout {
     #[must_use]
     pub fn highest_epochs(&self) -> PathBuf {
         self.journal().join("highest.json")
+    }
+
+    /// The file with the highest repository ID ever stored.
+    #[must_use]
+    pub fn highest_repository(&self) -> PathBuf {
+        self.journal().join("highest-repository")
     }
 
     /// The spare file used to write epochs on a full disk.

@@ -48,7 +48,7 @@ use status::StatusMonitor;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, SystemTime};
 use store::ReplicaStore;
 use tokio::net::TcpListener;
@@ -57,6 +57,7 @@ use tokio_util::sync::CancellationToken;
 use trued_git::Git;
 use trued_model::Timestamp;
 use trued_model::grant::{Credentials, Role};
+use trued_model::wire::AgentStatus;
 use trued_runtime::fair_share::FairSemaphore;
 use trued_runtime::listener::Transport;
 use trued_runtime::shutdown::Shutdown;
@@ -81,6 +82,18 @@ pub enum Listen {
     At(SocketAddr),
     /// Uses a socket that is already bound and listening.
     Bound(std::net::TcpListener),
+}
+
+/// Gives the agent's own process access to its status. Clones refer to the same agent.
+#[derive(Debug, Clone, Default)]
+pub struct StatusHandle(Arc<OnceLock<Weak<AgentState>>>);
+
+impl StatusHandle {
+    /// Returns the status without disk I/O, or `None` unless the agent is serving.
+    #[must_use]
+    pub fn get(&self) -> Option<AgentStatus> {
+        Some(self.0.get()?.upgrade()?.status())
+    }
 }
 
 /// Startup options of an agent.
@@ -121,6 +134,8 @@ pub struct AgentOptions {
     /// Severities of fsck messages for pushed objects, as `msg-id=ignore|warn|error, …` with git's
     /// message IDs. Default: empty, git's own severities.
     pub fsck: String,
+    /// Reports the status once the agent serves.
+    pub status: StatusHandle,
 }
 
 impl AgentOptions {
@@ -143,6 +158,7 @@ impl AgentOptions {
             admission: AdmissionSettings::default(),
             pushes: PushSettings::default(),
             fsck: String::new(),
+            status: StatusHandle::default(),
         }
     }
 }
@@ -237,13 +253,7 @@ pub async fn run(
         .await
         .map_err(std::io::Error::other)
         .map_err(AgentError::io("locking the root directory"))??;
-    let git =
-        Git::find(layout.root()).map_err(|error| AgentError::GitTooOld(format!("{error:#}")))?;
-    let fsck =
-        storage::severities(&git, &layout, &options.fsck).await.map_err(|reason| match reason {
-            storage::SeverityError::Invalid(reason) => AgentError::Fsck(reason),
-            storage::SeverityError::Git(reason) => AgentError::GitTooOld(reason),
-        })?;
+    let (git, fsck) = find_git(&layout, &options.fsck).await?;
     clean_staging(&layout)?;
     let trusted_keys = TrustedKeys::load(&layout, &options.credentials)
         .map_err(AgentError::io("reading trusted-keys.json"))?;
@@ -292,6 +302,7 @@ pub async fn run(
         });
     }
     tracing::info!(fileserver.name = agent.store.fileserver, %address, "agent listening");
+    options.status.0.get_or_init(|| Arc::downgrade(&agent));
     ready(address);
     server::serve(listener, transport, Arc::clone(&agent), shutdown).await;
     if !tasks.finish(SHUTDOWN_TIMEOUT).await {
@@ -300,6 +311,29 @@ pub async fn run(
     // Keep the root directory locked until all work has stopped.
     drop(root);
     Ok(())
+}
+
+/// Checks [`AgentOptions::fsck`] with the installed git, without a root directory.
+///
+/// # Errors
+/// Fails if git rejects the value or cannot be run.
+pub async fn check_fsck(fsck: &str) -> Result<(), AgentError> {
+    if fsck.is_empty() {
+        return Ok(());
+    }
+    let scratch = tempfile::tempdir().map_err(AgentError::io("creating a temporary directory"))?;
+    find_git(&RootLayout::new(scratch.path()), fsck).await.map(drop)
+}
+
+/// Finds git, and returns it with the normalized fsck severities.
+async fn find_git(layout: &RootLayout, fsck: &str) -> Result<(Git, String), AgentError> {
+    let git =
+        Git::find(layout.root()).map_err(|error| AgentError::GitTooOld(format!("{error:#}")))?;
+    let fsck = storage::severities(&git, layout, fsck).await.map_err(|reason| match reason {
+        storage::SeverityError::Invalid(reason) => AgentError::Fsck(reason),
+        storage::SeverityError::Git(reason) => AgentError::GitTooOld(reason),
+    })?;
+    Ok((git, fsck))
 }
 
 /// Creates a limit that Git clients share.

@@ -26,8 +26,9 @@ use tracing::Instrument as _;
 use trued_model::grant::{Action, GRANT_HEADER};
 use trued_model::id::RepositoryId;
 use trued_model::key::PublicKey;
-use trued_model::wire::{RpcError, RpcErrorCode};
-use trued_runtime::fair_share::{FairSemaphore, LimitReached};
+use trued_model::traffic::TrafficStatus;
+use trued_model::wire::{AgentStatus, RpcError, RpcErrorCode};
+use trued_runtime::fair_share::{self, FairSemaphore, LimitReached};
 use trued_runtime::listener::{self, ListenerSettings, Transport};
 use trued_runtime::shutdown::Shutdown;
 use trued_runtime::telemetry::traces::{self, TraceParent};
@@ -109,6 +110,27 @@ impl<S: Sync> FromRequestParts<S> for PeerHeaders {
 }
 
 impl AgentState {
+    /// Builds the status report without disk I/O.
+    pub(super) fn status(&self) -> AgentStatus {
+        let [sessions, uploads] = self.pushes.limits();
+        let limits =
+            [&self.response_permits, &self.read_permits, &self.ref_list_permits, sessions, uploads];
+        let traffic = TrafficStatus {
+            dropped_records: self.operation_log.dropped(),
+            cache_bytes: i64::try_from(self.store.cache.size()).unwrap_or(i64::MAX),
+            admission: self.admission.status(),
+            ..self.operation_log.counters.snapshot()
+        };
+        self.monitor.status(
+            &self.store,
+            self.authorizer.trusted_keys().revision(),
+            self.reads.long_running_count(),
+            self.epochs.highest(),
+            fair_share::saturation(&limits).or_else(|| self.admission.saturation()),
+            (traffic, self.admission.quotas_digest()),
+        )
+    }
+
     /// Verifies the request's grant.
     fn authorize(
         &self,

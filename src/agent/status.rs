@@ -9,6 +9,7 @@ use super::fencing::RecordedEpochs;
 use super::layout::RootLayout;
 use super::root::{self, RootOwner};
 use super::space::SpaceTotals;
+use super::storage::identity;
 use super::store::ReplicaStore;
 use parking_lot::Mutex;
 use std::ffi::OsString;
@@ -17,6 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use trued_git::load_average;
+use trued_model::id::RepositoryId;
 use trued_model::traffic::TrafficStatus;
 use trued_model::wire::AgentStatus;
 
@@ -40,6 +42,7 @@ pub(super) struct StatusMonitor {
 struct HealthSample {
     totals: Option<SpaceTotals>,
     load: i64,
+    highest_repository: RepositoryId,
     root_error: Option<String>,
     self_test_error: Option<String>,
 }
@@ -93,6 +96,7 @@ impl StatusMonitor {
             locks_removed: store.inventory.locks_removed(),
             highest_repair_epoch: highest.repair,
             highest_push_epoch: highest.push,
+            highest_repository: latest.highest_repository,
             saturation,
             traffic,
             self_test_error: latest
@@ -107,12 +111,14 @@ impl StatusMonitor {
         let (task_store, owner) = (Arc::clone(store), self.owner.clone());
         let task = tokio::task::spawn_blocking(move || {
             let root = check_root(&task_store.layout, &owner);
-            (root, task_store.space.totals(), load_average())
+            let highest = identity::highest_id(&task_store.layout).unwrap_or_default();
+            (root, task_store.space.totals(), load_average(), highest)
         });
         let result = tokio::time::timeout(SAMPLE_TIMEOUT, task).await;
         let mut latest = self.latest.lock();
         match result {
-            Ok(Ok((root, totals, load))) => {
+            Ok(Ok((root, totals, load, highest))) => {
+                latest.highest_repository = highest;
                 latest.load = load;
                 let describe = |error: &io::Error| format!("cannot query free disk space: {error}");
                 latest.root_error = root.or_else(|| totals.as_ref().err().map(describe));

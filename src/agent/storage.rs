@@ -258,23 +258,13 @@ pub async fn update_identity(
     .await
 }
 
-/// Returns the highest repository ID seen on this fileserver, including quarantined replicas.
+/// Returns the highest repository ID ever stored on this fileserver.
 ///
 /// # Errors
 /// Returns `Failed`.
 pub async fn highest_repository_id(store: &ReplicaStore) -> Result<RepositoryId, RpcError> {
-    let (quarantine, known) = (store.layout.quarantine(), store.inventory.highest());
-    disk::blocking(move || {
-        let names = std::fs::read_dir(quarantine)
-            .into_iter()
-            .flatten()
-            .flatten()
-            .map(|entry| entry.file_name());
-        let ids = names
-            .filter_map(|name| name.to_str()?.split_once('-')?.0.parse().ok().map(RepositoryId));
-        Ok(ids.chain([known]).max().unwrap_or(known))
-    })
-    .await
+    let (layout, present) = (store.layout.clone(), store.inventory.highest());
+    disk::blocking(move || Ok(identity::highest_id(&layout)?.max(present))).await
 }
 
 /// Returns HEAD and all refs in the text format of [`wire`](trued_model::wire).

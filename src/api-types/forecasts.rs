@@ -21,6 +21,9 @@ pub struct GoalForecast {
     /// The limit that defers most of its findings, such as `per_fileserver on fs-07`; null if there
     /// is none.
     pub bottleneck: Option<String>,
+    /// Why some of its findings cannot be repaired now. There is then no estimate.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub blocked: Option<String>,
 }
 
 /// Rate and time remaining, in seconds, for the whole backlog. A time is present only if every goal

@@ -24,8 +24,17 @@ pub struct HealthReport {
 pub struct HealthCode {
     /// The code. `docs/runbook/` has a page of the same name.
     pub code: String,
+    /// Whether the code makes the level `HEALTH_ERR`.
+    #[serde(default)]
+    pub is_error: bool,
     /// Description of the problem.
     pub message: String,
+    /// Who is affected, if the message does not say.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub impact: Option<String>,
+    /// What trued is doing about it, if it repairs this kind of problem.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub action: Option<String>,
     /// Suggested next step.
     pub hint: String,
 }

@@ -14,6 +14,7 @@ mod git_tokens;
 mod goals;
 mod health;
 mod history;
+mod join;
 mod mirrors;
 pub mod mutes;
 mod prunes;
@@ -23,6 +24,7 @@ mod removals;
 mod routing;
 mod rows;
 mod ssh_keys;
+mod summary;
 mod tokens;
 mod traffic;
 mod work;
@@ -59,6 +61,10 @@ pub use history::{
     AuditList, AuditLogEntry, FinishedAttemptList, LoggedRefChange, PushDetails, PushList,
     UndoPushRequest, UndoPushResponse,
 };
+pub use join::{
+    CreateJoinTokenRequest, CreateJoinTokenResponse, JoinRequest, JoinTokenDetails, JoinTokenList,
+    JoiningFileserver,
+};
 pub use mirrors::{
     AddMirrorRequest, AddMirrorResponse, MirrorDetails, MirrorList, RemoveMirrorRequest,
     SetMirrorRequest,
@@ -71,9 +77,11 @@ pub use routing::{
     SetRoutingRulesRequest,
 };
 pub use rows::{
-    AttemptRow, BacklogRow, ClosedFindingRow, EvaluationRow, InventoryDriftRow, LiveAttemptRow,
+    AttemptRow, BacklogRow, ClosedFindingRow, EvaluationRow, InventoryDriftRow, LaggingReplicaRow,
+    LiveAttemptRow,
 };
 pub use ssh_keys::{AddSshKeyRequest, RemoveSshKeyRequest, SshKeyDetails, SshKeyList};
+pub use summary::{CapacitySummary, RepositoryCounts, RepositoryGroup, RoleCount, TrafficSummary};
 pub use tokens::{
     CreateTokenRequest, CreateTokenResponse, RevokeTokenRequest, TokenDetails, TokenList,
 };
@@ -85,7 +93,7 @@ pub use removals::{
 };
 
 use serde::{Deserialize, Serialize};
-use trued_model::fleet::{ObjectFormat, ReplicaState};
+use trued_model::fleet::{Availability, ObjectFormat, ReplicaState};
 use trued_model::goal::{GoalHealthCode, GoalState};
 use trued_model::id::RepositoryId;
 use trued_model::labels::Labels;
@@ -107,6 +115,18 @@ pub struct FleetStatus {
     /// The fleet's ID, which also identifies its backups.
     #[serde(default)]
     pub fleet_id: String,
+    /// Components that are up and down, by role: controllers, routers, workers and agents.
+    #[serde(default)]
+    pub roles: Vec<RoleCount>,
+    /// Repositories by availability; null if unknown.
+    #[serde(default)]
+    pub repositories: Option<RepositoryCounts>,
+    /// Disk space.
+    #[serde(default)]
+    pub capacity: CapacitySummary,
+    /// Recent Git traffic.
+    #[serde(default)]
+    pub traffic: TrafficSummary,
     /// State of each goal.
     pub goals: Vec<GoalSummary>,
     /// Counts of pending repair work.
@@ -196,6 +216,14 @@ pub struct GoalSummary {
     pub paused: Option<GoalPause>,
 }
 
+impl GoalSummary {
+    /// Whether the goal's findings are routine work, which raises no warning.
+    #[must_use]
+    pub fn is_routine(&self) -> bool {
+        self.health == Some(GoalHealthCode::Routine)
+    }
+}
+
 /// Backlog counts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct BacklogSummary {
@@ -211,6 +239,9 @@ pub struct BacklogSummary {
     pub held: i64,
     /// Findings that need manual intervention.
     pub stuck: i64,
+    /// The part of `total` that is routine work, such as scrubs and backups.
+    #[serde(default)]
+    pub routine: i64,
     /// Age of the oldest finding; null if the backlog is empty.
     pub oldest_seconds: Option<i64>,
 }
@@ -240,6 +271,15 @@ pub struct RepositoryList {
     pub next: Option<String>,
 }
 
+/// A page of replicas that are out of sync.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct LaggingReplicaList {
+    /// Replicas, sorted by repository ID and fileserver ID.
+    pub replicas: Vec<LaggingReplicaRow>,
+    /// Value of `after` for the next page; null on the last page.
+    pub next: Option<String>,
+}
+
 /// Summary of a repository.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct RepositorySummary {
@@ -261,6 +301,9 @@ pub struct RepositorySummary {
     pub version: i64,
     /// Size of one replica.
     pub bytes: i64,
+    /// The requests that it can serve; null if it was removed.
+    #[serde(default)]
+    pub availability: Option<Availability>,
     /// Whether there are fewer healthy replicas than the replication factor.
     pub under_replicated: bool,
     /// When the repository was removed. Only in the list of removed repositories.
@@ -275,6 +318,9 @@ pub struct RepositoryDetails {
     pub id: RepositoryId,
     /// Repository name.
     pub name: String,
+    /// The requests that it can serve; null if it was removed.
+    #[serde(default)]
+    pub availability: Option<Availability>,
     /// Git clone URL; null if no router URL is configured or the repository was removed.
     #[serde(default)]
     pub clone_url: Option<String>,
@@ -354,7 +400,32 @@ impl ReplicaDetails {
     /// Whether the replica is healthy and counts towards the replication factor.
     #[must_use]
     pub fn is_healthy(&self) -> bool {
-        self.state == ReplicaState::Live && self.in_sync && self.excluded_reason.is_none()
+        self.health() == HEALTHY
+    }
+
+    /// Returns the [`replica_health`] of this replica.
+    #[must_use]
+    pub const fn health(&self) -> &'static str {
+        replica_health(self.state, self.in_sync, self.excluded_reason)
+    }
+}
+
+const HEALTHY: &str = "healthy";
+
+/// Returns `healthy`, or the most serious reason why a replica is not. The fileserver's state comes
+/// first, because `in_sync` is only the last known value if the replica cannot be reached.
+#[must_use]
+pub const fn replica_health(
+    state: ReplicaState,
+    in_sync: bool,
+    excluded_reason: Option<ExclusionReason>,
+) -> &'static str {
+    match (excluded_reason, state, in_sync) {
+        (None | Some(ExclusionReason::NotCounted), ReplicaState::Creating, _)
+        | (None, ReplicaState::Leaving | ReplicaState::Removing, true) => state.as_str(),
+        (None | Some(ExclusionReason::NotCounted), _, false) => "not in sync",
+        (Some(reason), _, _) => reason.as_str(),
+        (None, ReplicaState::Live, true) => HEALTHY,
     }
 }
 
@@ -371,6 +442,9 @@ pub struct SubjectReport {
     pub repository: Option<RepositoryDetails>,
     /// The fileserver, if the subject is a fileserver.
     pub fileserver: Option<FileserverDetails>,
+    /// Progress and blockers, if the subject is a fileserver that is being evacuated.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub evacuation: Option<DrainDetails>,
     /// Each goal's result for the subject.
     pub goals: Vec<SubjectGoalResult>,
     /// Discrepancies reported by inventories.

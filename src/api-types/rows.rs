@@ -111,6 +111,31 @@ pub struct LiveAttemptRow {
     pub progress: Option<String>,
 }
 
+/// A replica that is out of sync.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(feature = "sqlx", derive(sqlx::FromRow))]
+pub struct LaggingReplicaRow {
+    /// Repository ID.
+    pub repository_id: i64,
+    /// Repository name.
+    pub repository: String,
+    /// Fileserver ID.
+    pub fileserver_id: i64,
+    /// Fileserver name.
+    pub fileserver: String,
+    /// Health of the fileserver, such as `online` or `offline`.
+    pub fileserver_health: String,
+    /// The last version at which the replica was in sync; null if unknown.
+    pub version: Option<i64>,
+    /// The repository's current version.
+    pub repository_version: i64,
+    /// Batches of pushes that the replica has missed; null if unknown. 0 if it is out of sync for
+    /// another reason, such as corruption.
+    pub versions_behind: Option<i64>,
+    /// Time since the replica went out of sync; null if unknown.
+    pub lag_ms: Option<DurationMs>,
+}
+
 /// A live or finished attempt.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(feature = "sqlx", derive(sqlx::FromRow))]

@@ -14,6 +14,7 @@ pub mod git_tokens;
 pub mod goals;
 pub mod history;
 pub mod imports;
+pub mod join_tokens;
 pub mod labels;
 pub mod lfs;
 pub mod limits;

@@ -8,6 +8,7 @@ pub mod error;
 pub mod handler_schema;
 mod handlers;
 pub mod health;
+pub mod join;
 pub mod listen;
 pub mod openapi;
 pub mod probes;
@@ -17,7 +18,7 @@ pub mod state;
 pub mod ui;
 pub mod v1;
 
-pub use listen::{ListenError, bind, bind_anywhere, serve};
+pub use listen::{ListenError, bind_anywhere, serve};
 pub use state::ApiState;
 
 use axum::Router;

@@ -1,6 +1,5 @@
 //! Binds and serves the HTTP listeners. The API needs a certificate to listen beyond loopback, so
-//! that tokens are never sent in clear text. Worker and router status endpoints have no
-//! authentication and stay on loopback.
+//! that tokens are never sent in clear text.
 //!
 //! Callers pass the source of the address (a flag, variable or config line) for use in error
 //! messages.
@@ -21,17 +20,6 @@ const MAX_UPLOAD_PAUSE: Duration = Duration::from_mins(2);
 /// Failure to bind a listen address.
 #[derive(Debug, thiserror::Error)]
 pub enum ListenError {
-    /// An unauthenticated endpoint was given a non-loopback address.
-    #[error(
-        "{given} is set to {address}, but these endpoints have no authentication and must listen \
-         on loopback"
-    )]
-    NotLoopback {
-        /// The listen address.
-        address: SocketAddr,
-        /// The flag, variable or config key that supplied the address.
-        given: String,
-    },
     /// The API was given a non-loopback address without TLS.
     #[error(
         "{given} is set to {address}, which is not loopback: this requires http.certificate and \
@@ -63,18 +51,18 @@ pub enum ListenError {
     },
 }
 
-/// Binds a loopback address.
+/// Checks the API address.
 ///
 /// # Errors
-/// See [`ListenError`].
-pub async fn bind(address: SocketAddr, given: &str) -> Result<TcpListener, ListenError> {
-    if !address.ip().is_loopback() {
-        return Err(ListenError::NotLoopback { address, given: given.to_owned() });
+/// Returns [`ListenError::NoCertificate`] for a non-loopback address without TLS.
+pub fn check_api(address: SocketAddr, given: &str, has_tls: bool) -> Result<(), ListenError> {
+    if has_tls || address.ip().is_loopback() {
+        return Ok(());
     }
-    bind_anywhere(address, given).await
+    Err(ListenError::NoCertificate { address, given: given.to_owned() })
 }
 
-/// Binds the API address. A non-loopback address requires TLS.
+/// Binds the API address after [`check_api`].
 ///
 /// # Errors
 /// See [`ListenError`].
@@ -83,13 +71,11 @@ pub async fn bind_api(
     given: &str,
     has_tls: bool,
 ) -> Result<TcpListener, ListenError> {
-    if !(has_tls || address.ip().is_loopback()) {
-        return Err(ListenError::NoCertificate { address, given: given.to_owned() });
-    }
+    check_api(address, given, has_tls)?;
     bind_anywhere(address, given).await
 }
 
-/// Binds any address, for services that do their own authorization.
+/// Binds any address.
 ///
 /// # Errors
 /// See [`ListenError`].
@@ -120,17 +106,6 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn rejects_non_loopback_address() {
-        let error = bind("0.0.0.0:0".parse().unwrap(), "worker.metrics_listen").await.unwrap_err();
-        let message = error.to_string();
-        assert!(
-            message.starts_with("worker.metrics_listen is set to 0.0.0.0:0, ")
-                && message.contains("loopback"),
-            "{message}"
-        );
-    }
-
-    #[tokio::test]
     async fn api_requires_tls_beyond_loopback() {
         let address = "0.0.0.0:0".parse().unwrap();
         let message = bind_api(address, "--listen", false).await.unwrap_err().to_string();
@@ -140,9 +115,9 @@ mod tests {
 
     #[tokio::test]
     async fn reports_port_in_use() {
-        let taken = bind("127.0.0.1:0".parse().unwrap(), "--listen").await.unwrap();
+        let taken = bind_anywhere("127.0.0.1:0".parse().unwrap(), "--listen").await.unwrap();
         let address = taken.local_addr().unwrap();
-        let error = bind(address, "router.metrics_listen").await.unwrap_err();
+        let error = bind_anywhere(address, "router.metrics_listen").await.unwrap_err();
         assert_eq!(
             error.to_string(),
             format!("{address} is already in use; set another address with router.metrics_listen")

@@ -28,8 +28,10 @@ mod connection_loss;
 mod debug_rules;
 mod dry_runs;
 mod imports;
+mod join;
 mod mutes;
 mod overrides;
+mod pages;
 mod policy;
 mod quotas;
 mod replicas;
@@ -116,7 +118,7 @@ fn fixture_on(scratch: ScratchDatabase) -> ApiFixture {
 async fn waits_for_late_body_and_keeps_connection() {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     let fixture = fixture().await;
-    let listener = super::bind("127.0.0.1:0".parse().unwrap(), "--listen").await.unwrap();
+    let listener = super::bind_anywhere("127.0.0.1:0".parse().unwrap(), "--listen").await.unwrap();
     let address = listener.local_addr().unwrap();
     let tasks = trued_runtime::shutdown::Shutdown::new();
     let list = b"HEAD ref:refs/heads/main\n";
@@ -263,6 +265,7 @@ fn status(name: &str, number: u8) -> AgentStatus {
         locks_removed: 0,
         highest_repair_epoch: 0,
         highest_push_epoch: 0,
+        highest_repository: trued_model::id::RepositoryId(0),
         saturation: None,
         traffic: trued_model::traffic::TrafficStatus::default(),
         self_test_error: None,
@@ -337,7 +340,8 @@ async fn responses_have_exactly_the_documented_fields() {
         |value: &Value| value.as_object().unwrap().keys().cloned().collect::<Vec<_>>().join(" ");
     assert_eq!(
         keys(&details),
-        "checksum clone_url id labels name replicas replication_factor ssh_url version voter_count"
+        "availability checksum clone_url id labels name replicas replication_factor ssh_url \
+         version voter_count"
     );
     assert!(details["ssh_url"].as_str().unwrap().starts_with("ssh://git@git.example/"));
     assert_eq!(
@@ -352,10 +356,11 @@ async fn responses_have_exactly_the_documented_fields() {
         "counts_for_replication disk_free disk_used health intent labels name rack replicas weight"
     );
     let (_, status) = fixture.send("GET", "/api/v1/status", None).await;
-    let all = "backlog backpressure breakers components drains fileservers fleet_id forecasts \
-               goals health notes";
+    let all = "backlog backpressure breakers capacity components drains fileservers fleet_id \
+               forecasts goals health notes repositories roles traffic";
     assert_eq!(keys(&status), all);
-    assert_eq!(keys(&status["backlog"]), "held oldest_seconds ready running stuck total waiting");
+    let backlog = "held oldest_seconds ready routine running stuck total waiting";
+    assert_eq!(keys(&status["backlog"]), backlog);
     fixture.scratch.close().await;
 }
 

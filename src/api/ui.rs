@@ -9,19 +9,24 @@ mod attempts;
 mod audit;
 mod backlog;
 mod bulk;
+mod chart;
+mod components;
 mod fileserver;
 mod filters;
 mod finding;
 mod fleet;
 mod goal;
 mod help;
+mod highlight;
 mod layout;
 mod limits;
 mod login;
 mod outcome;
 mod overview;
 mod repositories;
+mod search;
 pub mod security_headers;
+mod traffic;
 
 use super::auth;
 use super::state::ApiState;
@@ -34,6 +39,8 @@ use trued_model::operator::OperatorRole;
 pub fn routes() -> Router<ApiState> {
     let read_routes = Router::new()
         .route("/", get(overview::show))
+        .route("/traffic", get(traffic::show))
+        .route("/components", get(components::list))
         .route("/fleet", get(fleet::map))
         .route("/fileservers", get(fleet::list))
         .route("/fileservers/{name}", get(fileserver::show))
@@ -44,6 +51,7 @@ pub fn routes() -> Router<ApiState> {
         .route("/backlog/{id}", get(finding::show))
         .route("/repositories", get(repositories::list))
         .route("/repositories/{name}", get(repositories::show))
+        .route("/search", get(search::show))
         .route("/attempts", get(attempts::list))
         .route("/limits", get(limits::list))
         .route("/audit", get(audit::list))

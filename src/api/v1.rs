@@ -2,9 +2,9 @@
 
 use super::handlers::{
     adopt, backlog, circuit_breakers, compare, components, debug_rules, drains, dry_run,
-    fileservers, git_tokens, goals, history, imports, labels, lfs, limits, maintenance_leases,
-    mirrors, mutes, overrides, populate, prunes, push_log, quotas, refs, removals, repositories,
-    routing, ssh_keys, status, tokens, top, webhooks, why, work,
+    fileservers, git_tokens, goals, history, imports, join_tokens, labels, lfs, limits,
+    maintenance_leases, mirrors, mutes, overrides, populate, prunes, push_log, quotas, refs,
+    removals, repositories, routing, ssh_keys, status, tokens, top, webhooks, why, work,
 };
 use super::routes::RouteTable;
 use trued_model::operator::OperatorRole::{Admin, Operator, Viewer};
@@ -44,6 +44,7 @@ fn add_work_routes(routes: RouteTable) -> RouteTable {
             mutes::unmute,
         )
         .get("/why", Viewer, "Explain the state of a repository, replica or fileserver", why::show)
+        .get("/lagging-replicas", Viewer, "List out-of-sync replicas", repositories::lagging)
         .get("/top", Viewer, "List the heaviest repositories, users and addresses", top::show)
         .get("/backlog", Viewer, "List open findings that need a repair", backlog::list)
         .get("/backlog/ids", Viewer, "List the IDs of findings that match a filter", work::ids)
@@ -296,6 +297,14 @@ fn add_access_routes(routes: RouteTable) -> RouteTable {
         .get("/tokens", Admin, "List tokens, without their secrets", tokens::list)
         .post("/tokens", Admin, "Create a token; the secret is returned only once", tokens::create)
         .post("/tokens/{name}/revoke", Admin, "Revoke a token immediately", tokens::revoke)
+        .get("/join-tokens", Admin, "List join tokens, without their secrets", join_tokens::list)
+        .post(
+            "/join-tokens",
+            Admin,
+            "Create a join token; the secret is returned only once",
+            join_tokens::create,
+        )
+        .post("/join-tokens/{name}/revoke", Admin, "Revoke a join token", join_tokens::revoke)
         .get("/git-tokens", Admin, "List Git tokens, without their secrets", git_tokens::list)
         .post(
             "/git-tokens",

@@ -1,10 +1,15 @@
 //! Commands, flags and their help text.
+//!
+//! A flag has one meaning and one value name in every command, and no command redefines a global
+//! flag. For example, `--url` is always the API, and an agent's address is `--agent-url`.
 
 mod backup;
 mod blank;
 mod debug_rule;
 pub mod examples;
 mod goal;
+mod groups;
+mod join;
 mod mirror;
 mod purge;
 mod push_log;
@@ -30,6 +35,7 @@ use goal::validate_timestamp;
 pub use backup::{BackupCommand, BackupSourceArgs, BackupSubcommand, RestoreArgs};
 pub use debug_rule::{AddDebugRuleArgs, DebugRuleCommand, DebugRuleSubcommand};
 pub use goal::{GoalCommand, GoalOverrideArgs, GoalSubcommand, NewGoalArgs};
+pub use join::{InitArgs, JoinArgs, JoinTokenCommand, JoinTokenSubcommand};
 pub use mirror::{MirrorCommand, MirrorSettingsArgs, MirrorSubcommand};
 pub use purge::PurgeUnreachableArgs;
 pub use push_log::{PushLogArgs, UndoArgs};
@@ -63,6 +69,7 @@ pub struct Arguments {
 
 /// Flags accepted by every command.
 #[derive(Debug, Clone, Args)]
+#[command(next_help_heading = "Global options")]
 pub struct GlobalArgs {
     /// API URL. Defaults to the URL recorded in the --data directory.
     #[arg(long, global = true, env = "TRUED_URL", value_name = "URL")]
@@ -74,10 +81,14 @@ pub struct GlobalArgs {
     #[arg(long, global = true, default_value = "./trued-data", value_name = "DIR")]
     pub data: PathBuf,
     /// Output format.
-    #[arg(short, long, global = true, value_enum, default_value_t = OutputFormat::Table)]
+    #[arg(short, long, global = true, value_enum, default_value_t = OutputFormat::Table, value_name = "FORMAT")]
     pub output: OutputFormat,
+    /// Log level: error, warn, info, debug or trace. Defaults to info for serve, worker, router and
+    /// agent, and to warn for other commands.
+    #[arg(long, global = true, env = "TRUED_LOG_LEVEL", value_name = "LEVEL")]
+    pub log_level: Option<tracing::Level>,
     /// Log format.
-    #[arg(long, global = true, value_enum, default_value_t = LogFormatArg::Text)]
+    #[arg(long, global = true, value_enum, default_value_t = LogFormatArg::Text, value_name = "FORMAT")]
     pub log_format: LogFormatArg,
     /// Configuration file whose values override /etc/trued/trued.toml.
     #[arg(long, global = true, value_name = "FILE")]
@@ -120,21 +131,23 @@ impl From<LogFormatArg> for LogFormat {
 /// Top-level commands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run a whole fleet on this machine: controller, worker, API and fileserver agents.
+    /// Run a whole fleet on this machine: controller, worker, router and agents.
     Up(UpArgs),
-    /// Run a controller and the API.
+    /// Run a controller, with the API and the web UI.
     Serve(ServeArgs),
-    /// Run a worker.
+    /// Run a worker, which executes repairs.
     Worker(WorkerArgs),
-    /// Run a router, which serves Git clients over HTTP.
+    /// Run a router, which serves Git clients over HTTP and SSH.
     Router(RouterArgs),
     /// Run a fileserver agent.
     Agent(AgentArgs),
-    /// Migrate the database schema.
+    /// Create a fleet: its schema, first controller, admin token and join tokens.
+    Init(InitArgs),
+    /// Create or upgrade the database schema.
     Migrate(MigrateArgs),
-    /// Compare replicas on disk with the database.
+    /// Compare the disks with the database, or rebuild the database from them.
     Inventory(InventoryCommand),
-    /// Manage components and their keys.
+    /// Manage controllers, workers and routers, and rotate keys.
     Component(ComponentCommand),
     /// Show the audit log.
     Audit(AuditArgs),
@@ -142,19 +155,21 @@ pub enum Command {
     Token(TokenCommand),
     /// Manage the tokens of Git clients.
     GitToken(GitTokenCommand),
+    /// Manage the tokens with which components join the fleet.
+    JoinToken(JoinTokenCommand),
     /// Manage the SSH keys of Git clients.
     SshKey(SshKeyCommand),
     /// Unsubscribe a removed webhook from push events.
     Webhook(WebhookCommand),
-    /// Manage repositories.
+    /// Create, import, inspect, change and remove repositories.
     Repo(RepoCommand),
     /// Manage read-only mirrors of remote repositories.
     Mirror(MirrorCommand),
     /// List, request and restore backups of repositories.
     Backup(BackupCommand),
-    /// Manage fileservers.
+    /// Add, inspect, quiesce, evacuate and retire fileservers.
     Fileserver(FileserverCommand),
-    /// Manage goals.
+    /// Write, test, inspect, pause and override goals.
     ///
     /// A goal is removed by deleting its file NAME.sql and its fixture tests/NAME.toml. The goal
     /// and its findings disappear ten minutes later.
@@ -167,15 +182,17 @@ pub enum Command {
     Attempts(AttemptsArgs),
     /// Show limits and their sources, or override them at run time.
     Limits(LimitsCommand),
-    /// Show the quotas of repositories, users and addresses, or override them temporarily.
+    /// Show or override the quotas of repositories, users and addresses.
     Quota(QuotaCommand),
     /// Show, set or explain the rules that choose a replica for each read.
     Route(RouteCommand),
     /// Log, delay or fail a share of reads for a limited time.
     DebugRule(DebugRuleCommand),
-    /// Explain the state of a repository, replica or fileserver: goals, repairs and history.
+    /// Explain what is wrong with a repository, replica or fileserver.
     Why(WhyArgs),
-    /// Show a summary of the fleet. Exit code 3: findings are open; 7: a goal is unknown.
+    /// Show the health of the fleet.
+    ///
+    /// Exit code 3: findings are open; 7: a goal is unknown.
     Status(StatusArgs),
     /// Show the repositories, users and addresses with the most Git traffic.
     ///
@@ -192,7 +209,7 @@ pub enum Command {
         /// Shell to generate the script for.
         shell: clap_complete::Shell,
     },
-    /// Print the manual page for trued(1) or a command, or write all pages with --directory.
+    /// Print or write manual pages.
     Man {
         /// The command, such as `goal check`.
         #[arg(value_name = "COMMAND")]
@@ -239,13 +256,16 @@ pub struct UpArgs {
 /// Arguments of `trued serve`.
 #[derive(Debug, Args)]
 pub struct ServeArgs {
-    /// The controller's credentials file, from `trued component add controller NAME`.
+    /// The controller's credentials file, from `trued init` or created by joining.
     #[arg(long, value_name = "FILE")]
     pub credentials: PathBuf,
+    /// Flags for joining a fleet.
+    #[command(flatten)]
+    pub join: JoinArgs,
     /// Also run a worker.
     #[arg(long, requires = "worker_credentials")]
     pub worker: bool,
-    /// The worker's credentials file.
+    /// The worker's credentials file, from `trued component add worker NAME`.
     #[arg(long, value_name = "FILE")]
     pub worker_credentials: Option<PathBuf>,
     /// Database URL.
@@ -265,9 +285,12 @@ pub struct ServeArgs {
 /// Arguments of `trued worker`.
 #[derive(Debug, Args)]
 pub struct WorkerArgs {
-    /// The worker's credentials file, from `trued component add worker NAME`.
+    /// The worker's credentials file, which joining creates.
     #[arg(long, value_name = "FILE")]
     pub credentials: PathBuf,
+    /// Flags for joining a fleet.
+    #[command(flatten)]
+    pub join: JoinArgs,
     /// Database URL.
     #[arg(long, value_name = "URL")]
     pub database_url: Option<String>,
@@ -276,9 +299,12 @@ pub struct WorkerArgs {
 /// Arguments of `trued router`.
 #[derive(Debug, Args)]
 pub struct RouterArgs {
-    /// The router's credentials file, from `trued component add router NAME`.
+    /// The router's credentials file, which joining creates.
     #[arg(long, value_name = "FILE")]
     pub credentials: PathBuf,
+    /// Flags for joining a fleet.
+    #[command(flatten)]
+    pub join: JoinArgs,
     /// Database URL.
     #[arg(long, value_name = "URL")]
     pub database_url: Option<String>,
@@ -290,14 +316,24 @@ pub struct RouterArgs {
 /// Arguments of `trued agent`.
 #[derive(Debug, Args)]
 pub struct AgentArgs {
-    /// The agent's credentials file, from `trued fileserver add NAME`.
+    /// The agent's credentials file, which joining creates.
     #[arg(long, value_name = "FILE")]
     pub credentials: PathBuf,
+    /// Flags for joining a fleet.
+    #[command(flatten)]
+    pub join: JoinArgs,
+    /// Rack to join with. Defaults to the host name.
+    #[arg(long, value_name = "RACK")]
+    pub rack: Option<String>,
+    /// URL to join with, at which other components reach the agent. Defaults to the --listen
+    /// address, with the host name in place of a wildcard.
+    #[arg(long, value_name = "URL")]
+    pub agent_url: Option<String>,
     /// Storage directory that the agent owns.
     #[arg(long, value_name = "DIR")]
     pub root: PathBuf,
     /// Listen address.
-    #[arg(long, value_parser = value::address, value_name = "ADDR")]
+    #[arg(long, default_value = "0.0.0.0:7090", value_parser = value::address, value_name = "ADDR")]
     pub listen: SocketAddr,
     /// Capacity that the agent reports, such as 10GiB.
     #[arg(long, value_parser = validate_size, value_name = "SIZE")]
@@ -338,9 +374,15 @@ pub struct ConfigCommand {
 /// Subcommands of `trued config`.
 #[derive(Debug, Subcommand)]
 pub enum ConfigSubcommand {
-    /// Validate the configuration, including goal overrides. Reads only files by default.
+    /// Validate the configuration as at startup, and the goal overrides. Connects to nothing by
+    /// default.
     Check {
-        /// Also connect to the database and Redis, as at startup. Does not modify the database.
+        /// Check only the files and directories of these roles: controller, worker, router or
+        /// agent. Defaults to all.
+        #[arg(value_name = "ROLE")]
+        roles: Vec<trued_model::grant::Role>,
+        /// Also connect to the database, Redis and the backup and LFS stores. Does not modify the
+        /// database.
         #[arg(long)]
         connect: bool,
     },
@@ -449,8 +491,8 @@ pub enum InventorySubcommand {
         #[command(flatten)]
         sources: InventoryArgs,
     },
-    /// Rebuild missing database rows from the replicas on disk. Keeps existing rows and does not
-    /// modify disks.
+    /// Roll a restored or empty database forward to the replicas on disk. Does not modify them.
+    /// Exit code 3 if a conflict remains or a fileserver was not scanned.
     Import {
         /// Database and fileservers to use.
         #[command(flatten)]
@@ -458,7 +500,13 @@ pub enum InventorySubcommand {
         /// Agent credentials file that supplies the checksum key and the first trusted agent key.
         #[arg(long, value_name = "FILE")]
         key_from: Option<PathBuf>,
-        /// Show the rows that would be created without creating them.
+        /// Fileserver that no longer exists, so its replicas are not waited for. May be repeated.
+        #[arg(long, value_name = "NAME")]
+        gone: Vec<String>,
+        /// Skip repositories up to this ID, to resume an interrupted import.
+        #[arg(long, value_name = "ID", value_parser = clap::value_parser!(i64).range(0..))]
+        resume_after: Option<i64>,
+        /// Show what would change without changing any repository.
         #[arg(long)]
         dry_run: bool,
     },
@@ -473,8 +521,8 @@ pub struct InventoryArgs {
     /// Database URL. Defaults to the configured database, or the one in the --data directory.
     #[arg(long, value_name = "URL")]
     pub database_url: Option<String>,
-    /// Fileserver name, or NAME=RACK@URL if it is not in the database. May be repeated. Defaults to
-    /// all fileservers in the database.
+    /// Scan only this fileserver, or, as NAME=RACK@URL, register one that the database lacks. May
+    /// be repeated. By default, all are scanned except retired and lost ones.
     #[arg(long = "fileserver", value_name = "NAME")]
     pub fileservers: Vec<String>,
 }
@@ -617,6 +665,7 @@ mod tests {
     fn rejects_invalid_values_while_parsing() {
         for invalid in [
             "trued up --grace soon",
+            "trued up --log-level loud",
             "trued up --fileservers 0",
             "trued up --capacity much",
             "trued backlog --state asleep",
@@ -675,14 +724,59 @@ mod tests {
         assert!(parse("trued up --data ./d --no-respawn").is_ok());
     }
 
+    /// Returns every named flag below `command`, with the path of its command.
+    fn flags(command: &clap::Command, path: &str) -> Vec<(String, clap::Arg)> {
+        let own = command.get_arguments().filter(|flag| !flag.is_positional());
+        let below = command
+            .get_subcommands()
+            .flat_map(|child| flags(child, &format!("{path} {}", child.get_name())));
+        own.map(|flag| (path.to_owned(), flag.clone())).chain(below).collect()
+    }
+
     #[test]
-    fn fileserver_add_url_is_not_the_api_url() {
-        let line = "trued fileserver add fs-9 --rack r --url http://agent:1 --api http://api:1";
-        let Command::Fileserver(FileserverCommand { verb }) = parse(line).unwrap().command else {
-            panic!()
-        };
-        let FileserverSubcommand::Add { agent_url, api, .. } = verb else { panic!() };
-        assert_eq!((agent_url.as_str(), api.as_deref()), ("http://agent:1", Some("http://api:1")));
-        assert!(parse("trued fileserver add fs-9 --rack r").is_err());
+    fn no_flag_shadows_a_global_flag() {
+        let (globals, locals): (Vec<_>, Vec<_>) = flags(&Arguments::command(), "trued")
+            .into_iter()
+            .partition(|(_, flag)| flag.is_global_set());
+        for (path, flag) in &locals {
+            // clap also replaces a global flag that has the same ID.
+            let shadows = globals.iter().any(|(_, global)| {
+                global.get_id() == flag.get_id()
+                    || global.get_long() == flag.get_long()
+                    || flag.get_short().is_some_and(|short| global.get_short() == Some(short))
+            });
+            assert!(!shadows, "`{path}` redefines the global flag {}", flag.get_id());
+        }
+    }
+
+    #[test]
+    fn each_flag_takes_one_kind_of_value() {
+        let mut first_uses = std::collections::BTreeMap::new();
+        for (path, flag) in flags(&Arguments::command(), "trued") {
+            let names = flag.get_value_names().filter(|_| flag.get_action().takes_values());
+            let value = names.map(|names| names[0].to_string());
+            let long = flag.get_long().unwrap().to_owned();
+            let (first, expected) =
+                first_uses.entry(long.clone()).or_insert_with(|| (path.clone(), value.clone()));
+            assert_eq!(value, *expected, "--{long} differs between `{path}` and `{first}`");
+        }
+    }
+
+    #[test]
+    fn help_lists_global_flags_under_their_own_heading() {
+        let mut root = examples::command();
+        root.build();
+        for path in examples::runnable_commands() {
+            let find = |command: &clap::Command, word| command.find_subcommand(word).cloned();
+            let mut words = path.split(' ');
+            let top = find(&root, words.next().unwrap()).unwrap();
+            let mut command = words.fold(top, |parent, word| find(&parent, word).unwrap());
+            let help = command.render_help().to_string();
+            let (own, global) = help.split_once("\nGlobal options:\n").expect(&path);
+            for flag in ["--url <URL>", "--config <FILE>", "--log-level <LEVEL>"] {
+                assert!(global.contains(flag) && !own.contains(flag), "{path}: {help}");
+            }
+            assert!(!global.contains("--dry-run "), "{path}: {help}");
+        }
     }
 }

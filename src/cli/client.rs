@@ -465,6 +465,7 @@ mod tests {
             token_file: None,
             data: data.to_owned(),
             output: OutputFormat::Table,
+            log_level: None,
             log_format: LogFormatArg::Text,
             config: None,
         }

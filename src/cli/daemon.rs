@@ -1,8 +1,13 @@
 //! `trued serve`, `worker`, `router` and `agent`.
 
+use std::path::Path;
+use trued_api_types::JoiningFileserver;
+use trued_model::grant::Role;
+use trued_server::ProcessConfig;
+use trued_server::join::{self, JoinOptions};
 use trued_server::process::{self, AgentProcessOptions, ControllerOptions};
 
-use super::args::{AgentArgs, GlobalArgs, RouterArgs, ServeArgs, WorkerArgs};
+use super::args::{AgentArgs, GlobalArgs, JoinArgs, RouterArgs, ServeArgs, WorkerArgs};
 use super::failure::Exit;
 use super::settings;
 
@@ -17,7 +22,8 @@ pub async fn serve(global: &GlobalArgs, args: ServeArgs) -> anyhow::Result<Exit>
         ("--schedule", "goals.schedule", args.schedule),
         ("--grace", "fleet.grace", args.grace),
     ];
-    let config = settings::for_process(global, &flags)?;
+    let config =
+        prepare(global, &flags, &args.credentials, args.join, Role::Controller, None).await?;
     let options = ControllerOptions {
         credentials: args.credentials,
         worker_credentials: args.worker_credentials.filter(|_| args.worker),
@@ -32,7 +38,7 @@ pub async fn serve(global: &GlobalArgs, args: ServeArgs) -> anyhow::Result<Exit>
 /// Fails if the worker cannot start.
 pub async fn worker(global: &GlobalArgs, args: WorkerArgs) -> anyhow::Result<Exit> {
     let flags = [("--database-url", "database.url", args.database_url)];
-    let config = settings::for_process(global, &flags)?;
+    let config = prepare(global, &flags, &args.credentials, args.join, Role::Worker, None).await?;
     Box::pin(process::run_worker(config, &args.credentials, print_ready)).await?;
     Ok(Exit::Done)
 }
@@ -46,7 +52,7 @@ pub async fn router(global: &GlobalArgs, args: RouterArgs) -> anyhow::Result<Exi
         ("--database-url", "database.url", args.database_url),
         ("--listen", "router.listen", args.listen.map(|address| address.to_string())),
     ];
-    let config = settings::for_process(global, &flags)?;
+    let config = prepare(global, &flags, &args.credentials, args.join, Role::Router, None).await?;
     Box::pin(process::run_router(config, &args.credentials, print_ready)).await?;
     Ok(Exit::Done)
 }
@@ -57,7 +63,9 @@ pub async fn router(global: &GlobalArgs, args: RouterArgs) -> anyhow::Result<Exi
 /// Fails if the agent cannot start.
 pub async fn agent(global: &GlobalArgs, args: AgentArgs) -> anyhow::Result<Exit> {
     let flags = [("--capacity", "agent.capacity", args.capacity)];
-    let config = settings::for_process(global, &flags)?;
+    let location = Some(join::locate_agent(args.listen, args.rack, args.agent_url));
+    let config =
+        prepare(global, &flags, &args.credentials, args.join, Role::Agent, location).await?;
     let options = AgentProcessOptions {
         credentials: args.credentials,
         root: args.root,
@@ -72,6 +80,24 @@ pub async fn agent(global: &GlobalArgs, args: AgentArgs) -> anyhow::Result<Exit>
     };
     Box::pin(process::run_agent(config, options, on_ready)).await?;
     Ok(Exit::Done)
+}
+
+/// Loads the configuration, and joins the fleet if the credentials file does not exist yet.
+async fn prepare(
+    global: &GlobalArgs,
+    flags: &[(&str, &str, Option<String>)],
+    credentials: &Path,
+    args: JoinArgs,
+    role: Role,
+    fileserver: Option<JoiningFileserver>,
+) -> anyhow::Result<ProcessConfig> {
+    let mut flags = flags.to_vec();
+    flags.push(("--join", "join.url", args.join));
+    let config = settings::for_process(global, &flags)?;
+    let options =
+        JoinOptions { token_file: args.join_token_file, name: args.name, role, fileserver };
+    Box::pin(join::ensure_credentials(&config, credentials, options)).await?;
+    Ok(config)
 }
 
 fn print_ready(description: &str) {

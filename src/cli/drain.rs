@@ -192,7 +192,7 @@ fn print_changes(
 
 /// Formats progress, such as `fs-07  61 %  120 of 308 replicas left (2.1 GiB), 41/min, ~40m00s
 /// (25m00s to 1h40m)`.
-fn format_progress(row: &DrainDetails, now: Timestamp) -> String {
+pub(super) fn format_progress(row: &DrainDetails, now: Timestamp) -> String {
     if row.done {
         return format!("{}  empty, no running processes", row.name);
     }
@@ -458,6 +458,7 @@ mod tests {
             token_file: None,
             data: ".".into(),
             output: OutputFormat::Table,
+            log_level: None,
             log_format: LogFormatArg::Text,
             config: None,
         };

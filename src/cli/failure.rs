@@ -15,7 +15,7 @@ pub enum Exit {
     Failed = 1,
     /// Invalid usage or configuration.
     Usage = 2,
-    /// Findings are open.
+    /// Findings are open, or the fleet is not healthy.
     Open = 3,
     /// The operation was rejected as unsafe.
     Unsafe = 4,

@@ -28,13 +28,12 @@ pub async fn run(global: &GlobalArgs, args: FileserverCommand) -> anyhow::Result
     match args.verb {
         FileserverSubcommand::List => list(global).await,
         FileserverSubcommand::Show { name } => show(global, &name).await,
-        FileserverSubcommand::Add { name, rack, agent_url, api, database_url, change } => {
-            let global = GlobalArgs { url: api, ..global.clone() };
+        FileserverSubcommand::Add { name, rack, agent_url, database_url, change } => {
             let new = NewFileserver { name, rack, url: agent_url.trim_end_matches('/').to_owned() };
-            add(&global, new, database_url, change).await
+            add(global, new, database_url, change).await
         }
-        FileserverSubcommand::Set { name, agent_url, api, change } => {
-            set_url(&GlobalArgs { url: api, ..global.clone() }, &name, agent_url, change).await
+        FileserverSubcommand::Set { name, agent_url, change } => {
+            set_url(global, &name, agent_url, change).await
         }
         FileserverSubcommand::Label(args) => label::run(global, "fileservers", args).await,
         FileserverSubcommand::Weight { name, percent, change } => {

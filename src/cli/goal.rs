@@ -60,7 +60,7 @@ pub async fn run(global: &GlobalArgs, args: GoalCommand) -> anyhow::Result<Exit>
         GoalSubcommand::Approve { name, breaker, change } => {
             approve(global, name, breaker, change).await
         }
-        GoalSubcommand::Evaluate { names, wait } => evaluate(global, &names, &wait).await,
+        GoalSubcommand::Evaluate { names, timeout } => evaluate(global, &names, &timeout).await,
         GoalSubcommand::Diff { file, limit } => inspect::diff(global, &file, limit).await,
         GoalSubcommand::Explain { name } => inspect::explain(global, &name).await,
         GoalSubcommand::History { name, limit } => inspect::history(global, &name, limit).await,

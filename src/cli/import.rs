@@ -119,7 +119,7 @@ async fn import_all(
     urls: &[UpstreamUrl],
 ) -> anyhow::Result<Exit> {
     let find::FoundRepositories { repositories, skipped } = find::search(paths)?;
-    let local = repositories.iter().map(|path| (path.clone(), find::name_of(path)));
+    let local = repositories.iter().cloned();
     let remote =
         urls.iter().map(|url| (PathBuf::from(url.as_str()), url.default_name().to_owned()));
     let full_name = |name| format!("{}{}", args.prefix, args.name.clone().unwrap_or(name));
@@ -500,7 +500,8 @@ enum ExistingRepository {
 
 fn name_collision_error(name: &str, other: &Path) -> CliError {
     let message = format!(
-        "{} would also be named {name}; import them separately with --name or --prefix",
+        "{} would also be named {name}; import their parent directory, or import them separately \
+         with --name or --prefix",
         other.display()
     );
     CliError::new(Exit::Failed, message)

@@ -1,52 +1,87 @@
-//! `trued inventory`: compares disks with the database, or rebuilds the database from disks.
+//! `trued inventory`: compares disks with the database, or updates the database from disks.
 //!
 //! The command opens the database directly, because the API is unavailable when the database is
 //! lost.
 
 use trued_admin::inventory::InventoryContext;
-use trued_admin::inventory::rebuild::{self, InventoryImportReport, MAX_LISTED_CONFLICTS};
+use trued_admin::inventory::rebuild::{
+    self, InventoryImportOptions, InventoryImportReport, MAX_LISTED_CONFLICTS,
+};
 use trued_admin::inventory::verify::{self, InventoryVerifyReport, MAX_LISTED_DIFFERENCES};
-use trued_config::Config;
 use trued_config::value::mask_url;
+use trued_config::{Config, ConfigLayers};
 use trued_db::Database;
 use trued_db::goals_role::{self, RoleStatus};
 use trued_model::grant::{Credentials, Role};
+use trued_model::id::RepositoryId;
+use trued_server::local::{LocalAgents, LocalFleetOptions};
 use trued_server::{credentials, database};
 
 use super::args::{GlobalArgs, InventoryArgs, InventoryCommand, InventorySubcommand};
 use super::failure::Exit;
 use super::output::{self, counted};
-use super::settings;
+use super::{settings, up};
 
 /// Runs `trued inventory`.
 ///
 /// # Errors
 /// Fails if the database or an agent cannot be queried.
 pub async fn run(global: &GlobalArgs, command: InventoryCommand) -> anyhow::Result<Exit> {
-    match command.verb {
-        InventorySubcommand::Verify { sources: args } => {
-            let controller = controller_credentials(global, &args)?;
-            let (url, _) = database_settings(global, &args)?;
-            let db = database::open_existing(&url).await?;
-            let context = InventoryContext::new(db, controller, false).await?;
-            let report = verify::run(&context, &args.fileservers).await?;
+    let (InventorySubcommand::Verify { sources } | InventorySubcommand::Import { sources, .. }) =
+        &command.verb;
+    let is_import = matches!(command.verb, InventorySubcommand::Import { .. });
+    let controller = controller_credentials(global, sources)?;
+    let (url, layers, config) = database_settings(global, sources)?;
+    let db =
+        if is_import { database::open(&url).await? } else { database::open_existing(&url).await? };
+    let context = InventoryContext::new(db.clone(), controller, is_import).await?;
+    if is_import {
+        create_missing_goals_role(&db, &config).await?;
+    }
+    let mut agents = None;
+    if sources.credentials.is_none() {
+        let options = LocalFleetOptions {
+            data: global.data.clone(),
+            fileservers: 0,
+            respawn: false,
+            log_flags: up::log_flags(global),
+        };
+        agents = Box::pin(LocalAgents::start(&layers, &options, &db)).await?;
+    }
+    let result = Box::pin(scan(global, &context, &command.verb)).await;
+    if let Some(agents) = agents {
+        agents.stop().await;
+    }
+    context.close().await;
+    Ok(if result? { Exit::Done } else { Exit::Open })
+}
+
+/// Scans the disks and prints the report. Returns whether nothing is left for the operator.
+async fn scan(
+    global: &GlobalArgs,
+    context: &InventoryContext,
+    verb: &InventorySubcommand,
+) -> anyhow::Result<bool> {
+    match verb {
+        InventorySubcommand::Verify { sources } => {
+            let report = verify::run(context, &sources.fileservers).await?;
             output::print_value(global.output, &report, || render_verify(&report))?;
-            context.close().await;
-            Ok(if report.different == 0 { Exit::Done } else { Exit::Open })
+            Ok(report.different == 0)
         }
-        InventorySubcommand::Import { sources: args, key_from, dry_run } => {
-            let controller = controller_credentials(global, &args)?;
-            let (url, config) = database_settings(global, &args)?;
-            let db = database::open(&url).await?;
-            let context = InventoryContext::new(db.clone(), controller, true).await?;
-            create_missing_goals_role(&db, &config).await?;
+        InventorySubcommand::Import { sources, key_from, gone, resume_after, dry_run } => {
             let key_from =
-                key_from.map(|path| credentials::read(&path, Role::Agent)).transpose()?;
-            let report =
-                rebuild::run(&context, &args.fileservers, key_from.as_ref(), dry_run).await?;
+                key_from.as_ref().map(|path| credentials::read(path, Role::Agent)).transpose()?;
+            let options = InventoryImportOptions {
+                fileservers: &sources.fileservers,
+                gone,
+                key_from: key_from.as_ref(),
+                after: RepositoryId(resume_after.unwrap_or(0)),
+                dry_run: *dry_run,
+                on_progress: |id| eprintln!("in progress; to resume here: --resume-after {id}"),
+            };
+            let report = rebuild::run(context, &options).await?;
             output::print_value(global.output, &report, || render_import(&report))?;
-            context.close().await;
-            Ok(Exit::Done)
+            Ok(report.unresolved == 0 && report.unscanned.is_empty())
         }
     }
 }
@@ -78,16 +113,16 @@ fn controller_credentials(
 fn database_settings(
     global: &GlobalArgs,
     args: &InventoryArgs,
-) -> anyhow::Result<(String, Config)> {
+) -> anyhow::Result<(String, ConfigLayers, Config)> {
     let flags = [("--database-url", "database.url", args.database_url.clone())];
-    let (_, config) = settings::with_flags(global, &flags)?;
+    let (layers, config) = settings::with_flags(global, &flags)?;
     let default_file = global.data.join("trued.db");
     let url = match (config.database_url.is_empty(), args.credentials.is_none()) {
         (true, true) => format!("sqlite:{}", default_file.display()),
         _ => database::require_url(config.database_url.clone())?,
     };
     tracing::debug!(url = mask_url(&url), "using database");
-    Ok((url, config))
+    Ok((url, layers, config))
 }
 
 fn render_verify(report: &InventoryVerifyReport) -> String {
@@ -132,13 +167,29 @@ fn render_import(report: &InventoryImportReport) -> String {
             report.repositories, report.known, report.highest
         ),
         format!("REPLICAS     {} {verb}, {} of them in sync", report.replicas, report.in_sync),
+        format!(
+            "KNOWN        {}{} rolled forward, {} renamed, {} removed, {} undeleted",
+            if report.dry_run { "would be: " } else { "" },
+            report.rolled_forward,
+            report.renamed,
+            report.removed,
+            report.undeleted
+        ),
+        format!("UNRESOLVED   {}", report.unresolved),
     ];
+    if !report.unscanned.is_empty() {
+        lines.push(format!(
+            "NOT SCANNED  {}: start the agent, or pass --fileserver NAME=RACK@URL or --gone NAME",
+            report.unscanned.join(", ")
+        ));
+    }
     if !report.conflicts.is_empty() {
         let rows = report.conflicts.iter().map(|entry| {
-            vec![entry.repository.to_string(), entry.name.clone(), entry.message.clone()]
+            let command = entry.command.as_deref().unwrap_or("-").to_owned();
+            vec![entry.repository.to_string(), entry.name.clone(), entry.message.clone(), command]
         });
         lines.push(String::new());
-        lines.push(output::table(&["REPOSITORY", "NAME", "CONFLICT"], rows));
+        lines.push(output::table(&["REPOSITORY", "NAME", "CONFLICT", "COMMAND"], rows));
     }
     if report.more_conflicts {
         lines.push(format!("only the first {MAX_LISTED_CONFLICTS} conflicts are listed"));

@@ -36,7 +36,9 @@ pub mod git_token;
 pub mod goal;
 pub mod health;
 pub mod import;
+pub mod init;
 pub mod inventory;
+pub mod join_token;
 pub mod label;
 pub mod lfs;
 pub mod limits;
@@ -63,6 +65,7 @@ pub mod why;
 use args::{Arguments, Command};
 use failure::Exit;
 use std::process::ExitCode;
+use tracing::Level;
 use trued_runtime::telemetry;
 
 /// Parses the command line and runs the command.
@@ -122,26 +125,21 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<Exit> {
         _ => None,
     };
     // Short commands print their own output. Long-running commands also log their activity.
-    let filter = match (service_name.is_some(), human_readable) {
-        // `trued up` already prints events on stdout. Debug rules and demotions log at INFO.
-        (_, true) => {
-            "warn,sqlx=error,russh=off,trued::event=off,\
-             trued_replication::reads=info,trued_replication::health_tracker=info"
-        }
-        (true, false) => "info,sqlx=warn,russh=off",
-        (false, false) => "warn,sqlx=error,russh=off",
-    };
+    let is_daemon = service_name.is_some() && !human_readable;
+    let level = global.log_level.unwrap_or(if is_daemon { Level::INFO } else { Level::WARN });
     let traces = service_name.and_then(|name| {
         settings::trace_endpoint(&global)
             .map(|(url, roots)| telemetry::traces::layer(&url, &roots, name))
     });
-    telemetry::init(global.log_format.into(), filter, human_readable, traces.transpose()?)?;
+    telemetry::init(global.log_format.into(), level, human_readable, traces.transpose()?)?;
     let exit = match command {
         Command::Up(up) => Box::pin(up::run(&global, up)).await,
         Command::Serve(serve) => daemon::serve(&global, serve).await,
         Command::Worker(worker) => daemon::worker(&global, worker).await,
         Command::Router(router) => daemon::router(&global, router).await,
         Command::Agent(agent) => daemon::agent(&global, agent).await,
+        Command::Init(options) => Box::pin(init::run(&global, options)).await,
+        Command::JoinToken(options) => join_token::run(&global, options).await,
         Command::Migrate(options) => migrate::run(&global, options).await,
         Command::Inventory(options) => inventory::run(&global, options).await,
         Command::Component(options) => component::run(&global, options).await,

@@ -3,6 +3,8 @@
 use super::args::{GlobalArgs, MigrateArgs};
 use super::failure::Exit;
 use super::{output, settings};
+use serde::Serialize;
+use trued_config::Config;
 use trued_db::goals_role::RoleStatus;
 use trued_db::{Database, SchemaState, dashboards_role};
 use trued_server::database::{
@@ -22,22 +24,38 @@ pub async fn run(global: &GlobalArgs, args: MigrateArgs) -> anyhow::Result<Exit>
         return check(global, &open_existing(&url).await?).await;
     }
     let db = open(&url).await?;
+    let migration = apply(&db, &config).await?;
+    output::print_value(global.output, &migration, || migration.message.clone())?;
+    db.close().await;
+    Ok(Exit::Done)
+}
+
+/// The result of migrating a database.
+#[derive(Serialize)]
+pub(crate) struct Migration {
+    /// Number of migrations applied.
+    applied: usize,
+    /// Fleet ID.
+    pub fleet: String,
+    /// Description of the schema and the database roles.
+    pub message: String,
+}
+
+/// Applies pending migrations, and creates the fleet ID and the database roles if they are missing.
+pub(crate) async fn apply(db: &Database, config: &Config) -> anyhow::Result<Migration> {
     let applied = db.migrate().await?;
-    let fleet = ensure_fleet(&db).await?;
+    let fleet = ensure_fleet(db).await?;
     let summary = match applied {
         0 => format!("the schema is up to date; fleet {}", fleet.fleet_id),
         1 => format!("applied 1 migration; fleet {}", fleet.fleet_id),
         n => format!("applied {n} migrations; fleet {}", fleet.fleet_id),
     };
-    let roles = describe_goals_role(&ensure_goals_role(&db, &config).await?);
+    let roles = describe_goals_role(&ensure_goals_role(db, config).await?);
     let lines: Vec<String> = std::iter::once(summary)
         .chain(roles)
-        .chain(describe_dashboards_role(&dashboards_role::ensure(&db).await?))
+        .chain(describe_dashboards_role(&dashboards_role::ensure(db).await?))
         .collect();
-    let json = serde_json::json!({ "applied": applied, "fleet": fleet.fleet_id, "message": lines.join("\n") });
-    output::print_value(global.output, &json, || lines.join("\n"))?;
-    db.close().await;
-    Ok(Exit::Done)
+    Ok(Migration { applied, fleet: fleet.fleet_id, message: lines.join("\n") })
 }
 
 /// Describes the status of the dashboards role.

@@ -15,12 +15,13 @@ use trued_runtime::clock;
 use super::args::{ChangeArgs, GlobalArgs, RepoCommand, RepoSubcommand};
 use super::client::ApiClient;
 use super::failure::Exit;
-use super::output::{self, format_optional_timestamp, format_timestamp, size, yes_no};
+use super::output::{self, format_optional_timestamp, format_timestamp, size};
 use super::{import, label};
 use crate::confirm::confirm_by_name;
 use crate::failure::CliError;
 use crate::output::counted;
 
+mod behind;
 mod purge;
 mod push_log;
 mod scrub;
@@ -38,12 +39,13 @@ pub async fn run(global: &GlobalArgs, args: RepoCommand) -> anyhow::Result<Exit>
         RepoSubcommand::Create { name, replicas, object_format, change } => {
             import::create(global, &name, object_format, replicas, &change).await
         }
-        RepoSubcommand::List { under_replicated, removed, limit } => {
+        RepoSubcommand::List { behind: true, limit, .. } => behind::list(global, limit).await,
+        RepoSubcommand::List { under_replicated, removed, limit, .. } => {
             list(global, under_replicated, removed, limit).await
         }
         RepoSubcommand::Remove { name, yes, change } => remove(global, &name, yes, change).await,
-        RepoSubcommand::Adopt { name, from, yes, change } => {
-            adopt(global, &name, from, yes, change).await
+        RepoSubcommand::Adopt { name, fileserver, yes, change } => {
+            adopt(global, &name, fileserver, yes, change).await
         }
         RepoSubcommand::Undelete { name, new_name, change } => {
             undelete(global, &name, new_name, change).await
@@ -129,13 +131,10 @@ pub fn render(repository: &RepositoryDetails) -> String {
     let now = clock::now();
     let rows = repository.replicas.iter().map(|replica| {
         vec![
-            match &replica.excluded_reason {
-                Some(reason) => format!("{} ({reason})", replica.fileserver),
-                None => replica.fileserver.clone(),
-            },
+            replica.fileserver.clone(),
             replica.rack.clone(),
             replica.state.to_string(),
-            yes_no(replica.in_sync).to_owned(),
+            replica.health().to_owned(),
             replica.checksum.clone().unwrap_or_else(|| "-".into()),
             format_optional_timestamp(replica.verified_at, now),
             scrub::format_status(replica, now),
@@ -143,7 +142,7 @@ pub fn render(repository: &RepositoryDetails) -> String {
         ]
     });
     let columns =
-        ["FILESERVER", "RACK", "STATE", "IN SYNC", "CHECKSUM", "VERIFIED", "SCRUBBED", "PATH"];
+        ["FILESERVER", "RACK", "STATE", "HEALTH", "CHECKSUM", "VERIFIED", "SCRUBBED", "PATH"];
     let backup = repository.backup.as_ref().map(|backup| format_backup(backup, now));
     let labels = if repository.labels.is_empty() {
         String::new()
@@ -364,4 +363,27 @@ fn quarantine_table(replicas: &[QuarantinedReplicaDetails], now: Timestamp) -> S
     });
     let columns = ["QUARANTINED ON", "SINCE", "SIZE", "PATH", "REASON"];
     format!("\n{}", output::table(&columns, rows))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    #[test]
+    fn replica_on_offline_fileserver_is_not_shown_as_healthy() {
+        let replica = |name: &str, excluded_reason: Option<&str>| {
+            json!({
+                "fileserver": name, "rack": "r", "excluded_reason": excluded_reason, "path": "p",
+                "state": "live", "in_sync": true, "scrub_pending": false,
+            })
+        };
+        let repository = json!({
+            "id": 1, "name": "a", "labels": {}, "replication_factor": 2, "voter_count": 2,
+            "version": 1, "replicas": [replica("fs-1", Some("offline")), replica("fs-2", None)],
+        });
+        let text = super::render(&serde_json::from_value(repository).unwrap());
+        let rows = text.lines().filter(|line| line.trim_start().starts_with("fs-"));
+        let health: Vec<_> = rows.filter_map(|row| row.split_whitespace().nth(3)).collect();
+        assert_eq!(health, ["offline", "healthy"], "{text}");
+    }
 }

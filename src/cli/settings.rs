@@ -1,8 +1,8 @@
 //! `trued config`, and configuration loading for all commands.
 //!
-//! `trued config check --connect` connects as startup does, so it reports the same errors. The
-//! database is not modified. One Redis key is written with a one-minute expiry, because only a
-//! write shows that Redis accepts writes.
+//! `trued config check` runs the validation of a starting process, so it reports the same errors.
+//! `--connect` does not modify the database. It writes one Redis key with a one-minute expiry, and
+//! writes and deletes one object in each store, because only a write shows that writes succeed.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -14,11 +14,12 @@ use trued_goals::Goal;
 use trued_goals::file::stem;
 use trued_goals::overrides::{invalid_override_errors, unknown_goal_errors};
 use trued_goals::session::GoalEvaluator;
+use trued_model::grant::Role;
 use trued_model::rng::Rng;
 use trued_planner::{RepairSet, library};
 use trued_runtime::http::TrustedRoots;
 use trued_server::settings::{goal_override, read};
-use trued_server::{ProcessConfig, credentials, database, wiring};
+use trued_server::{ProcessConfig, credentials, database, stores, wiring};
 
 use super::args::{ConfigCommand, ConfigSubcommand, GlobalArgs};
 use super::failure::{CliError, Exit};
@@ -93,8 +94,8 @@ pub fn for_process(
 /// # Errors
 /// Fails if the configuration or a file is invalid.
 pub fn repairs(global: &GlobalArgs) -> anyhow::Result<RepairSet> {
-    let (layers, config) = with_flags(global, &[])?;
-    trued_server::files::locate(&layers, &config).repairs()
+    let (_, config) = with_flags(global, &[])?;
+    trued_server::files::locate(&config).repairs()
 }
 
 /// Lists the configured repair files. The list is empty if the built-in repairs are used.
@@ -102,12 +103,9 @@ pub fn repairs(global: &GlobalArgs) -> anyhow::Result<RepairSet> {
 /// # Errors
 /// Fails if the configuration is invalid or the directory cannot be read.
 pub fn repair_files(global: &GlobalArgs) -> anyhow::Result<Vec<PathBuf>> {
-    let (layers, config) = with_flags(global, &[])?;
-    Ok(trued_server::files::locate(&layers, &config)
-        .repairs
-        .map(|path| library::list_files(&path))
-        .transpose()?
-        .unwrap_or_default())
+    let (_, config) = with_flags(global, &[])?;
+    let files = config.goals.repairs.map(|path| library::list_files(&path));
+    Ok(files.transpose()?.unwrap_or_default())
 }
 
 /// Returns the database URL from the flag or the configuration.
@@ -125,20 +123,26 @@ pub fn database_url(global: &GlobalArgs, flag: Option<&str>) -> anyhow::Result<S
 /// # Errors
 /// Fails if the configuration is invalid.
 pub async fn run(global: &GlobalArgs, args: &ConfigCommand) -> anyhow::Result<Exit> {
-    let layers = layers(global)?;
-    let config = Config::from_layers(&layers)?;
+    let process = for_process(global, &[])?;
+    let ProcessConfig { config, layers, .. } = &process;
     match &args.verb {
-        ConfigSubcommand::Check { connect } => {
-            check(global, &config)?;
+        ConfigSubcommand::Check { roles, connect } => {
+            let roles = if roles.is_empty() { Role::ALL } else { roles.as_slice() };
+            process.validate(roles).await?;
+            if roles.contains(&Role::Controller) {
+                check(global, config)?;
+            }
             let set_count = layers.explicit_values().count();
             let mut message = format!("the configuration is valid; {set_count} keys are set");
-            if *connect {
-                let connectivity = Box::pin(check_connectivity(&config)).await?;
-                message = format!("{message}; {connectivity}");
+            if *connect && roles != [Role::Agent] {
+                let mut results = vec![message, Box::pin(check_connectivity(config)).await?];
+                let stores = Box::pin(stores::check_writable(config, roles)).await?;
+                results.extend(stores.iter().map(|key| format!("{key} accepts writes")));
+                message = results.join("; ");
             }
             output::print_message(global.output, &message)?;
         }
-        ConfigSubcommand::Show { origin } => show(global, &layers, *origin)?,
+        ConfigSubcommand::Show { origin } => show(global, layers, *origin)?,
     }
     Ok(Exit::Done)
 }
@@ -209,14 +213,7 @@ pub fn check(global: &GlobalArgs, config: &Config) -> anyhow::Result<()> {
         return Ok(());
     }
     let directory = files::directory(global)?;
-    let files = match files::list(&directory) {
-        Ok(files) => files,
-        // An agent host may share the fleet's configuration without having goal files.
-        Err(error) => {
-            tracing::warn!("{error}: [goal.NAME] overrides were not validated");
-            return Ok(());
-        }
-    };
+    let files = files::list(&directory)?;
     let names: Vec<_> = files.iter().filter_map(|file| Some(stem(file)?.0)).collect();
     let unknown = unknown_goal_errors(&settings, &names);
     if !unknown.is_empty() {

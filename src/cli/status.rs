@@ -3,15 +3,14 @@
 use std::fmt::Write as _;
 
 use trued_api_types::{
-    BacklogForecast, BackpressureStatus, CircuitBreakerStatus, ComponentStatus, DrainSummary,
-    FileserverSummary, FleetStatus, GoalForecast, GoalSummary, HealthCode, MutedCode, mutes,
+    BacklogForecast, BackpressureStatus, CircuitBreakerStatus, DrainSummary, FileserverSummary,
+    FleetStatus, GoalForecast, GoalSummary, HealthCode, MutedCode, RoleCount, mutes,
     needs_attention,
 };
-use trued_model::Timestamp;
-use trued_model::fleet::Health;
+use trued_model::fleet::{Availability, Health};
 use trued_model::goal::GoalState;
 use trued_model::grant::Role;
-use trued_model::humanize::format_list;
+use trued_model::{DurationMs, Timestamp};
 use trued_runtime::clock;
 
 use super::args::{GlobalArgs, StatusArgs};
@@ -19,7 +18,7 @@ use super::client::ApiClient;
 use super::command_hint::command;
 use super::failure::Exit;
 use super::output::{
-    self, counted, format_duration, format_estimate, format_number, truncate, wrap_text,
+    self, counted, format_duration, format_estimate, format_number, size, truncate, wrap_text,
 };
 use super::watch::watch;
 
@@ -28,16 +27,11 @@ const WIDTH: usize = 80;
 /// Height of the smallest supported terminal, less one line for the prompt.
 const HEIGHT: usize = 23;
 
-/// Health codes that are printed in detail because no other line covers them: dependencies,
-/// configuration and Git traffic.
-const DETAILED_CODES: [&str; 6] = [
-    "DATABASE_DOWN",
-    "REDIS_DOWN",
-    "REPAIR_INVALID",
-    "OVERRIDE_INVALID",
-    "PUSHES_FAILING",
-    "SATURATED",
-];
+/// Lines that health causes leave for other details.
+const MIN_DETAIL_LINES: usize = 3;
+
+/// Repository counts that are older than this are shown with their age.
+const MAX_UNMARKED_AGE: DurationMs = 3_000;
 
 /// Runs `trued status`.
 ///
@@ -58,24 +52,25 @@ pub async fn run(global: &GlobalArgs, args: &StatusArgs) -> anyhow::Result<Exit>
 }
 
 /// Returns 7 if a goal is unknown or inactive or the database cannot record evaluations, and
-/// otherwise 3 if findings are open.
+/// otherwise 3 unless the level is `HEALTH_OK`.
 fn exit_code(status: &FleetStatus) -> Exit {
     let is_unknown = |goal: &GoalSummary| goal.no_version || goal.state == GoalState::Unknown;
     if is_database_down(status) || status.goals.iter().any(is_unknown) {
         return Exit::Unknown;
     }
-    if status.backlog.total > 0 || status.goals.iter().any(|goal| goal.state == GoalState::Unmet) {
-        return Exit::Open;
-    }
-    Exit::Done
+    if status.health.level == "HEALTH_OK" { Exit::Done } else { Exit::Open }
 }
 
 /// Whether the goal is unmet and its warning can be muted but is not.
 fn has_mutable_warning(status: &FleetStatus, goal: &GoalSummary) -> bool {
     let warning = mutes::goal_mute_name(&goal.name);
-    let is_muted = goal.health == Some(trued_model::goal::GoalHealthCode::Routine)
-        || status.health.muted.iter().any(|mute| mute.code == warning);
+    let is_muted = goal.is_routine() || status.health.muted.iter().any(|mute| mute.code == warning);
     goal.state == GoalState::Unmet && !is_muted && mutes::unmutable_code(goal.health).is_none()
+}
+
+/// Whether the goal is unmet only because routine work is due.
+fn is_routine_work(goal: &GoalSummary) -> bool {
+    goal.is_routine() && goal.state == GoalState::Unmet
 }
 
 /// Whether goal states are out of date because evaluations cannot be recorded.
@@ -90,26 +85,63 @@ fn render(
     all: bool,
     format_command: &dyn Fn(&str) -> String,
 ) -> String {
-    let lines = [
-        Some(health_line(status, now)),
-        Some(goals_line(status)),
-        Some(backlog_line(status)),
-        forecast_line(status),
-    ];
-    let lines = lines.into_iter().flatten().chain([fileservers_line(status)]);
-    let mut text: String = lines.map(|item| truncate_line(&item)).collect();
-    text.extend(component_lines(status, now).into_iter().map(|lines| lines + "\n"));
-    let mut lists = detail_lists(status, now, format_command);
-    let omitted = if all {
-        0
-    } else {
-        trim_to_height(&mut lists, HEIGHT.saturating_sub(text.lines().count()))
-    };
-    text.extend(lists.concat());
+    let health = health_line(status, now);
+    let summary = summary_lines(status, now).join("\n");
+    let summary: String = summary.lines().map(truncate_line).collect();
+    let mut causes = [format_causes(&status.health.details)];
+    let mut details = detail_lists(status, now, all, format_command);
+    let mut omitted = 0;
+    let room = HEIGHT.saturating_sub(1 + summary.lines().count());
+    if !all && height(&causes) + height(&details) > room {
+        // The last line reports what was omitted.
+        let room = room.saturating_sub(1);
+        let reserved = height(&details).min(MIN_DETAIL_LINES);
+        omitted += trim_to_height(&mut causes, room.saturating_sub(reserved));
+        omitted += trim_to_height(&mut details, room.saturating_sub(height(&causes)));
+    }
+    let mut text = truncate_line(&health);
+    text.extend(causes.concat());
+    text.push_str(&summary);
+    text.extend(details.concat());
     if omitted > 0 {
         let _ = writeln!(text, "  → {} # {omitted} more", format_command("status --all"));
     }
     text
+}
+
+/// Returns the lines that are always shown. Only the database can provide most of them.
+fn summary_lines(status: &FleetStatus, now: Timestamp) -> Vec<String> {
+    if is_database_down(status) && status.roles.is_empty() {
+        return vec![repositories_line(status, now), goals_line(status)];
+    }
+    let mut lines = vec![
+        components_line(status),
+        repositories_line(status, now),
+        capacity_line(status),
+        traffic_line(status),
+        goals_line(status),
+        backlog_line(status),
+    ];
+    lines.extend(forecast_line(status));
+    lines
+}
+
+/// Formats each health code with its impact, the remedy in progress and the next step. A remedy
+/// that several codes share is shown once.
+fn format_causes(codes: &[HealthCode]) -> DetailList {
+    let mut actions = Vec::new();
+    let mut causes = Vec::new();
+    for item in codes {
+        let impact = item.impact.as_ref().map_or_else(String::new, |text| format!("; {text}"));
+        let mut lines = vec![format!("  {}: {}{impact}", item.code, item.message)];
+        if let Some(action) = item.action.as_ref().filter(|action| !actions.contains(action)) {
+            lines.push(format!("    {action}"));
+            actions.push(action);
+        }
+        lines.push(format!("    → {}", item.hint));
+        causes.push(lines.iter().map(|line| wrap_text(line, WIDTH, "      ") + "\n").collect());
+    }
+    causes
 }
 
 /// Truncates text to one terminal line.
@@ -128,10 +160,12 @@ fn wrap_with_label(label: &str, text: &str) -> String {
 fn detail_lists(
     status: &FleetStatus,
     now: Timestamp,
+    all: bool,
     format_command: &dyn Fn(&str) -> String,
 ) -> Vec<DetailList> {
     let is_listed = |goal: &&GoalSummary| {
-        goal.state != GoalState::Met || goal.error.is_some() || needs_attention(goal)
+        let is_quiet = goal.state == GoalState::Met || (is_routine_work(goal) && !all);
+        !is_quiet || goal.error.is_some() || needs_attention(goal)
     };
     let mut goals: Vec<_> = status.goals.iter().filter(is_listed).collect();
     goals.sort_by_key(|goal| {
@@ -144,14 +178,6 @@ fn detail_lists(
         .iter()
         .map(format_backpressure)
         .chain(breakers.into_iter().map(format_breaker));
-    let codes = |selected: &'static [&str]| {
-        status.health.details.iter().filter(|item| selected.contains(&item.code.as_str()))
-    };
-    let format_code = |item: &HealthCode| {
-        wrap_text(&format!("  {}: {}", item.code, item.message), WIDTH, "    ")
-            + "\n"
-            + &format_hint(item)
-    };
     vec![
         goals.into_iter().map(|item| format_goal(status, item, now)).collect(),
         suggested_commands(status, format_command),
@@ -161,18 +187,10 @@ fn detail_lists(
             .filter_map(format_unreachable)
             .map(|item| truncate_line(&item))
             .collect(),
-        status
-            .drains
-            .iter()
-            .filter_map(format_drain_eta)
-            .map(|item| truncate_line(&item))
-            .collect(),
-        codes(&DETAILED_CODES).map(format_code).collect(),
+        status.drains.iter().map(|drain| truncate_line(&format_drain(drain))).collect(),
         breakers.map(|item| wrap_with_label("BREAKER", &item)).collect(),
-        codes(&["BREAKER_OPEN"]).map(format_hint).collect(),
         status.health.muted.iter().map(|mute| truncate_line(&format_mute(mute, now))).collect(),
         status.notes.iter().map(|note| wrap_with_label("NOTE", note)).collect(),
-        format_stuck(status.backlog.stuck).into_iter().collect(),
     ]
 }
 
@@ -207,23 +225,14 @@ fn format_goal(status: &FleetStatus, goal: &GoalSummary, now: Timestamp) -> Stri
     text
 }
 
-fn format_stuck(count: i64) -> Option<String> {
-    let need = if count == 1 { "needs" } else { "need" };
-    (count > 0).then(|| {
-        truncate_line(&format!(
-            "STUCK       {count} {need} an operator → trued backlog --state stuck"
-        ))
-    })
-}
-
 /// Suggests commands that show more detail. Each names the first applicable goal, so that it can be
 /// pasted.
 fn suggested_commands(status: &FleetStatus, format_command: &dyn Fn(&str) -> String) -> DetailList {
     let first = |predicate: fn(&FleetStatus, &GoalSummary) -> bool| {
         status.goals.iter().find(|goal| predicate(status, goal)).map(|goal| goal.name.as_str())
     };
-    let found =
-        first(|_, goal| goal.findings > 0).map(|name| format_command(&format!("goal run {name}")));
+    let found = first(|_, goal| goal.findings > 0 && !goal.is_routine())
+        .map(|name| format_command(&format!("goal run {name}")));
     let warning = first(has_mutable_warning).map(|name| {
         format_command(&format!("health mute GOAL_UNMET:{name} --for 2h --reason TEXT"))
     });
@@ -253,10 +262,6 @@ fn format_suggestion(command: &str, description: &str) -> String {
     }
 }
 
-fn format_hint(item: &HealthCode) -> String {
-    wrap_text(&format!("  → {}", item.hint), WIDTH, "    ") + "\n"
-}
-
 fn format_backpressure(backpressure: &BackpressureStatus) -> String {
     let BackpressureStatus { name, rate_percent: rate, round_trip_ms, .. } = backpressure;
     let latency =
@@ -282,7 +287,57 @@ fn health_line(status: &FleetStatus, now: Timestamp) -> String {
     let evaluated = last.map_or("never evaluated".to_owned(), |at| {
         format!("evaluated {} ago", format_duration(now - at))
     });
-    format!("HEALTH      {}   {evaluated}   {}", status.health.level, status.health.codes.join(" "))
+    format!("HEALTH      {}   {evaluated}", status.health.level)
+}
+
+fn components_line(status: &FleetStatus) -> String {
+    let format_role = |count: &RoleCount| {
+        let role = if count.role == Role::Agent { "fileserver" } else { count.role.as_str() };
+        format!("{}/{} {role}s", count.up, count.total())
+    };
+    let roles: Vec<_> = status.roles.iter().map(format_role).collect();
+    format!("UP          {}", roles.join("   "))
+}
+
+fn repositories_line(status: &FleetStatus, now: Timestamp) -> String {
+    let Some(counts) = &status.repositories else {
+        let cause = if is_database_down(status) { "" } else { "   counting; retry shortly" };
+        return format!("REPOS       UNKNOWN{cause}");
+    };
+    let format_count = |kind: &Availability| format!("{} {kind}", format_number(counts.of(*kind)));
+    let kinds: Vec<_> = Availability::ALL.iter().map(format_count).collect();
+    let age = now - counts.counted_at;
+    let line = format!("REPOS       {}", kinds.join("   "));
+    if age > MAX_UNMARKED_AGE {
+        format!("{line}\n            counted {} ago", format_duration(age))
+    } else {
+        line
+    }
+}
+
+fn capacity_line(status: &FleetStatus) -> String {
+    let capacity = &status.capacity;
+    format!(
+        "CAPACITY    {} of {} used ({} %)   {} free   fullest {} %",
+        size(capacity.used),
+        size(capacity.total),
+        capacity.utilization(),
+        size(capacity.free),
+        capacity.max_utilization
+    )
+}
+
+fn traffic_line(status: &FleetStatus) -> String {
+    let traffic = &status.traffic;
+    let Some(hits) = traffic.cache_hit_percent().or((traffic.pushes > 0).then_some(0)) else {
+        return "TRAFFIC     idle".to_owned();
+    };
+    format!(
+        "TRAFFIC     {} requests, {} pushes, {} per minute   {hits} % cached",
+        format_number(traffic.per_minute(traffic.requests)),
+        format_number(traffic.per_minute(traffic.pushes)),
+        size(traffic.per_minute(traffic.bytes))
+    )
 }
 
 fn goals_line(status: &FleetStatus) -> String {
@@ -295,11 +350,15 @@ fn goals_line(status: &FleetStatus) -> String {
             goals.len()
         );
     }
+    let routine = goals.iter().filter(|goal| is_routine_work(goal)).count();
     let mut line = format!(
         "GOALS       {} met   {} unmet",
         count_in_state(GoalState::Met),
-        count_in_state(GoalState::Unmet)
+        count_in_state(GoalState::Unmet) - routine
     );
+    if routine > 0 {
+        let _ = write!(line, "   {routine} with routine work");
+    }
     if count_in_state(GoalState::Unknown) > 0 {
         let _ = write!(line, "   {} UNKNOWN", count_in_state(GoalState::Unknown));
     }
@@ -330,6 +389,9 @@ fn format_goal_state(goal: &GoalSummary) -> String {
 fn backlog_line(status: &FleetStatus) -> String {
     let backlog = &status.backlog;
     let mut line = format!("BACKLOG     {}", format_number(backlog.total));
+    if backlog.routine > 0 {
+        let _ = write!(line, " ({} routine)", format_number(backlog.routine));
+    }
     if let Some(oldest) = backlog.oldest_seconds {
         let _ = write!(line, "   oldest {}", format_duration(oldest * 1_000));
     }
@@ -351,39 +413,24 @@ fn forecast_line(status: &FleetStatus) -> Option<String> {
     let forecast = BacklogForecast::of(&status.forecasts)?;
     let empty =
         |likely| format!("   empty in {}", format_estimate(likely, forecast.least, forecast.most));
-    let is_paused = status.goals.iter().any(|goal| goal.is_paused() && goal.findings > 0);
-    let end = forecast.likely.filter(|_| !is_paused).map_or_else(String::new, empty);
+    let has_no_end =
+        |goal: &GoalSummary| goal.findings > 0 && (goal.is_paused() || goal.is_lower_bound);
+    let is_open_ended = status.goals.iter().any(has_no_end);
+    let end = forecast.likely.filter(|_| !is_open_ended).map_or_else(String::new, empty);
     Some(format!("            done {}{end}", forecast.rate()))
 }
 
 /// Formats a forecast, such as `, met in ~1h23m; limited by per_fileserver on fs-07`.
 fn format_forecast(item: &GoalForecast) -> String {
+    if let Some(cause) = &item.blocked {
+        return format!("; blocked: {cause}");
+    }
     let end = item.seconds.map_or_else(String::new, |seconds| {
         format!(", met in ~{}", format_duration(seconds * 1_000))
     });
     let bottleneck =
         item.bottleneck.as_ref().map_or_else(String::new, |limit| format!("; limited by {limit}"));
     format!("{end}{bottleneck}")
-}
-
-/// Maximum number of unreachable components listed by name.
-const MAX_LISTED_COMPONENTS: usize = 5;
-
-/// Formats fileserver counts by health, followed by evacuations.
-fn fileservers_line(status: &FleetStatus) -> String {
-    let count_of =
-        |health| status.fileservers.iter().filter(|server| server.health == health).count();
-    let mut line = format!("FILESERVERS {} online", count_of(Health::Online));
-    for health in [Health::Suspect, Health::Offline] {
-        if count_of(health) > 0 {
-            let _ = write!(line, "   {} {health}", count_of(health));
-        }
-    }
-    for drain in &status.drains {
-        let activity = if drain.lost { "lost" } else { "evacuating" };
-        let _ = write!(line, "   {activity} {} ({}", drain.name, format_drain_progress(drain));
-    }
-    line
 }
 
 /// Formats a fileserver that is not online. Returns `None` if it is online.
@@ -394,83 +441,39 @@ fn format_unreachable(server: &FileserverSummary) -> Option<String> {
         .then(|| format!("  {} is {}, {replicas}, {counts}", server.name, server.health))
 }
 
-/// Formats the responding controller, component counts and unreachable components. Returns nothing
-/// if each role has at most one component and all are reachable.
-fn component_lines(status: &FleetStatus, now: Timestamp) -> Vec<String> {
-    let count_of = |role| {
-        status.components.iter().filter(|component| component.role == role).map(|_| 1).sum::<u64>()
+/// Formats an evacuation's progress and, if there is one, its estimated end.
+fn format_drain(drain: &DrainSummary) -> String {
+    let progress = match (drain.left, drain.processes, drain.seconds_left) {
+        (0, 0, _) => "empty".to_owned(),
+        (0, 1, _) => "1 process".to_owned(),
+        (0, processes, _) => format!("{processes} processes"),
+        (_, _, None) => format!("{} %", drain.percent),
+        (_, _, Some(likely)) => {
+            let end = format_estimate(likely, drain.min_seconds_left, drain.max_seconds_left);
+            format!("{} %, empty in {end}", drain.percent)
+        }
     };
-    let roles = [Role::Controller, Role::Worker, Role::Router];
-    let unreachable: Vec<_> = status.components.iter().filter(|component| component.down).collect();
-    if unreachable.is_empty() && roles.iter().all(|role| count_of(*role) < 2) {
-        return Vec::new();
-    }
-    let responder = status
-        .components
-        .iter()
-        .find(|component| component.is_self)
-        .map(|component| format!("served by {}", component.name));
-    let counts = roles.iter().map(|role| counted(count_of(*role), role.as_str()));
-    let line = responder.into_iter().chain(counts).collect::<Vec<_>>().join("   ");
-    let mut lines = vec![truncate(&format!("COMPONENTS  {line}"), WIDTH)];
-    if !unreachable.is_empty() {
-        let descriptions: Vec<_> =
-            unreachable.into_iter().map(|component| format_last_seen(component, now)).collect();
-        lines.push(wrap_text(
-            &format!("  unreachable: {}", format_list(&descriptions, MAX_LISTED_COMPONENTS)),
-            WIDTH,
-            "    ",
-        ));
-    }
-    lines
-}
-
-/// Formats an unreachable component, such as `worker w-2 for 12m00s`.
-fn format_last_seen(component: &ComponentStatus, now: Timestamp) -> String {
-    let since = component.seen_at.map_or_else(
-        || "since it was added".to_owned(),
-        |at| format!("for {}", format_duration(now - at)),
-    );
-    format!("{} {} {since}", component.role, component.name)
-}
-
-/// Formats evacuation progress: `61 %, ~40m)`, `1 process)` or `empty)`.
-fn format_drain_progress(drain: &DrainSummary) -> String {
-    if drain.left == 0 {
-        return match drain.processes {
-            0 => "empty)".to_owned(),
-            1 => "1 process)".to_owned(),
-            more => format!("{more} processes)"),
-        };
-    }
-    let eta = drain
-        .seconds_left
-        .map_or_else(String::new, |seconds| format!(", ~{}", format_duration(seconds * 1_000)));
-    format!("{} %{eta})", drain.percent)
-}
-
-/// Formats the estimated end of an evacuation. Returns `None` if there is no estimate or the
-/// fileserver is empty.
-fn format_drain_eta(drain: &DrainSummary) -> Option<String> {
-    let likely = drain.seconds_left.filter(|_| drain.left > 0)?;
-    let when = format_estimate(likely, drain.min_seconds_left, drain.max_seconds_left);
-    Some(format!("  {} will be empty in {when}", drain.name))
+    format!("  {} is {}: {progress}", drain.name, if drain.lost { "lost" } else { "evacuating" })
 }
 
 /// Details of one kind, most important first. Each entry consists of whole lines and is never
 /// split.
 type DetailList = Vec<String>;
 
-/// Drops entries until the lists fit in `lines`, reserving one line for a notice if any are
-/// dropped. Returns the number dropped.
+fn height(lists: &[DetailList]) -> usize {
+    lists.iter().flatten().map(|entry| entry.lines().count()).sum()
+}
+
+/// Drops entries until the lists fit in `lines`. Returns the number dropped.
 ///
-/// The summary lines must stay visible even when many things fail. The longest list is trimmed
-/// first, so that forty unreachable fileservers do not hide one circuit breaker.
+/// The longest list is trimmed first, so that forty unreachable fileservers do not hide one circuit
+/// breaker.
 fn trim_to_height(lists: &mut [DetailList], lines: usize) -> usize {
-    let height = |list: &DetailList| list.iter().map(|entry| entry.lines().count()).sum::<usize>();
     let mut dropped = 0;
-    while lists.iter().map(height).sum::<usize>() + usize::from(dropped > 0) > lines {
-        let longest = lists.iter_mut().max_by_key(|list| (list.len() > 1, height(list)));
+    while height(lists) > lines {
+        let longest = lists
+            .iter_mut()
+            .max_by_key(|list| (list.len() > 1, height(std::slice::from_ref(&**list))));
         if longest.and_then(Vec::pop).is_none() {
             break;
         }

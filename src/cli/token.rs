@@ -84,7 +84,7 @@ async fn list(global: &GlobalArgs) -> anyhow::Result<Exit> {
     Ok(Exit::Done)
 }
 
-/// Revokes a token in an API collection: `tokens` or `git-tokens`.
+/// Revokes a token in an API collection: `tokens`, `git-tokens` or `join-tokens`.
 pub(crate) async fn revoke(
     global: &GlobalArgs,
     collection: &str,

@@ -2,7 +2,7 @@
 
 use trued_server::local::{self, LocalFleetOptions, LocalFleetSummary};
 
-use super::args::{GlobalArgs, UpArgs};
+use super::args::{GlobalArgs, LogFormatArg, UpArgs};
 use super::failure::Exit;
 use super::{command_hint, output, settings};
 
@@ -24,6 +24,7 @@ pub async fn run(global: &GlobalArgs, args: UpArgs) -> anyhow::Result<Exit> {
         data: global.data.clone(),
         fileservers: args.fileservers,
         respawn: !args.no_respawn,
+        log_flags: log_flags(global),
     };
     let on_ready = |summary: LocalFleetSummary<'_>| {
         print_summary(&summary);
@@ -31,6 +32,16 @@ pub async fn run(global: &GlobalArgs, args: UpArgs) -> anyhow::Result<Exit> {
     };
     Box::pin(local::run(config, options, |line| eprintln!("{line}"), on_ready)).await?;
     Ok(Exit::Done)
+}
+
+/// Returns the log flags for the agents, which would otherwise use the defaults of `trued agent`.
+pub(crate) fn log_flags(global: &GlobalArgs) -> Vec<String> {
+    let level = global.log_level.unwrap_or(tracing::Level::WARN);
+    let format = match global.log_format {
+        LogFormatArg::Text => "text",
+        LogFormatArg::Json => "json",
+    };
+    vec![format!("--log-level={level}"), format!("--log-format={format}")]
 }
 
 /// Formats suggested commands to run in another terminal.

@@ -1,7 +1,8 @@
-//! `trued why`: shows the current state of one subject and its history.
+//! `trued why`: shows what is wrong with one subject, then its state and history.
 
 use super::args::{GlobalArgs, WhyArgs};
 use super::client::ApiClient;
+use super::drain::format_progress;
 use super::failure::Exit;
 use super::output::{
     self, format_duration, format_optional_timestamp, format_timestamp, single_line, yes_no,
@@ -13,8 +14,12 @@ use trued_api_types::{
     SubjectGoalResult, SubjectReport,
 };
 use trued_model::Timestamp;
+use trued_model::fleet::Health;
 use trued_model::goal::GoalState;
 use trued_model::humanize::format_count;
+
+/// Maximum number of findings that the text lists per goal.
+const MAX_FINDINGS_SHOWN: usize = 10;
 
 /// Runs `trued why`.
 ///
@@ -29,21 +34,14 @@ pub async fn run(global: &GlobalArgs, args: &WhyArgs) -> anyhow::Result<Exit> {
 
 fn render(report: &SubjectReport) -> String {
     let mut text = format!("{} ({})\n", report.subject, report.id);
-    if let Some(entry) = &report.repository {
-        write_repository(&mut text, entry, report);
+    let problems = format_problems(report);
+    if problems.is_empty() {
+        text.push_str("\nNo known problems.\n");
+    } else {
+        let _ = write!(text, "\nPROBLEMS\n{problems}");
     }
-    if let Some(entry) = &report.fileserver {
-        let _ = writeln!(
-            text,
-            "  {} since {}, intent {}, counted: {}, {}",
-            entry.row.health,
-            format_timestamp(entry.health_since, report.now),
-            entry.row.intent,
-            yes_no(entry.row.counts_for_replication),
-            format_count(entry.row.replicas, "replica")
-        );
-    }
-    write_goals(&mut text, report);
+    write_state(&mut text, report);
+    write_other_goals(&mut text, report);
     write_attempts(&mut text, report);
     if !report.closed.is_empty() {
         text.push_str("\nCLOSED FINDINGS\n");
@@ -54,139 +52,168 @@ fn render(report: &SubjectReport) -> String {
     text
 }
 
-fn write_repository(text: &mut String, entry: &RepositoryDetails, report: &SubjectReport) {
-    let checksum = entry.checksum.as_deref().unwrap_or("-");
-    let _ = writeln!(
-        text,
-        "  target {}, {}, version {}, checksum {checksum}",
-        format_count(entry.replication_factor, "replica"),
-        format_count(entry.voter_count, "voter"),
-        entry.version
-    );
+/// Whether a goal is unmet for the subject, or may be.
+fn is_problem(goal: &SubjectGoalResult) -> bool {
+    !goal.findings.is_empty() || goal.state == GoalState::Unknown || goal.unknown_reason.is_some()
+}
+
+/// Lists what is wrong: first the effects on clients, then unmet goals, then unknown ones.
+fn format_problems(report: &SubjectReport) -> String {
+    let mut text = String::new();
+    if let Some(entry) = &report.repository {
+        write_repository_problems(&mut text, entry);
+    }
+    if let Some(entry) = &report.fileserver
+        && entry.row.health != Health::Online
+    {
+        let since = format_timestamp(entry.health_since, report.now);
+        let _ = writeln!(text, "  {} since {since}", entry.row.health);
+    }
+    for blocker in report.evacuation.iter().flat_map(|drain| &drain.blockers) {
+        let cause = single_line(&format!("{}: {}", blocker.subject, blocker.reason));
+        let _ = writeln!(text, "  evacuation blocked by {cause}");
+    }
+    for flag in &report.flags {
+        let since = format_timestamp(flag.since, report.now);
+        let _ = writeln!(text, "  inventory of {}: {} since {since}", flag.fileserver, flag.found);
+    }
+    let mut goals: Vec<_> = report.goals.iter().filter(|goal| is_problem(goal)).collect();
+    goals.sort_by_key(|goal| goal.findings.is_empty());
+    for goal in goals {
+        write_goal(&mut text, goal, report);
+    }
+    text
+}
+
+fn write_repository_problems(text: &mut String, entry: &RepositoryDetails) {
+    if let Some(wait) = &entry.push_wait_reason {
+        let _ = writeln!(text, "  pushes are blocked: {wait}");
+    }
     let healthy = entry.replicas.iter().filter(|replica| replica.is_healthy()).count();
     if entry.removed_at.is_none()
         && u32::try_from(healthy).is_ok_and(|healthy| healthy < entry.replication_factor)
     {
         let _ = writeln!(text, "  healthy replicas: {healthy} of {}", entry.replication_factor);
     }
-    if let Some(wait) = &entry.push_wait_reason {
-        let _ = writeln!(text, "  pushes are blocked: {wait}");
+    for replica in &entry.replicas {
+        if replica.excluded_reason == Some(ExclusionReason::Offline) {
+            let _ = writeln!(
+                text,
+                "  {} is offline; its replica is replaced after fleet.grace, or sooner if only one \
+                 is healthy",
+                replica.fileserver
+            );
+        }
     }
+}
+
+fn write_state(text: &mut String, report: &SubjectReport) {
+    if let Some(entry) = &report.repository {
+        write_repository(text, entry, report.now);
+    }
+    if let Some(entry) = &report.fileserver {
+        let _ = writeln!(
+            text,
+            "\nSTATE\n  {} since {}, intent {}, counted: {}, {}",
+            entry.row.health,
+            format_timestamp(entry.health_since, report.now),
+            entry.row.intent,
+            yes_no(entry.row.counts_for_replication),
+            format_count(entry.row.replicas, "replica")
+        );
+    }
+    if let Some(drain) = &report.evacuation {
+        let _ = writeln!(text, "  evacuation of {}", format_progress(drain, report.now));
+    }
+}
+
+fn write_repository(text: &mut String, entry: &RepositoryDetails, now: Timestamp) {
+    let checksum = entry.checksum.as_deref().unwrap_or("-");
+    let _ = writeln!(
+        text,
+        "\nSTATE\n  target {}, {}, version {}, checksum {checksum}",
+        format_count(entry.replication_factor, "replica"),
+        format_count(entry.voter_count, "voter"),
+        entry.version
+    );
     for replica in &entry.replicas {
         let exclusion =
             replica.excluded_reason.as_ref().map_or(String::new(), |reason| format!(", {reason}"));
+        let is_offline = replica.excluded_reason == Some(ExclusionReason::Offline);
         let _ = writeln!(
             text,
-            "  {} ({}{exclusion}): {}, {}, verified {}",
+            "  {} ({}{exclusion}): {}{}, {}, verified {}",
             replica.fileserver,
             replica.rack,
+            if is_offline { "last seen " } else { "" },
             replica.state,
             if replica.in_sync { "in sync" } else { "NOT in sync" },
-            format_optional_timestamp(replica.verified_at, report.now)
+            format_optional_timestamp(replica.verified_at, now)
         );
-    }
-    let offline = Some(ExclusionReason::Offline);
-    if entry.replicas.iter().any(|replica| replica.excluded_reason == offline) {
-        text.push_str(
-            "  an offline replica is shown as last seen; it is replaced once its fileserver has \
-             been\n",
-        );
-        text.push_str(
-            "  down for longer than fleet.grace, or sooner if only one healthy replica is left\n",
-        );
-    }
-    for flag in &report.flags {
-        let since = format_timestamp(flag.since, report.now);
-        let _ = writeln!(text, "  inventory of {}: {} since {since}", flag.fileserver, flag.found);
     }
 }
 
-/// Renders the goals, unmet ones first. Goals that have not been evaluated for this subject yet
-/// share one line.
-fn write_goals(text: &mut String, report: &SubjectReport) {
+/// Collapses the goals that are met into one line, and those that have not been evaluated for this
+/// subject yet into another.
+fn write_other_goals(text: &mut String, report: &SubjectReport) {
     text.push_str("\nGOALS\n");
     if report.goals.is_empty() {
         text.push_str("  none evaluated yet\n");
+        return;
     }
-    let is_pending = |goal_status: &SubjectGoalResult| {
-        goal_status.not_evaluated
-            && goal_status.state != GoalState::Unknown
-            && goal_status.findings.is_empty()
-            && goal_status.paused.is_none()
-    };
-    let (pending, evaluated): (Vec<&SubjectGoalResult>, Vec<&SubjectGoalResult>) =
-        report.goals.iter().partition(|goal_status| is_pending(goal_status));
-    let (met, unmet): (Vec<&SubjectGoalResult>, Vec<&SubjectGoalResult>) =
-        evaluated.into_iter().partition(|goal_status| goal_status.findings.is_empty());
-    for goal_status in unmet.into_iter().chain(met) {
-        write_goal(text, goal_status, report);
+    let others = || report.goals.iter().filter(|goal| !is_problem(goal));
+    let met = others().filter(|goal| !goal.not_evaluated).count();
+    let _ = writeln!(text, "  {met} of {} met here", report.goals.len());
+    let pending: Vec<_> = others().filter(|goal| goal.not_evaluated).collect();
+    if !pending.is_empty() {
+        let next = pending.iter().filter_map(|goal| goal.due_at).min();
+        let due = next.map_or(String::new(), |at| {
+            format!("; the next is due in about {}", format_duration(at - report.now))
+        });
+        let count = pending.len();
+        let _ = writeln!(text, "  {count} not evaluated since this repository was created{due}");
     }
-    match pending.as_slice() {
-        [] => {}
-        [entry] => write_goal(text, entry, report),
-        several => {
-            let next = several.iter().filter_map(|goal_status| goal_status.due_at).min();
-            let due = next.map(|at| {
-                format!(": the next is due in about {}", format_duration(at - report.now))
-            });
-            let (count, due) = (format_count(several.len(), "goal"), due.unwrap_or_default());
-            let _ = writeln!(
-                text,
-                "  {count} were not evaluated since this repository was created{due}"
-            );
-        }
+    for goal in others() {
+        write_pause(text, goal, report.now);
     }
 }
 
-fn write_goal(text: &mut String, goal_status: &SubjectGoalResult, report: &SubjectReport) {
-    if let Some(pause) = goal_status.paused.as_ref().filter(|pause| !pause.no_effect) {
+fn write_pause(text: &mut String, goal: &SubjectGoalResult, now: Timestamp) {
+    if let Some(pause) = goal.paused.as_ref().filter(|pause| !pause.no_effect) {
         let until = pause
             .until
-            .map_or(String::new(), |until| format!(" for {}", format_duration(until - report.now)));
-        let _ = writeln!(
-            text,
-            "  {} is PAUSED{until} by {}: {}",
-            goal_status.goal,
-            pause.by,
-            single_line(&pause.reason)
-        );
-    }
-    let last_evaluated = goal_status
-        .evaluated_at
-        .map_or("never".to_owned(), |at| format!("{} ago", format_duration(report.now - at)));
-    let _ = writeln!(
-        text,
-        "  {}: {} (evaluated {last_evaluated})",
-        goal_status.goal,
-        describe_state(goal_status, report.now)
-    );
-    for finding in &goal_status.findings {
-        let _ = writeln!(text, "    {}", single_line(&format_finding(finding, report)));
+            .map_or(String::new(), |until| format!(" for {}", format_duration(until - now)));
+        let reason = single_line(&pause.reason);
+        let _ = writeln!(text, "  {} is PAUSED{until} by {}: {reason}", goal.goal, pause.by);
     }
 }
 
-/// Describes a goal's state for this subject. An unknown goal shows its last result. A pending
-/// evaluation is normal for a new repository, for up to a day with nightly goals.
-fn describe_state(goal_status: &SubjectGoalResult, now: Timestamp) -> String {
-    let description = match (goal_status.state, goal_status.findings.is_empty()) {
-        (GoalState::Unknown, true) => "UNKNOWN, met here at the last successful evaluation",
-        (GoalState::Unknown, false) => "UNKNOWN, NOT met at the last successful evaluation",
-        (GoalState::Met | GoalState::Unmet, true) if goal_status.not_evaluated => {
-            let due = goal_status
-                .due_at
-                .map(|at| format!(", due in about {}", format_duration(at - now)));
-            return format!(
-                "not evaluated since this repository was created{}",
-                due.unwrap_or_default()
-            );
+/// Writes a goal that is a problem, with its findings.
+fn write_goal(text: &mut String, goal: &SubjectGoalResult, report: &SubjectReport) {
+    let evaluated = goal
+        .evaluated_at
+        .map_or("never".to_owned(), |at| format!("{} ago", format_duration(report.now - at)));
+    let _ = writeln!(text, "  {}: {} (evaluated {evaluated})", goal.goal, describe_problem(goal));
+    for finding in goal.findings.iter().take(MAX_FINDINGS_SHOWN) {
+        let _ = writeln!(text, "    {}", single_line(&format_finding(finding, report)));
+    }
+    if goal.findings.len() > MAX_FINDINGS_SHOWN {
+        let _ = writeln!(text, "    and more; see `trued goal run {}`", goal.goal);
+    }
+    write_pause(text, goal, report.now);
+}
+
+/// Describes a goal that is unmet or unknown for this subject. An unknown goal shows its last
+/// result.
+fn describe_problem(goal: &SubjectGoalResult) -> String {
+    match (goal.state == GoalState::Unknown, goal.findings.is_empty()) {
+        (true, true) => "UNKNOWN, met here at the last successful evaluation".to_owned(),
+        (true, false) => "UNKNOWN, NOT met at the last successful evaluation".to_owned(),
+        (false, true) => {
+            format!("UNKNOWN for this subject: {}", goal.unknown_reason.as_deref().unwrap_or("-"))
         }
-        (GoalState::Met | GoalState::Unmet, true) => match &goal_status.unknown_reason {
-            Some(reason) => return format!("UNKNOWN for this subject: {reason}"),
-            None => "met here",
-        },
-        (GoalState::Met | GoalState::Unmet, false) => "NOT met",
-    };
-    description.to_owned()
+        (false, false) => "NOT met".to_owned(),
+    }
 }
 
 fn format_finding(finding: &BacklogRow, report: &SubjectReport) -> String {
@@ -256,6 +283,7 @@ fn format_closed(entry: &ClosedFindingRow, report: &SubjectReport) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::{Value, json};
     use trued_model::finding::FindingState;
 
     #[test]
@@ -286,6 +314,7 @@ mod tests {
             now,
             repository: None,
             fileserver: None,
+            evacuation: None,
             goals: Vec::new(),
             flags: Vec::new(),
             attempts: Vec::new(),
@@ -300,17 +329,17 @@ mod tests {
 
     #[test]
     fn finding_without_repair_is_report_only() {
-        let report = serde_json::json!({
+        let report = json!({
             "subject": "small", "id": "repository:1", "now": 1_000, "goals": [], "flags": [], "attempts": [],
             "closed": []
         });
-        let mut finding = serde_json::json!({
+        let mut finding = json!({
             "id": 7, "goal": "repositories-are-small", "subject": "repository:1", "repository": "small",
             "state": "waiting", "priority": 100, "reason": "bytes 818200", "opened_at": 0, "tries": 0,
             "ineffective": 0, "next_at": 0
         });
         let report: SubjectReport = serde_json::from_value(report).unwrap();
-        let rendered = |finding: &serde_json::Value| {
+        let rendered = |finding: &Value| {
             let line = format_finding(&serde_json::from_value(finding.clone()).unwrap(), &report);
             line.split_once(" ago): ").unwrap().1.to_owned()
         };
@@ -319,78 +348,71 @@ mod tests {
         assert_eq!(rendered(&finding), "waiting; bytes 818200; repair repack");
     }
 
+    fn goal(name: &str, state: &str) -> Value {
+        json!({ "goal": name, "state": state, "evaluated_at": 0, "findings": [] })
+    }
+
+    fn rendered(goals: &[Value], evacuation: &Value) -> String {
+        let report = json!({
+            "subject": "it", "id": "ID", "now": 1_000, "goals": goals, "evacuation": evacuation,
+            "flags": [], "attempts": [], "closed": []
+        });
+        render(&serde_json::from_value(report).unwrap())
+    }
+
     #[test]
-    fn lists_unmet_goals_first_and_groups_pending_ones() {
-        let goal_status = |goal: &str, due_at: Option<Timestamp>| {
-            serde_json::json!({
-                "goal": goal, "state": "met", "evaluated_at": 0, "findings": [], "not_evaluated": due_at.is_some(),
-                "due_at": due_at
-            })
+    fn leads_with_problems_and_collapses_other_goals() {
+        let pending = |name: &str, due_at: Timestamp| {
+            let mut goal = goal(name, "met");
+            (goal["not_evaluated"], goal["due_at"]) = (json!(true), json!(due_at));
+            goal
         };
-        let mut fails = goal_status("d", None);
-        fails["findings"] = serde_json::json!([{
-            "id": 7, "goal": "d", "subject": "repository:1", "repository": "small", "state": "waiting",
-            "priority": 100, "reason": "bytes 818200", "opened_at": 0, "tries": 0, "ineffective": 0, "next_at": 0
+        let (mut truncated, mut unmet) = (goal("truncated", "unmet"), goal("small", "unmet"));
+        truncated["unknown_reason"] = json!("too many rows");
+        unmet["findings"] = json!([{
+            "id": 7, "goal": "small", "subject": "repository:1", "repository": "it",
+            "state": "waiting", "priority": 100, "opened_at": 0, "tries": 0, "ineffective": 0,
+            "next_at": 0
         }]);
-        let rendered = |all: &[serde_json::Value]| {
-            let report = serde_json::json!({
-                "subject": "small", "id": "repository:1", "now": 1_000, "goals": all, "flags": [], "attempts": [],
-                "closed": []
-            });
-            let text = render(&serde_json::from_value(report).unwrap());
-            let lines = text.lines().skip(3).filter(|line| !line.starts_with("    "));
-            lines.map(str::to_owned).collect::<Vec<_>>()
-        };
-        let all = [
-            goal_status("a", Some(61_000)),
-            goal_status("b", None),
-            goal_status("c", Some(21_000)),
-            fails,
+        let goals = [
+            goal("met", "met"),
+            goal("unmet-elsewhere", "unmet"),
+            pending("nightly", 61_000),
+            pending("hourly", 21_000),
+            goal("broken", "unknown"),
+            truncated,
+            unmet,
         ];
+        let text = rendered(&goals, &Value::Null);
+        assert!(text.contains("ago)\n    finding 7 about it"), "{text}");
         assert_eq!(
-            rendered(&all),
+            text.lines().skip(2).filter(|line| !line.starts_with("    ")).collect::<Vec<_>>(),
             [
-                "  d: NOT met (evaluated 1s ago)",
-                "  b: met here (evaluated 1s ago)",
-                "  2 goals were not evaluated since this repository was created: the next is due \
-                 in about 20s",
+                "PROBLEMS",
+                "  small: NOT met (evaluated 1s ago)",
+                "  broken: UNKNOWN, met here at the last successful evaluation (evaluated 1s ago)",
+                "  truncated: UNKNOWN for this subject: too many rows (evaluated 1s ago)",
+                "",
+                "GOALS",
+                "  2 of 7 met here",
+                "  2 not evaluated since this repository was created; the next is due in about 20s",
             ]
         );
-        assert!(
-            rendered(&all[..1])[0].starts_with("  a: not evaluated since"),
-            "a single pending goal is listed by name"
+        assert_eq!(
+            rendered(&goals[..2], &Value::Null),
+            "it (ID)\n\nNo known problems.\n\nGOALS\n  2 of 2 met here\n"
         );
     }
 
     #[test]
-    fn unknown_goal_is_not_reported_as_met() {
-        let goal_status = |state| SubjectGoalResult {
-            goal: "replicas-match".into(),
-            state,
-            evaluated_at: Some(1),
-            findings: Vec::new(),
-            unknown_reason: None,
-            not_evaluated: false,
-            due_at: None,
-            paused: None,
-        };
-        let describe_state = |goal_status: &SubjectGoalResult| describe_state(goal_status, 1_000);
-        assert_eq!(describe_state(&goal_status(GoalState::Met)), "met here");
-        assert_eq!(
-            describe_state(&goal_status(GoalState::Unmet)),
-            "met here",
-            "the goal is unmet for other subjects"
-        );
-        let pending = SubjectGoalResult { not_evaluated: true, ..goal_status(GoalState::Met) };
-        assert_eq!(describe_state(&pending), "not evaluated since this repository was created");
-        let nightly = SubjectGoalResult { due_at: Some(7_201_000), ..pending };
-        assert!(describe_state(&nightly).ends_with(" was created, due in about 2h00m"));
-        let undetermined = SubjectGoalResult {
-            unknown_reason: Some("too many".into()),
-            ..goal_status(GoalState::Unmet)
-        };
-        assert_eq!(describe_state(&undetermined), "UNKNOWN for this subject: too many");
-        let unknown = describe_state(&goal_status(GoalState::Unknown));
-        assert_eq!(unknown, "UNKNOWN, met here at the last successful evaluation");
+    fn names_what_blocks_an_evacuation() {
+        let evacuation = json!({
+            "name": "fs-1", "since": 0, "replicas": 4, "left": 1, "bytes": 10, "processes": 0,
+            "lost": false, "moved_at": 0, "done": false,
+            "blockers": [{ "subject": "repository a/b", "reason": "no fileserver is eligible" }]
+        });
+        let text = rendered(&[goal("met", "met")], &evacuation);
+        let blocked = "PROBLEMS\n  evacuation blocked by repository a/b: no fileserver is eligible";
+        assert!(text.contains(blocked) && text.contains("1 of 4 replicas left"), "{text}");
     }
 }

@@ -435,7 +435,7 @@ fn is_reserved_variable(suffix: &str, value: &str) -> bool {
         || suffix.starts_with("PORT_")
         || (suffix == "PORT" && value.contains("://"));
     is_service_link
-        || matches!(suffix, "URL" | "TOKEN" | "SOURCE_TOKEN")
+        || matches!(suffix, "URL" | "TOKEN" | "JOIN_TOKEN" | "SOURCE_TOKEN" | "LOG_LEVEL")
         || suffix.starts_with("TEST_")
 }
 

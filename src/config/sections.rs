@@ -44,6 +44,7 @@ pub struct Config {
     #[serde(skip)]
     pub databases: BTreeMap<String, String>,
     pub http: HttpConfig,
+    pub join: JoinConfig,
     pub goals: GoalsConfig,
     pub fleet: FleetConfig,
     pub heartbeat: HeartbeatConfig,
@@ -138,6 +139,8 @@ pub struct HttpConfig {
     pub certificate_key: Option<PathBuf>,
     #[serde(deserialize_with = "de::proxies")]
     pub trusted_proxies: TrustedProxies,
+    #[serde(deserialize_with = "de::optional_address")]
+    pub metrics_listen: Option<SocketAddr>,
     /// Whether local requests without a token get the admin role.
     #[serde(rename = "loopback", deserialize_with = "de::is_admin")]
     pub trusts_loopback: bool,
@@ -145,14 +148,24 @@ pub struct HttpConfig {
     pub shutdown_delay: Duration,
 }
 
+/// The `join.*` keys.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct JoinConfig {
+    #[serde(deserialize_with = "de::optional_address")]
+    pub listen: Option<SocketAddr>,
+    #[serde(deserialize_with = "de::base_url")]
+    pub url: String,
+}
+
 /// The `goals.*` and `repairs.*` keys.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GoalsConfig {
-    #[serde(deserialize_with = "de::text")]
-    pub directory: PathBuf,
-    #[serde(rename = "repairs.directory", deserialize_with = "de::text")]
-    pub repairs: PathBuf,
+    #[serde(deserialize_with = "de::optional_path")]
+    pub directory: Option<PathBuf>,
+    #[serde(rename = "repairs.directory", deserialize_with = "de::optional_path")]
+    pub repairs: Option<PathBuf>,
     #[serde(deserialize_with = "de::schedule")]
     pub schedule: cron::Schedule,
     #[serde(deserialize_with = "de::duration")]
@@ -432,6 +445,8 @@ pub struct AgentConfig {
     pub fsck: String,
     #[serde(deserialize_with = "de::duration")]
     pub scan_interval: Duration,
+    #[serde(deserialize_with = "de::optional_address")]
+    pub metrics_listen: Option<SocketAddr>,
 }
 
 /// The `fetch_cache.*` keys.

@@ -140,7 +140,7 @@ impl HeartbeatMonitor {
     async fn refresh(&mut self) {
         self.is_leader = self.lease.ensure_held().await;
         let read = async {
-            let rows = fileservers::all(&self.shared.database).await?;
+            let rows = fileservers::active(&self.shared.database).await?;
             let components = components::list(&self.shared.database).await?;
             let now = self.shared.database.now().await?;
             let peer_reports = routing::peer_reports(&self.shared.database, MAX_REPORT_AGE).await?;
@@ -326,6 +326,9 @@ impl HeartbeatMonitor {
             return Ok(());
         };
         let empty_since = self.empty_since(&row, &status, now).await?;
+        // The database may have been rolled back, so check on every heartbeat.
+        trued_db::rebuild::reserve_ids_through(&self.shared.database, status.highest_repository)
+            .await?;
         fileservers::record_status(&self.shared.database, id, &status, now).await?;
         if let Some(saturation) = &status.saturation {
             components::record_saturation(&self.shared.database, &row.name, saturation).await?;

@@ -82,7 +82,7 @@ impl KeyDistributor {
     }
 
     /// Completes the agent's own rotation if it uses its next key, and sends it the current list if
-    /// it has another. A failure is logged, and retried at the next heartbeat.
+    /// it has another. A failure is recorded for the status, and retried at the next heartbeat.
     pub(super) async fn update(&self, agent: &Endpoint, status: &AgentStatus) {
         self.update_with(&self.agents, agent, status).await;
     }
@@ -90,7 +90,10 @@ impl KeyDistributor {
     async fn update_with(&self, client: &AgentClient, agent: &Endpoint, status: &AgentStatus) {
         let update = Box::pin(self.try_update(client, agent, status));
         let result = tokio::time::timeout(UPDATE_TIMEOUT, update).await;
-        let Err(failure) = result.unwrap_or(Err(UpdateError::TimedOut)) else { return };
+        let Err(failure) = result.unwrap_or(Err(UpdateError::TimedOut)) else {
+            self.record(agent, None).await;
+            return;
+        };
         let is_routine = match &failure {
             // Another controller was faster.
             UpdateError::Call(CallError::Rejected(error)) => error.code == RpcErrorCode::StaleEpoch,
@@ -99,11 +102,21 @@ impl KeyDistributor {
             UpdateError::Call(CallError::Unreachable { .. }) => true,
             _ => false,
         };
-        let (name, error) = (&agent.name, &failure as &dyn std::error::Error);
+        let name = &agent.name;
         if is_routine {
+            let error = &failure as &dyn std::error::Error;
             tracing::debug!(fileserver.name = name, error, "trusted keys update not confirmed");
         } else {
+            let error = failure.to_string();
             tracing::warn!(fileserver.name = name, error, "failed to update the trusted keys");
+            self.record(agent, Some(&error)).await;
+        }
+    }
+
+    async fn record(&self, agent: &Endpoint, error: Option<&str>) {
+        if let Err(error) = components::record_key_update(&self.database, &agent.name, error).await
+        {
+            tracing::debug!(error = &error as &dyn std::error::Error, "cannot record a key update");
         }
     }
 

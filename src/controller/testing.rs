@@ -427,6 +427,7 @@ pub(crate) fn idle_status(public_key: trued_model::key::PublicKey) -> AgentStatu
         locks_removed: 0,
         highest_repair_epoch: 0,
         highest_push_epoch: 0,
+        highest_repository: RepositoryId(0),
         saturation: None,
         traffic: trued_model::traffic::TrafficStatus::default(),
         self_test_error: None,

@@ -38,14 +38,16 @@ impl TryFrom<ComponentRow> for Component {
     }
 }
 
-/// Returns all components that are not revoked, ordered by ID.
+/// Returns the trusted components, ordered by ID: all except revoked ones and the agents of retired
+/// fileservers.
 ///
 /// # Errors
 /// Fails on a database error.
 pub async fn list(db: &Database) -> Result<Vec<Component>> {
     let rows: Vec<ComponentRow> = on!(db, p => sqlx::query_as(
         "/* components::list */ SELECT id, role, name, public_key, next_public_key \
-         FROM components WHERE revoked_at IS NULL",
+         FROM components WHERE revoked_at IS NULL \
+         AND id NOT IN (SELECT f.name FROM fileservers f WHERE f.intent = 'retire')",
     )
     .fetch_all(p).await)
     .sql_context("reading components")?;
@@ -286,6 +288,38 @@ pub async fn saturated(db: &Database, since: Timestamp) -> Result<Vec<(String, S
     )
     .bind(since).fetch_all(p).await)
     .sql_context("reading saturated components")
+}
+
+/// Records why an update of the trusted keys of agent `name` failed, or `None` after a success.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn record_key_update(db: &Database, name: &str, error: Option<&str>) -> Result<()> {
+    // The text can come from an agent, and is printed on terminals.
+    let error: Option<String> =
+        error.map(|text| text.chars().filter(|c| !c.is_control()).take(256).collect());
+    on_writer!(db, p => sqlx::query(
+        "/* components::record_key_update */ UPDATE components SET key_error = $2, \
+         key_error_at = (SELECT now FROM clock) WHERE id = $1",
+    )
+    .bind(name).bind(&error)
+    .execute(p).await.map(drop))
+    .sql_context("recording a key update")
+}
+
+/// Returns the name and the error of each agent whose last key update failed after `since`, ordered
+/// by name.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn key_errors(db: &Database, since: Timestamp) -> Result<Vec<(String, String)>> {
+    on!(db, p => sqlx::query_as(
+        "/* components::key_errors */ SELECT name, key_error FROM components \
+         WHERE key_error_at > $1 AND key_error IS NOT NULL AND revoked_at IS NULL \
+         ORDER BY name LIMIT 1000",
+    )
+    .bind(since).fetch_all(p).await)
+    .sql_context("reading failed key updates")
 }
 
 /// Records a heartbeat, and the start time if `started` is set.

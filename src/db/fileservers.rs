@@ -33,6 +33,17 @@ pub async fn all(db: &Database) -> Result<Vec<Fileserver>> {
     rows::convert_all(rows)
 }
 
+/// Returns the fileservers that are not retired, ordered by name. Only these are monitored and
+/// reported.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn active(db: &Database) -> Result<Vec<Fileserver>> {
+    let mut fileservers = all(db).await?;
+    fileservers.retain(|fileserver| fileserver.intent != Intent::Retire);
+    Ok(fileservers)
+}
+
 /// Returns the fileservers with these IDs in no particular order, omitting unknown IDs.
 ///
 /// # Errors
@@ -99,7 +110,8 @@ pub async fn enroll(
     Ok(id)
 }
 
-async fn insert(
+/// Like [`add`], within a transaction.
+pub(super) async fn insert(
     tx: &mut Tx,
     name: &str,
     rack: &str,
@@ -213,8 +225,28 @@ pub async fn set_intent(db: &Database, id: FileserverId, intent: Intent) -> Resu
                 "the fileserver still has replicas; evacuate it before retiring it".to_owned(),
             ));
         }
+        forget_observations(&mut tx, id).await?;
     }
     tx.commit().await
+}
+
+/// Deletes what is known about a retired fileserver's disk, so that no goal waits for its agent. If
+/// it returns to service, a full inventory comparison finds its files again.
+async fn forget_observations(tx: &mut Tx, id: FileserverId) -> Result<()> {
+    for sql in [
+        "/* fileservers::forget_status */ UPDATE fileservers SET health = 'offline', \
+         health_since = (SELECT now FROM clock), empty_since = NULL, self_test_error = NULL, \
+         compared_start_id = NULL WHERE id = $1",
+        "/* fileservers::forget_drift */ DELETE FROM inventory_drift WHERE fileserver_id = $1",
+        "/* fileservers::forget_quarantine */ DELETE FROM quarantine WHERE fileserver_id = $1",
+        "/* fileservers::forget_prunes */ DELETE FROM pending_prunes WHERE fileserver_id = $1",
+        "/* fileservers::forget_reports */ DELETE FROM observations WHERE fileserver_id = $1",
+        "/* fileservers::forget_lease */ DELETE FROM maintenance_leases WHERE fileserver_id = $1",
+    ] {
+        within!(&mut *tx, c => sqlx::query(sql).bind(id).execute(c).await.map(drop))
+            .sql_context("retiring a fileserver")?;
+    }
+    Ok(())
 }
 
 fn ensure_found(id: FileserverId, rows: u64) -> Result<()> {
@@ -284,7 +316,8 @@ struct HealthAssessmentRow {
 }
 
 /// Stores the assessments that differ from the current rows and returns their number. An assessment
-/// that predates an operator's `evacuate` or `retire` does not make replicas countable again.
+/// that predates an operator's `evacuate` or `retire` does not make replicas countable again, and
+/// a retired fileserver stays offline.
 ///
 /// # Errors
 /// Fails on a database error.
@@ -302,7 +335,8 @@ pub async fn record_assessments(db: &Database, assessments: &[HealthAssessment])
          FROM (SELECT value->>'id' AS id, value->>'health' AS health, value->>'health_since' AS \
          health_since, value->>'offline_ms' AS offline_ms, value->>'counts_for_replication' AS \
          counts_for_replication, value->>'empty_since' AS empty_since FROM json_each($1)) AS v \
-         WHERE fileservers.id = v.id AND (fileservers.health <> v.health OR \
+         WHERE fileservers.id = v.id AND fileservers.intent <> 'retire' \
+         AND (fileservers.health <> v.health OR \
          fileservers.health_since <> v.health_since OR fileservers.offline_ms <> v.offline_ms OR \
          fileservers.counts_for_replication <> (v.counts_for_replication \
          AND fileservers.intent IN ('serve', 'quiesce')) OR fileservers.empty_since IS DISTINCT \
@@ -313,7 +347,8 @@ pub async fn record_assessments(db: &Database, assessments: &[HealthAssessment])
          AND fileservers.intent IN ('serve', 'quiesce') \
          FROM jsonb_to_recordset($1) AS v (id BIGINT, health TEXT, health_since BIGINT, \
          offline_ms BIGINT, counts_for_replication BOOLEAN, empty_since BIGINT) \
-         WHERE fileservers.id = v.id AND (fileservers.health <> v.health OR \
+         WHERE fileservers.id = v.id AND fileservers.intent <> 'retire' \
+         AND (fileservers.health <> v.health OR \
          fileservers.health_since <> v.health_since OR fileservers.offline_ms <> v.offline_ms OR \
          fileservers.counts_for_replication <> (v.counts_for_replication \
          AND fileservers.intent IN ('serve', 'quiesce')) OR fileservers.empty_since IS DISTINCT \

@@ -50,6 +50,7 @@ pub mod goals_role;
 pub mod health;
 pub mod history;
 pub mod inventory;
+pub mod join_tokens;
 pub mod labels;
 pub mod leases;
 pub mod limits;

@@ -190,7 +190,7 @@ pub async fn raise_epoch(
 pub async fn locks_removed(db: &Database) -> Result<Vec<(String, i64)>> {
     super::on!(db, p => sqlx::query_as(
         "/* maintenance::locks_removed */ SELECT name, locks_removed FROM fileservers \
-         ORDER BY name",
+         WHERE intent <> 'retire' ORDER BY name",
     )
     .fetch_all(p).await)
     .sql_context("reading stale lock counts")

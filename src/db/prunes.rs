@@ -39,7 +39,7 @@ async fn try_request(db: &Database, id: RepositoryId, goals: &[String]) -> Resul
          SET requested_at = excluded.requested_at, version = excluded.version, \
          backup_changes = excluded.backup_changes",
         "/* prunes::mark_all */ INSERT INTO pending_prunes (repository_id, fileserver_id) \
-         SELECT $1, id FROM fileservers WHERE true ON CONFLICT DO NOTHING",
+         SELECT $1, id FROM fileservers WHERE intent <> 'retire' ON CONFLICT DO NOTHING",
     ] {
         within!(&mut tx, c => sqlx::query(sql).bind(id).execute(c).await.map(drop))
             .sql_context("requesting a purge of unreachable objects")?;

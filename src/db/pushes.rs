@@ -28,6 +28,7 @@ use super::values::{checksum, parse_enum};
 use super::{Database, DatabaseError, Result, SqlContext, on, on_writer, rows};
 use crate::values::Ids;
 
+pub(crate) use adopt::make_authoritative;
 pub use adopt::{
     Adoption, adopt, advance_epoch, cancel_superseded_adoption, fence_all, is_database_behind,
     pending_adoption, repositories_ahead_of_database, request_adoption,

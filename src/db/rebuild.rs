@@ -1,4 +1,8 @@
-//! Rebuilds repository and replica rows from the data on disks. Existing rows are left unchanged.
+//! Creates repository and replica rows from the data on disks, or rolls existing rows forward.
+
+mod roll_forward;
+
+pub use roll_forward::{RollForward, live_between, revived_since, roll_forward};
 
 use super::transaction::{Tx, within};
 use super::values::{Ids, Strings};
@@ -287,11 +291,17 @@ async fn clear_untracked_flags(tx: &mut Tx, rows: &[ReplicaRow]) -> Result<()> {
         .sql_context("clearing untracked flags")
 }
 
-/// Ensures that no repository ID up to `highest` is allocated again.
+/// IDs come from agents. A higher one is corrupt, and reserving it could exhaust the ID space.
+const MAX_RESERVED_ID: i64 = 1 << 40;
+
+/// Ensures that no repository ID up to `highest` is allocated again. Ignores an implausible ID.
 ///
 /// # Errors
 /// Fails on a database error.
 pub async fn reserve_ids_through(db: &Database, highest: RepositoryId) -> Result<()> {
+    if !(1..MAX_RESERVED_ID).contains(&highest.0) {
+        return Ok(());
+    }
     super::on_writer!(db, p => sqlx::query(
         "/* rebuild::reserve_ids_through */ UPDATE counters SET value = $1 \
          WHERE name = 'repository_id' AND value < $1",

@@ -2,8 +2,11 @@
 //! index or a table that is small in a healthy fleet. None scans the replicas.
 
 pub mod activity;
+pub mod availability;
 pub mod backlog;
 pub mod keyed;
+pub mod lag;
+pub mod replicas;
 pub(super) mod selective;
 pub mod tally;
 pub mod timeline;
@@ -11,6 +14,6 @@ pub mod traffic;
 pub mod trend;
 
 pub use activity::LiveAttemptRow;
-pub use backlog::{BacklogCounts, BacklogFilter, BacklogRow};
+pub use backlog::{BacklogCounts, BacklogFilter, BacklogRow, GoalBacklog};
 pub use tally::{AttemptTally, EvaluationTally};
 pub use timeline::{AttemptRow, ClosedFindingRow, InventoryDriftRow, TimelineSubject};

@@ -326,6 +326,27 @@ impl SyntheticBacklog {
         .sql_context("populating a test database")
     }
 
+    /// Skews the backlog to the worst case for filters. One `copies-suffice` finding in twenty
+    /// moves to the end of the backlog, and becomes a held finding of `low-priority` on `fs-3`. All
+    /// others are about `fs-2`.
+    ///
+    /// # Errors
+    /// Fails on a database error.
+    pub async fn skew(db: &Database) -> Result<()> {
+        on_writer!(db, p => sqlx::query(
+            "/* backlog::skew */ UPDATE findings SET \
+             goal = CASE WHEN id % 20 = 0 THEN 'low-priority' ELSE goal END, \
+             priority = CASE WHEN id % 20 = 0 THEN 2 ELSE priority END, \
+             state = CASE WHEN id % 20 = 0 THEN 'held' ELSE state END, \
+             held_by = CASE WHEN id % 20 = 0 THEN 'goal:low-priority' END, \
+             fileserver_id = (SELECT f.id FROM fileservers f \
+             WHERE f.name = CASE WHEN findings.id % 20 = 0 THEN 'fs-3' ELSE 'fs-2' END) \
+             WHERE goal = 'copies-suffice'",
+        )
+        .execute(p).await.map(drop))
+        .sql_context("populating a test database")
+    }
+
     async fn insert_findings(self, db: &Database) -> Result<()> {
         on_writer!(db, p => sqlx::query(
             "/* backlog::insert_findings */ INSERT INTO findings (goal, subject, repository_id, \

@@ -12,6 +12,7 @@ use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::key::PublicKey;
 
 mod attempts;
+mod availability;
 mod backups;
 mod candidates;
 mod catalog;
@@ -23,6 +24,7 @@ mod findings;
 mod floods;
 mod history;
 mod inventory;
+mod join_tokens;
 mod key_rotation;
 mod migrating;
 mod operator_actions;

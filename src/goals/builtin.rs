@@ -1,4 +1,4 @@
-//! The built-in goals, which are embedded in the binary and written to a directory that lacks them.
+//! The built-in goals, which are embedded in the binary and can be written to a directory.
 
 use super::diagnostic::GoalFileError;
 use super::{Goal, SqlEngine};

@@ -21,6 +21,7 @@ use trued_model::attempt::{RepairSignature, Step};
 use trued_model::goal::GoalStatus;
 
 use super::SqlEngine;
+use super::builtin::FILES;
 use super::diagnostic::{GoalFileError, utf8, whole_file_error};
 use super::file::{Goal, GoalKind, MAX_FILE_BYTES, stem, too_long_error};
 use super::lint;
@@ -76,10 +77,11 @@ impl GoalEntry {
     }
 }
 
-/// The goals loaded from one directory.
-#[derive(Debug)]
+/// The goals loaded from one directory, or the built-in goals.
+#[derive(Debug, Clone)]
 pub struct GoalLibrary {
-    dir: PathBuf,
+    /// `None` for the built-in goals.
+    dir: Option<PathBuf>,
     evaluator: GoalEvaluator,
     repairs: RepairSubjects,
     slots: BTreeMap<String, Slot>,
@@ -92,7 +94,7 @@ pub struct GoalLibrary {
 
 /// An entry and its last validated file contents. `validated` is `None` if the file must be
 /// validated again.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct Slot {
     entry: GoalEntry,
     validated: Option<GoalFile>,
@@ -119,8 +121,20 @@ impl GoalLibrary {
         evaluator: GoalEvaluator,
         repairs: RepairSubjects,
     ) -> Result<Self, GoalError> {
+        Self::load_or_builtin(Some(dir), evaluator, repairs).await
+    }
+
+    /// Like [`Self::load`], but loads the built-in goals if there is no directory.
+    ///
+    /// # Errors
+    /// Fails if the directory is missing or unreadable.
+    pub async fn load_or_builtin(
+        dir: Option<&Path>,
+        evaluator: GoalEvaluator,
+        repairs: RepairSubjects,
+    ) -> Result<Self, GoalError> {
         let (slots, fallbacks) = (BTreeMap::new(), FallbackVersions::default());
-        let (dir, removal_grace, restored) = (dir.to_owned(), REMOVAL_GRACE_PERIOD, false);
+        let (dir, removal_grace, restored) = (dir.map(Path::to_owned), REMOVAL_GRACE_PERIOD, false);
         let loaded_at = Instant::now();
         let mut library =
             Self { dir, evaluator, repairs, slots, fallbacks, removal_grace, restored, loaded_at };
@@ -237,10 +251,10 @@ impl GoalLibrary {
         rolled_back
     }
 
-    /// Returns the goals directory.
+    /// Returns the goals directory, or `built-in`.
     #[must_use]
     pub fn dir(&self) -> &Path {
-        &self.dir
+        self.dir.as_deref().unwrap_or(Path::new("built-in"))
     }
 
     fn is_unchanged(&self, found: &BTreeMap<String, GoalFile>) -> bool {
@@ -286,8 +300,15 @@ impl GoalLibrary {
 
     /// Reads the goal files by goal name. A variant for this engine replaces the generic file.
     async fn read_files(&self) -> Result<BTreeMap<String, GoalFile>, GoalError> {
-        let files = list_goal_files(&self.dir).await.map_err(|error| GoalError {
-            message: format!("goals directory {}: {error}", self.dir.display()),
+        let Some(dir) = &self.dir else {
+            let builtin = FILES.iter().map(|&(file, text)| {
+                let read = GoalFile::Text { path: self.dir().join(file), text: text.to_owned() };
+                (file.trim_end_matches(".sql").to_owned(), read)
+            });
+            return Ok(builtin.collect());
+        };
+        let files = list_goal_files(dir).await.map_err(|error| GoalError {
+            message: format!("goals directory {}: {error}", dir.display()),
             is_definition_error: false,
             timed_out: false,
         })?;
@@ -299,7 +320,7 @@ impl GoalLibrary {
             else {
                 continue;
             };
-            let own = self.dir.join(format!("{name}.{}.sql", engine.as_str()));
+            let own = dir.join(format!("{name}.{}.sql", engine.as_str()));
             if let Err(error) = check_variant(&path, engine) {
                 let reason = error.to_string();
                 found.entry(name).or_insert(GoalFile::Unreadable { path, reason });
@@ -618,7 +639,7 @@ impl GoalLibrary {
         for (name, text) in stored {
             let path = self.slots.get(name).and_then(Slot::path);
             let path = path.filter(|path| check_variant(path, self.evaluator.engine()).is_ok());
-            let path = path.unwrap_or_else(|| self.dir.join(format!("{name}.sql")));
+            let path = path.unwrap_or_else(|| self.dir().join(format!("{name}.sql")));
             // Boxed to keep the startup future small.
             let result = Box::pin(check(&path, text, &self.evaluator, &self.repairs)).await;
             let goal = match result {

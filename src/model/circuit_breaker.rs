@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 /// Breaker of a controller that has not yet received status from the fleet.
 pub const START: &str = "start";
 /// Breaker of a controller that appears to be partitioned.
-pub const PARTITIONED: &str = "blind";
+pub const PARTITIONED: &str = "partitioned";
 /// Breaker that blocks re-replication when many fileservers are offline at once.
 pub const OFFLINE: &str = "offline";
 
@@ -107,7 +107,7 @@ pub fn max_past_grace(fileservers: i64) -> i64 {
 /// Stored state of a circuit breaker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CircuitBreaker {
-    /// One of `start`, `blind`, `offline`, `rack:<name>`, `goal:<name>` or `removals:<goal>`.
+    /// One of `start`, `partitioned`, `offline`, `rack:<name>`, `goal:<name>` or `removals:<goal>`.
     pub name: String,
     /// When the cause was first observed.
     pub since: Timestamp,

@@ -57,7 +57,7 @@ pub struct ContentsPage {
     pub through: RepositoryId,
     /// Whether more pages follow.
     pub more: bool,
-    /// The highest repository ID ever stored on this disk, including quarantined replicas. IDs up
-    /// to it are never reused.
+    /// The highest repository ID ever stored on this disk, including deleted replicas. IDs up to
+    /// it are never reused.
     pub highest: RepositoryId,
 }

@@ -197,7 +197,7 @@ pub struct Finding {
     pub state: FindingState,
     /// Why the repair is waiting.
     pub deferral: Option<Deferral>,
-    /// Failed attempts since the finding opened. Deferrals and pauses do not count.
+    /// Failed attempts since the finding last made progress. Deferrals and pauses do not count.
     pub tries: i32,
     /// Successful attempts after which the finding persisted and the replica count had not grown.
     pub ineffective: i32,
@@ -364,6 +364,22 @@ pub enum Deferral {
 impl Deferral {
     /// The cause in [`Self::NoDestination`] for fileservers that already have a replica.
     pub const HAS_REPLICA: &str = "already storing the repository";
+
+    /// Whether the wait ends by itself, as limits and cooldowns do.
+    #[must_use]
+    pub const fn is_transient(&self) -> bool {
+        matches!(
+            self,
+            Self::RepositoryBusy
+                | Self::SubjectBusy
+                | Self::RepairAtLimit { .. }
+                | Self::FileserverAtLimit { .. }
+                | Self::RackAtLimit { .. }
+                | Self::FleetAtLimit { .. }
+                | Self::CoolingDown { .. }
+                | Self::AwaitingConfirmation { .. }
+        )
+    }
 
     /// Returns the number of candidate fileservers if every one of them already has a replica.
     #[must_use]

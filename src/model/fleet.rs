@@ -50,6 +50,20 @@ words!(
 );
 
 words!(
+    /// The requests that a repository can serve. The view `repository_health` defines it.
+    Availability, "availability" {
+        /// Has as many healthy replicas as its replication factor.
+        Healthy = "healthy",
+        /// Lacks a healthy replica, but accepts reads and pushes.
+        Degraded = "degraded",
+        /// Accepts reads, but has fewer healthy replicas than its write quorum.
+        ReadOnly = "read-only",
+        /// Has no healthy replica.
+        Unavailable = "unavailable",
+    }
+);
+
+words!(
     /// The hash algorithm of a repository's object IDs.
     ObjectFormat, "object format" {
         /// 20 bytes; Git's default.

@@ -3,7 +3,8 @@
 //! The net rate is a recency-weighted mean of completions minus the median arrival rate, so a
 //! single burst adds work without changing the rate. The confidence interval widens with variance
 //! and with few samples. There is no forecast if nothing completed or if arrivals match
-//! completions. Limits are not modelled: a changed limit shows up in later samples.
+//! completions. A limit on starts per minute allows a burst that the samples cannot distinguish
+//! from a high rate, so callers apply it with [`Forecast::limited`].
 
 use super::{DurationMs, Timestamp};
 
@@ -36,6 +37,26 @@ pub struct Forecast {
     pub latest: Option<DurationMs>,
     /// Completions per hour.
     pub per_hour: i64,
+}
+
+impl Forecast {
+    /// Slows the forecast of `left` items down to at most `per_minute` starts a minute.
+    #[must_use]
+    pub fn limited(self, left: i64, per_minute: i64) -> Self {
+        const MINUTE: DurationMs = 60_000;
+        let per_minute = per_minute.max(1);
+        let likely = left * MINUTE / per_minute;
+        if likely <= self.likely {
+            return self;
+        }
+        Self {
+            // The first minute's items may all start at once.
+            earliest: self.earliest.max((left - 1) / per_minute * MINUTE),
+            likely,
+            latest: self.latest.map(|latest| latest.max(likely + MINUTE)),
+            per_hour: self.per_hour.min(per_minute * 60),
+        }
+    }
 }
 
 /// Weighted sums over the intervals between samples.

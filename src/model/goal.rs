@@ -98,7 +98,8 @@ words!(
         LastReplica = "LAST_REPLICA",
         /// The data on the returned fileservers would not fit elsewhere after a rack failure.
         HeadroomLow = "HEADROOM_LOW",
-        /// The findings are routine work. They raise no code and no warning.
+        /// The findings are routine work. They raise a warning only if their repairs keep failing,
+        /// stall or are stuck.
         Routine = "routine",
     }
 );

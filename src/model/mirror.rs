@@ -5,7 +5,7 @@ use crate::push::{HEAD, RefListing};
 use crate::refname;
 use crate::wire::push::{RefCommand, RefName};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// Patterns of the refs that are mirrored by default.
 pub const DEFAULT_REF_PATTERNS: &str = "refs/heads/* refs/tags/*";
@@ -52,12 +52,9 @@ pub fn matches_pattern(pattern: &str, name: &[u8]) -> bool {
 #[error("the upstream has no {0} left to mirror; refusing to delete those of the mirror")]
 pub struct EmptiedUpstream(&'static str);
 
-/// Returns the atomic updates, in order, that make the refs that match `patterns` equal to
-/// `upstream`, and point `HEAD` at `head` if that branch is mirrored. `patterns` are separated by
-/// spaces. The result is empty if nothing differs.
-///
-/// One update is enough, except that one transaction can neither delete the branch that `HEAD`
-/// leaves nor create a ref whose name a deletion frees. A branch that `HEAD` stays on is kept.
+/// Returns the atomic update that makes the refs that match `patterns` equal to `upstream`, and
+/// points `HEAD` at `head` if that branch is mirrored. `patterns` are separated by spaces. A branch
+/// that `HEAD` stays on is kept. The result is empty if nothing differs.
 ///
 /// # Errors
 /// Fails if the upstream appears to have lost its data.
@@ -66,7 +63,7 @@ pub fn plan_pull(
     patterns: &str,
     head: Option<&str>,
     upstream: impl IntoIterator<Item = (Vec<u8>, RefTarget)>,
-) -> Result<Vec<Vec<RefCommand>>, EmptiedUpstream> {
+) -> Result<Vec<RefCommand>, EmptiedUpstream> {
     let is_mirrored =
         |name: &RefName| patterns.split(' ').any(|pattern| matches_pattern(pattern, &name.0));
     let upstream = upstream.into_iter().map(|(name, target)| (RefName(name), target));
@@ -87,25 +84,16 @@ pub fn plan_pull(
         .filter(|branch| desired.contains_key(&RefName(branch.as_bytes().to_vec())))
         .map(|branch| RefTarget::Symbolic(branch.to_owned()))
         .filter(|target| *target != current.head);
-    let (mut first, mut after_head, mut after_deletions) = (Vec::new(), Vec::new(), Vec::new());
-    let (mut deleted, mut deleted_ancestors) = (BTreeSet::<&[u8]>::new(), BTreeSet::<&[u8]>::new());
-    for name in existing().filter(|name| !desired.contains_key(*name)) {
-        if !matches!(&current.head, RefTarget::Symbolic(to) if to.as_bytes() == name.0) {
-            first.push(command(name, None));
-        } else if new_head.is_some() {
-            after_head.push(command(name, None));
-        }
-        deleted.insert(name.0.as_slice());
-        deleted_ancestors.extend(refname::ancestors(&name.0));
-    }
-    for (name, target) in desired.iter().filter(|(name, to)| current.get(name) != Some(*to)) {
-        let is_blocked = deleted_ancestors.contains(name.0.as_slice())
-            || refname::ancestors(&name.0).any(|ancestor| deleted.contains(ancestor));
-        let update = if is_blocked { &mut after_deletions } else { &mut first };
-        update.push(command(name, Some(target)));
-    }
-    first.extend(new_head.map(|target| command(&RefName(HEAD.to_vec()), Some(&target))));
-    Ok([first, after_head, after_deletions].into_iter().filter(|all| !all.is_empty()).collect())
+    let is_kept = |name: &RefName| {
+        new_head.is_none()
+            && matches!(&current.head, RefTarget::Symbolic(to) if to.as_bytes() == name.0)
+    };
+    let deleted = existing().filter(|name| !desired.contains_key(*name) && !is_kept(name));
+    let mut commands: Vec<_> = deleted.map(|name| command(name, None)).collect();
+    let changed = desired.iter().filter(|(name, to)| current.get(name) != Some(*to));
+    commands.extend(changed.map(|(name, target)| command(name, Some(target))));
+    commands.extend(new_head.map(|target| command(&RefName(HEAD.to_vec()), Some(&target))));
+    Ok(commands)
 }
 
 #[cfg(test)]
@@ -124,7 +112,7 @@ mod tests {
         RefListing { head, refs: names.iter().map(entry).collect() }
     }
 
-    fn plan(from: &RefListing, to: &RefListing) -> Result<Vec<Vec<RefCommand>>, EmptiedUpstream> {
+    fn plan(from: &RefListing, to: &RefListing) -> Result<Vec<RefCommand>, EmptiedUpstream> {
         let RefTarget::Symbolic(head) = &to.head else { unreachable!() };
         let refs = to.refs.iter().map(|(name, target)| (name.0.clone(), target.clone()));
         plan_pull(from, DEFAULT_REF_PATTERNS, Some(head), refs)
@@ -141,17 +129,10 @@ mod tests {
         fn every_update_is_accepted_and_the_result_is_equal(from in branches(), to in branches()) {
             let (mut current, upstream) = (listing(&from, "1"), listing(&to, "2"));
             let rules = CommandRules { atomic: true, by_server: true, format: ObjectFormat::Sha1 };
-            for commands in plan(&current, &upstream).unwrap() {
-                let decisions = decide(&commands, &current, rules).decisions;
-                prop_assert_eq!(decisions, vec![CommandDecision::Accept; commands.len()]);
-                for RefCommand { name, new, .. } in commands {
-                    match new {
-                        Some(target) if name.0 == HEAD => current.head = target,
-                        Some(target) => drop(current.refs.insert(name, target)),
-                        None => drop(current.refs.remove(&name)),
-                    }
-                }
-            }
+            let commands = plan(&current, &upstream).unwrap();
+            let decisions = decide(&commands, &current, rules).decisions;
+            prop_assert_eq!(decisions, vec![CommandDecision::Accept; commands.len()]);
+            current.apply(&commands);
             prop_assert_eq!(&current, &upstream);
             prop_assert!(plan(&current, &upstream).unwrap().is_empty());
         }

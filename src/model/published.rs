@@ -61,7 +61,7 @@ pub const PUBLISHED: [&str; 53] = [
 ];
 
 /// Tables that goals may not read, such as keys, passwords and migration metadata.
-pub const PRIVATE: [&str; 17] = [
+pub const PRIVATE: [&str; 18] = [
     "_sqlx_migrations",
     "components",
     "debug_rules",
@@ -69,6 +69,7 @@ pub const PRIVATE: [&str; 17] = [
     "former_names",
     "git_tokens",
     "goals_role",
+    "join_tokens",
     "mirror_credentials",
     "quota_overrides",
     "removal_markers",
@@ -83,10 +84,11 @@ pub const PRIVATE: [&str; 17] = [
 
 /// Dashboard views, whose stable columns are documented in `docs/reference/views.md`. The dashboard
 /// role can read only these.
-pub const DASHBOARDS: [&str; 7] = [
+pub const DASHBOARDS: [&str; 8] = [
     "dashboard_views",
     "fileserver_status",
     "goal_status",
+    "impaired_repositories",
     "repair_backlog",
     "repair_history",
     "repository_health",

@@ -198,6 +198,9 @@ pub struct AgentStatus {
     /// The highest push epoch seen for any repository.
     #[serde(default)]
     pub highest_push_epoch: i64,
+    /// The highest repository ID ever stored, even if its replica has been deleted.
+    #[serde(default)]
+    pub highest_repository: RepositoryId,
     /// The self-test failure, if any, such as a failing sync or a missing root directory.
     pub self_test_error: Option<String>,
     /// The limit that last caused the rejection of a client's request, if within the last minute.

@@ -89,23 +89,10 @@ pub fn plan_with_load(
         | Step::Exec => planner.removal_fileserver()?,
     };
     let source = match repair.step {
-        Step::Verify
-        | Step::Scrub
-        | Step::Repack
-        | Step::Prune
-        | Step::Resume
-        | Step::Remove
-        | Step::Purge
-        | Step::RecoverPush
-        | Step::SetReplication
-        | Step::BackUp
-        | Step::VerifyBackup
-        | Step::ExpireBackups
-        | Step::PullMirror
-        | Step::Exec => None,
         // A resync without a source is a salvage.
         Step::Resync if planner.needs_salvage() && finding.tries < MAX_SALVAGE_ATTEMPTS => None,
         Step::Resync | Step::Replicate | Step::Move => Some(planner.choose_source(destination)?),
+        _ => None,
     };
     Ok(planner.build_plan(source, destination))
 }

@@ -43,7 +43,7 @@ mod report;
 mod snapshot;
 mod undo;
 mod upload;
-mod write_queue;
+mod waiting;
 
 pub use advertise::{advertise, advertise_empty};
 pub use policy::pre_receive::{PreReceiveHook, PreReceiveSettings};

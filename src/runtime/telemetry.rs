@@ -1,7 +1,7 @@
 //! Logs, metrics and traces of one process. Initialized once at startup and usable from every
 //! module.
 //!
-//! Logs go to stderr as text or JSON lines, filtered by `RUST_LOG`. Commands can also print
+//! Logs go to stderr as text or JSON lines, filtered by level. Commands can also print
 //! operator events (target [`EVENT`]) to stdout, one plain line each. Metrics are served at
 //! `/metrics`. Only [`traces`] are pushed, and only if an endpoint is configured.
 
@@ -11,7 +11,7 @@ pub mod traces;
 use std::io::Write;
 
 use tracing::field::{Field, Visit};
-use tracing::{Event, Subscriber};
+use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::layer::{Context, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer};
@@ -32,22 +32,36 @@ pub enum LogFormat {
     Json,
 }
 
-/// Initializes logging. `filter` applies if `RUST_LOG` is unset. With `print_events`, operator
-/// events also go to stdout. Spans go to `traces`, if given.
+/// Builds the log filter for `level`. Libraries never log below INFO, because they would log
+/// protocol data.
+fn log_filter(level: Level, print_events: bool) -> String {
+    let mut filter = match level {
+        Level::ERROR | Level::WARN => format!("{level},sqlx=error,russh=off"),
+        _ => format!("info,trued={level},sqlx=warn,russh=off"),
+    };
+    if print_events {
+        filter.push_str(",trued::event=off");
+        // Debug rules and demotions log at INFO, and an operator needs them as much as events.
+        if level == Level::WARN {
+            filter.push_str(",trued_replication::reads=info");
+            filter.push_str(",trued_replication::health_tracker=info");
+        }
+    }
+    filter
+}
+
+/// Initializes logging at `level`. With `print_events`, operator events go to stdout instead of the
+/// log. Spans go to `traces`, if given.
 ///
 /// # Errors
-/// Fails if `RUST_LOG` is invalid or logging is already initialized.
+/// Fails if logging is already initialized.
 pub fn init(
     format: LogFormat,
-    filter: &str,
+    level: Level,
     print_events: bool,
     traces: Option<traces::ExportLayer>,
 ) -> anyhow::Result<()> {
-    let filter = match std::env::var("RUST_LOG") {
-        Ok(text) if !text.is_empty() => EnvFilter::try_new(&text)
-            .map_err(|error| anyhow::anyhow!("RUST_LOG={text:?}: {error}"))?,
-        _ => EnvFilter::try_new(filter)?,
-    };
+    let filter = EnvFilter::try_new(log_filter(level, print_events))?;
     let lines = tracing_subscriber::fmt::layer()
         .with_writer(|| SingleLineWriter(std::io::stderr()))
         .with_target(false);
@@ -133,6 +147,23 @@ impl Visit for MessageVisitor {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn level_applies_to_own_crates_only() {
+        let enabled = |level| {
+            let filter = EnvFilter::try_new(log_filter(level, false)).unwrap();
+            tracing::subscriber::with_default(tracing_subscriber::registry().with(filter), || {
+                [
+                    tracing::enabled!(target: "trued_agent::server", Level::WARN),
+                    tracing::enabled!(target: "trued_agent::server", Level::DEBUG),
+                    tracing::enabled!(target: "rustls::server", Level::DEBUG),
+                ]
+            })
+        };
+        assert_eq!(enabled(Level::ERROR), [false, false, false]);
+        assert_eq!(enabled(Level::INFO), [true, false, false]);
+        assert_eq!(enabled(Level::DEBUG), [true, true, false]);
+    }
 
     #[test]
     fn embedded_newlines_cannot_forge_log_lines() {

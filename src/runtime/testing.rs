@@ -30,6 +30,22 @@ pub fn skip(reason: &str) {
     }
 }
 
+/// Whether this is a run of `script/test --full`.
+#[must_use]
+pub fn is_full_run() -> bool {
+    std::env::var_os("TRUED_TEST_FULL").is_some()
+}
+
+/// Returns whether a test that belongs only to `script/test --full` may run, and otherwise reports
+/// it as skipped.
+#[must_use]
+pub fn require_full_run() -> bool {
+    if !is_full_run() {
+        skip("runs only with script/test --full");
+    }
+    is_full_run()
+}
+
 /// Returns a plain HTTP client that follows redirects.
 #[must_use]
 pub fn http_client() -> reqwest::Client {

@@ -9,16 +9,22 @@ use base64::engine::general_purpose::STANDARD;
 use ed25519_dalek::SigningKey;
 use rand::TryRng as _;
 use rand::rngs::SysRng;
-use std::fs::{File, OpenOptions, Permissions};
+use std::fs::{DirBuilder, File, OpenOptions, Permissions};
 use std::io::Write as _;
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown};
-use std::path::Path;
+use std::os::unix::fs::{
+    DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown,
+};
+use std::path::{Path, PathBuf};
+use trued_api_types::FleetMembership;
 use trued_db::Database;
 use trued_db::components::{self, KeyStatus};
 use trued_db::fleet::FleetIdentity;
 use trued_model::checksum::ChecksumKey;
 use trued_model::grant::{Component, Credentials, Role};
 use trued_model::key::PublicKey;
+
+/// Extension of the file that stores a [`PendingKey`].
+const JOINING: &str = "joining";
 
 /// Generates 32 secret bytes.
 ///
@@ -104,6 +110,7 @@ pub fn read(path: &Path, role: Role) -> anyhow::Result<Credentials> {
             "cannot read the credentials file {}: {error}",
             path.display()
         ))
+        .hint(creation_hint(role))
     })?;
     let credentials: Credentials = serde_json::from_str(&text).map_err(|error| {
         ServerError::invalid(format!("{} is not a valid credentials file: {error}", path.display()))
@@ -129,13 +136,12 @@ pub fn read(path: &Path, role: Role) -> anyhow::Result<Credentials> {
     Ok(credentials)
 }
 
-/// Returns a hint with the command that creates credentials for `role`.
+/// Returns a hint on how to get credentials for `role`.
 fn creation_hint(role: Role) -> String {
-    let command = match role {
-        Role::Agent => "trued fileserver add NAME --rack RACK --url URL".to_owned(),
-        _ => format!("trued component add {role} NAME"),
-    };
-    format!("create one with `{command}`")
+    format!(
+        "a process creates a missing file if it has --join URL and a token from `trued join-token \
+         create NAME --role {role}`; `trued init` starts a new fleet"
+    )
 }
 
 /// Checks that the credentials belong to the database's fleet. Otherwise agents would reject every
@@ -162,8 +168,8 @@ pub fn check_fleet(
     );
     Err(ServerError::invalid(message)
         .hint(
-            "check --database-url, TRUED_DATABASE__URL or database.url, or create credentials for \
-             this fleet with `trued component add`",
+            "check --database-url, TRUED_DATABASE__URL or database.url, or remove the file and \
+             join this fleet with --join",
         )
         .into())
 }
@@ -180,7 +186,7 @@ pub async fn check_current(db: &Database, credentials: &Credentials) -> anyhow::
         KeyStatus::Unknown | KeyStatus::Current | KeyStatus::Next => return Ok(()),
         KeyStatus::Revoked => {
             ServerError::invalid(format!("{role} {name} was revoked and is no longer trusted"))
-                .hint(format!("add a new one with `trued component add {role} NAME`"))
+                .hint("remove its credentials file, and join again with --join and a new --name")
         }
         KeyStatus::Replaced => {
             ServerError::invalid(format!("the credentials of {role} {name} have been replaced"))
@@ -202,6 +208,69 @@ pub async fn check_current(db: &Database, credentials: &Credentials) -> anyhow::
 pub fn write(path: &Path, credentials: &Credentials) -> anyhow::Result<()> {
     let text = serde_json::to_string_pretty(credentials)?;
     replace_file(path, &text).with_context(|| format!("writing {}", path.display()))
+}
+
+/// Writes any secret as [`write()`] does, and creates missing directories for their owner only.
+///
+/// # Errors
+/// Fails if a directory or the file cannot be written.
+pub fn write_secret(path: &Path, text: &str) -> anyhow::Result<()> {
+    let directory = path.parent().unwrap_or(Path::new(""));
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(directory);
+    let written = created.and_then(|()| replace_file(path, text));
+    written.with_context(|| format!("writing {}", path.display()))
+}
+
+/// The secret key of a component that has no credentials file yet. It is kept in `FILE.joining`
+/// during registration, so that an interrupted registration is repeated with the same key.
+pub struct PendingKey {
+    credentials: PathBuf,
+    seed: [u8; 32],
+}
+
+impl PendingKey {
+    /// Reads the pending key of the credentials file at `path`, or generates one. Writes nothing.
+    ///
+    /// # Errors
+    /// Fails if the system RNG is unavailable.
+    pub fn open(path: &Path) -> anyhow::Result<Self> {
+        let text = std::fs::read_to_string(path.with_added_extension(JOINING)).ok();
+        let saved = text.and_then(|text| <[u8; 32]>::try_from(STANDARD.decode(text).ok()?).ok());
+        Ok(Self { credentials: path.to_owned(), seed: saved.map_or_else(random_secret, Ok)? })
+    }
+
+    /// Saves the key durably. Call this before registering the key.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be written.
+    pub fn save(&self) -> anyhow::Result<()> {
+        write_secret(&self.credentials.with_added_extension(JOINING), &STANDARD.encode(self.seed))
+    }
+
+    /// Returns the **secret** key.
+    pub(crate) const fn seed(&self) -> &[u8; 32] {
+        &self.seed
+    }
+
+    /// Returns the public identity of a component with this key.
+    #[must_use]
+    pub fn component(&self, name: &str, role: Role) -> Component {
+        let public_key = PublicKey::from(&SigningKey::from_bytes(&self.seed));
+        let (id, name) = (name.to_owned(), name.to_owned());
+        Component { id, name, role, public_key, next_public_key: None }
+    }
+
+    /// Writes the credentials file of the registered `component`, and deletes the pending key.
+    ///
+    /// # Errors
+    /// Fails if a file cannot be written or deleted.
+    pub fn finish(self, component: Component, membership: FleetMembership) -> anyhow::Result<()> {
+        let FleetMembership { fleet, components, checksum_key } = membership;
+        let secret = STANDARD.encode(self.seed);
+        write(&self.credentials, &assemble(fleet, component, secret, components, checksum_key))?;
+        let pending = self.credentials.with_added_extension(JOINING);
+        std::fs::remove_file(&pending).with_context(|| format!("deleting {}", pending.display()))
+    }
 }
 
 fn replace_file(path: &Path, text: &str) -> std::io::Result<()> {
@@ -251,9 +320,7 @@ mod tests {
         write(&path, &Credentials { secret_key: other, ..written }).unwrap();
         assert!(read(&path, Role::Worker).unwrap_err().to_string().contains("do not match"));
         std::fs::write(&path, "[fleet]").unwrap();
-        for (role, command) in
-            [(Role::Agent, "trued fileserver add"), (Role::Router, "trued component add router")]
-        {
+        for (role, command) in [(Role::Agent, "--role agent"), (Role::Router, "--role router")] {
             let error = read(&path, role).unwrap_err();
             let hint = error.downcast_ref::<ServerError>().and_then(|failure| failure.hint.clone());
             assert!(hint.is_some_and(|hint| hint.contains(command)), "{error}");

@@ -45,7 +45,7 @@ pub async fn open_existing(url: &str) -> anyhow::Result<Database> {
         if !path.exists() {
             let message = format!("database file {} does not exist", path.display());
             return Err(ServerError::invalid(message)
-                .hint(format!("{DATABASE_SETTINGS_HINT}; `trued migrate` creates a new database"))
+                .hint(format!("{DATABASE_SETTINGS_HINT}; `trued init` creates a new fleet"))
                 .into());
         }
     }

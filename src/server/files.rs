@@ -2,7 +2,6 @@
 //! process.
 
 use crate::error::{ServerError, format_chain};
-use crate::settings;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use parking_lot::RwLock;
@@ -13,7 +12,7 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 use tokio_util::task::TaskTracker;
-use trued_config::{Config, ConfigLayers};
+use trued_config::Config;
 use trued_controller::goal_sync::restore_state;
 use trued_db::Database;
 use trued_goals::Goal;
@@ -31,27 +30,17 @@ const RELOAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Locations of goal and repair files.
 #[derive(Debug, Clone)]
 pub struct DefinitionDirectories {
-    /// Directory of goal files.
-    pub goals: PathBuf,
+    /// Directory of goal files, or `None` for the built-in goals.
+    pub goals: Option<PathBuf>,
     /// Directory of repair files, or `None` for the built-in repairs.
     pub repairs: Option<PathBuf>,
 }
 
-/// Returns the configured directories. Goals need a directory; repairs fall back to the built-in
-/// ones.
+/// Returns the configured directories.
 #[must_use]
-pub fn locate(layers: &ConfigLayers, config: &Config) -> DefinitionDirectories {
-    let repairs =
-        settings::locate_builtin_directory(layers, "repairs.directory", &config.goals.repairs);
-    let repairs = (!layers.is_default("repairs.directory") || repairs.is_dir()).then_some(repairs);
-    DefinitionDirectories {
-        goals: settings::locate_builtin_directory(
-            layers,
-            "goals.directory",
-            &config.goals.directory,
-        ),
-        repairs,
-    }
+pub fn locate(config: &Config) -> DefinitionDirectories {
+    let goals = &config.goals;
+    DefinitionDirectories { goals: goals.directory.clone(), repairs: goals.repairs.clone() }
 }
 
 impl DefinitionDirectories {
@@ -148,23 +137,33 @@ pub struct OverrideSources {
 }
 
 impl GoalReloader {
-    /// Loads a goals directory for the first time.
+    /// Loads a goals directory, or the built-in goals, for the first time.
     ///
     /// # Errors
     /// Fails if the directory is missing or unreadable.
     pub async fn open(
-        directory: &Path,
+        directory: Option<&Path>,
         source: GoalEvaluator,
         repairs: RepairRegistry,
         shared: SharedGoals,
         overrides: OverrideSources,
     ) -> anyhow::Result<Self> {
-        let library = load(directory, source, &repairs.snapshot())
-            .await?
-            .with_fallbacks(&overrides.fallbacks);
+        let loaded =
+            GoalLibrary::load_or_builtin(directory, source, repairs.snapshot().subjects()).await;
+        let library = loaded.map_err(|problem| {
+            ServerError::invalid(problem.message)
+                .hint("set the goals directory with goals.directory (TRUED_GOALS__DIRECTORY)")
+        })?;
+        let library = library.with_fallbacks(&overrides.fallbacks);
         let mut files = Self { library, repairs, shared, overrides, unknown_goals: Vec::new() };
         files.publish().await;
         Ok(files)
+    }
+
+    /// Returns a copy of the library, so that a controller need not validate every goal again.
+    #[must_use]
+    pub fn library(&self) -> GoalLibrary {
+        self.library.clone()
     }
 
     /// Reloads the goals.
@@ -235,23 +234,6 @@ impl GoalReloader {
     }
 }
 
-/// Loads a goals directory.
-///
-/// # Errors
-/// Fails if the directory is missing or unreadable.
-pub async fn load(
-    directory: &Path,
-    source: GoalEvaluator,
-    repairs: &RepairSet,
-) -> anyhow::Result<GoalLibrary> {
-    let loaded = GoalLibrary::load(directory, source, repairs.subjects()).await;
-    loaded.map_err(|problem| {
-        ServerError::invalid(problem.message)
-            .hint("set the goals directory with goals.directory (TRUED_GOALS__DIRECTORY)")
-            .into()
-    })
-}
-
 /// Re-runs this process's goals to confirm that a finding still applies.
 #[derive(Debug)]
 pub struct GoalRechecker {
@@ -308,7 +290,7 @@ mod tests {
         };
         let repairs = Arc::new(trued_planner::library::shipped().unwrap()).into();
         let files = GoalReloader::open(
-            directory.path(),
+            Some(directory.path()),
             GoalEvaluator::new(scratch.url()).unwrap(),
             repairs,
             shared.clone(),

@@ -8,14 +8,17 @@ pub mod credentials;
 pub mod database;
 pub mod error;
 pub mod files;
+pub mod join;
 pub mod local;
 mod notify;
+mod probes;
 pub mod process;
 mod repairs;
 mod route;
 pub mod settings;
 mod ssh;
 pub mod stores;
+mod validation;
 pub mod wiring;
 
 pub use error::{ErrorKind, ServerError};

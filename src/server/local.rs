@@ -3,6 +3,7 @@
 //! The controller, worker and API run in this process. Each fileserver's agent is a separate
 //! process, so that users can kill it. Starting again resumes the existing fleet.
 
+mod agents;
 mod child;
 mod directory;
 mod fleet;
@@ -19,6 +20,7 @@ use trued_config::{Config, ConfigLayers};
 use trued_db::{Database, fileservers};
 use trued_goals::library::write_builtin;
 use trued_model::Timestamp;
+use trued_model::grant::Role;
 use trued_router::authorize::Access;
 use trued_router::ssh::SshListener;
 use trued_runtime::shutdown::Shutdown;
@@ -36,6 +38,7 @@ use startup_progress::{
     POLL_INTERVAL, StartupProgress, describe_pending, offline_fileservers, probe_write, retry_for,
 };
 
+pub use agents::LocalAgents;
 pub use directory::UpFile;
 
 /// How long startup waits for all agents to be online.
@@ -53,6 +56,8 @@ pub struct LocalFleetOptions {
     pub fileservers: u16,
     /// Whether an agent that exits is restarted.
     pub respawn: bool,
+    /// Command-line flags that give the agents the log level and format of this process.
+    pub log_flags: Vec<String>,
 }
 
 /// Addresses and locations of a running local fleet.
@@ -87,6 +92,7 @@ pub async fn run(
     report: fn(&str),
     on_ready: impl FnOnce(LocalFleetSummary<'_>),
 ) -> Result<(), ServerError> {
+    process.validate(Role::ALL).await?;
     let ProcessConfig { mut config, layers, file } = process;
     if layers.is_default("worker.shutdown_grace") {
         config.worker.shutdown_grace = DEFAULT_SHUTDOWN_GRACE;
@@ -102,7 +108,7 @@ pub async fn run(
     let data = DataDirectory::acquire(&options.data)?;
     let (db, identity) =
         progress.during("the database to open", open_database(&config, &data)).await?;
-    let directories = prepare_directories(&layers, &config, &data)?;
+    let directories = prepare_directories(&config, &data)?;
     if config.lfs.url.is_none() {
         config.lfs.url = Some(data.object_store()?);
     }
@@ -130,12 +136,12 @@ pub async fn run(
     // The router decides from the configuration whether to check the Host header.
     config.router.anonymous_writes = anonymous == Some(Access::Write);
     let shutdown = Shutdown::new();
-    let goals = std::path::absolute(&directories.goals)?;
+    let goals = std::path::absolute(directories.goals.as_deref().unwrap_or(data.path()))?;
     let runtime = ProcessContext::new(config, db.clone(), identity, directories);
     let runtime = progress.during("goals to be validated on the database", runtime).await?;
     let unknown_variables = layers.unknown_variables().map(|(name, _)| name.to_owned()).collect();
     let children =
-        AgentSupervisor::new(members.agents.clone(), options.respawn, capacity, unknown_variables)?
+        AgentSupervisor::new(members.agents.clone(), &options, capacity, unknown_variables)?
             .with_config(&layers);
     handle_sighup(&shutdown, file, layers, "reloading goals, repairs, tokens and certificates");
     let started_at = progress.during("the database to respond", db.now()).await?;
@@ -189,19 +195,18 @@ pub async fn run(
 /// directory. Each start restores missing built-in files and upgrades unedited ones, so a goal is
 /// disabled with `mode: observe` and not by deleting its file.
 fn prepare_directories(
-    layers: &ConfigLayers,
     config: &Config,
     data: &DataDirectory,
 ) -> anyhow::Result<DefinitionDirectories> {
-    let mut found = files::locate(layers, config);
+    let mut found = files::locate(config);
     let mut modified = Vec::new();
-    if layers.is_default("goals.directory") {
-        found.goals = data.path().join("goals");
-        write_builtin(&found.goals)
-            .with_context(|| format!("writing goals to {}", found.goals.display()))?;
+    if found.goals.is_none() {
+        let goals = data.path().join("goals");
+        write_builtin(&goals).with_context(|| format!("writing goals to {}", goals.display()))?;
+        found.goals = Some(goals);
         modified.extend(directory::upgrade(data.path(), directory::builtin_goal_files())?);
     }
-    if layers.is_default("repairs.directory") {
+    if found.repairs.is_none() {
         let repairs = data.path().join("repairs");
         trued_planner::library::write_shipped(&repairs)
             .with_context(|| format!("writing repairs to {}", repairs.display()))?;
@@ -239,6 +244,18 @@ async fn open_database(
     };
     let db = database::open(&url).await?;
     db.migrate().await?;
+    // A new identity would not match the existing keys and disks.
+    if data.credentials_path(fleet::FIRST_AGENT).exists()
+        && trued_db::fleet::find(&db).await?.is_none()
+    {
+        let path = data.path().display();
+        return Err(ServerError::invalid(format!("{path} has a fleet, but its database is empty"))
+            .hint(format!(
+                "check the database URL, or rebuild the database from the disks with `trued \
+                 inventory import --data {path}`"
+            ))
+            .into());
+    }
     let identity = database::ensure_fleet(&db).await?;
     // If permission is denied, `status` shows a note.
     database::ensure_goals_role(&db, config).await?;

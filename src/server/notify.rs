@@ -57,7 +57,7 @@ mod tests {
     fn unit_users_and_credentials_are_created_or_documented() {
         let users =
             std::fs::read_to_string(project_path("packaging/sysusers.d/trued.conf")).unwrap();
-        let guide = std::fs::read_to_string(project_path("docs/how-to/deploy.md")).unwrap();
+        let guide = std::fs::read_to_string(project_path("packaging/README.md")).unwrap();
         let units = units();
         assert_eq!(units.len(), 4);
         for (unit, text) in units {
@@ -67,6 +67,16 @@ mod tests {
                         let is_created =
                             users.lines().any(|line| line.starts_with(&format!("u {value} ")));
                         assert!(is_created, "{unit}: sysusers.d does not create {value}");
+                    }
+                    "EnvironmentFile" | "ReadWritePaths" => {
+                        for path in value.split(' ') {
+                            let path = path.trim_start_matches('-').replace("%i", "fs-1");
+                            assert!(guide.contains(&path), "{unit}: {path} is not documented");
+                        }
+                    }
+                    "StateDirectory" => {
+                        let flag = format!("--credentials %S/{value}/credentials.json");
+                        assert!(text.contains(&flag), "{unit}: cannot write its credentials");
                     }
                     "LoadCredential" => {
                         let (name, path) = value.split_once(':').unwrap();

@@ -34,7 +34,7 @@ use trued_runtime::tls::ServerCertificate;
 
 use crate::error::{ErrorKind, ServerError, format_chain};
 use crate::wiring::{self, ControllerInputs, ProcessContext};
-use crate::{ProcessConfig, credentials, database, files, notify, route, settings, ssh};
+use crate::{ProcessConfig, credentials, database, files, notify, probes, route, settings, ssh};
 
 /// Options of a controller process.
 #[derive(Debug)]
@@ -95,6 +95,10 @@ pub async fn run_controller(
     options: ControllerOptions,
     on_ready: impl FnOnce(&str),
 ) -> Result<(), ServerError> {
+    process.validate(&[Role::Controller]).await?;
+    if options.worker_credentials.is_some() {
+        process.validate(&[Role::Worker]).await?;
+    }
     let ProcessConfig { config, layers, file } = process;
     let url = database::require_url(config.database_url.clone())?;
     let controller = credentials::read(&options.credentials, Role::Controller)?;
@@ -122,7 +126,7 @@ pub async fn run_controller(
     if let Some(worker) = &worker {
         credentials::check_current(&db, worker).await?;
     }
-    let directories = files::locate(&layers, &config);
+    let directories = files::locate(&config);
     let timing = ShutdownTiming::from_config(&config, true, worker.is_some());
     let runtime = ProcessContext::new(config, db, fleet, directories).await?;
     let shutdown = Shutdown::new();
@@ -152,21 +156,17 @@ pub async fn run_worker(
     credentials_path: &Path,
     on_ready: impl FnOnce(&str),
 ) -> Result<(), ServerError> {
+    process.validate(&[Role::Worker]).await?;
     let ProcessConfig { config, layers, file } = process;
     let url = database::require_url(config.database_url.clone())?;
     let credentials = credentials::read(credentials_path, Role::Worker)?;
     let (db, fleet) = database::open_current(&url).await?;
     credentials::check_fleet(credentials_path, &credentials, &fleet)?;
     credentials::check_current(&db, &credentials).await?;
-    let directories = files::locate(&layers, &config);
+    let directories = files::locate(&config);
     let timing = ShutdownTiming::from_config(&config, false, true);
-    let metrics_listener = match config.worker.metrics_listen {
-        Some(address) => Some(
-            trued_api::bind(address, &layers.describe_source("worker.metrics_listen", None))
-                .await?,
-        ),
-        None => None,
-    };
+    let metrics_listener =
+        probes::bind(&layers, "worker.metrics_listen", config.worker.metrics_listen).await?;
     let runtime = ProcessContext::new(config, db, fleet, directories).await?;
     let shutdown = Shutdown::new();
     handle_sighup(&shutdown, file, layers, "reloading goals and repairs");
@@ -188,6 +188,7 @@ pub async fn run_router(
     credentials_path: &Path,
     on_ready: impl FnOnce(&str),
 ) -> Result<(), ServerError> {
+    process.validate(&[Role::Router]).await?;
     let ProcessConfig { config, layers, file } = process;
     let url = database::require_url(config.database_url.clone())?;
     let credentials = credentials::read(credentials_path, Role::Router)?;
@@ -195,14 +196,9 @@ pub async fn run_router(
     let listener = trued_api::bind_anywhere(config.router.listen, &listen_source).await?;
     let ssh = ssh::bind(&layers, &config).await?;
     let (metrics, router_metrics) = Metrics::with_router();
-    let metrics_listener = match config.router.metrics_listen {
-        Some(address) => Some((
-            trued_api::bind(address, &layers.describe_source("router.metrics_listen", None))
-                .await?,
-            metrics,
-        )),
-        None => None,
-    };
+    let metrics_listener =
+        probes::bind(&layers, "router.metrics_listen", config.router.metrics_listen).await?;
+    let metrics_listener = metrics_listener.map(|listener| (listener, metrics));
     let authorizer = route::authorizer(&config, route::anonymous_access(&config.router))?;
     let (db, fleet) = database::open_current(&url).await?;
     if let Some(file) = &config.database_password_file {
@@ -255,11 +251,18 @@ pub async fn run_agent(
     options: AgentProcessOptions,
     on_ready: impl FnOnce(&str),
 ) -> Result<(), ServerError> {
+    process.validate(&[Role::Agent]).await?;
     let ProcessConfig { config, layers, file } = process;
     let AgentProcessOptions { credentials, root, listen, has_parent } = options;
     let credentials = credentials::read(&credentials, Role::Agent)?;
     let options = agent_options(&config, AgentOptions::new(credentials, root, Listen::At(listen)));
     let shutdown = Shutdown::new();
+    // The agents of a local fleet share their settings, so they cannot all bind this address.
+    let metrics_address = config.agent.metrics_listen.filter(|_| !has_parent);
+    if let Some(socket) = probes::bind(&layers, "agent.metrics_listen", metrics_address).await? {
+        let probe = probes::AgentProbe(options.status.clone());
+        shutdown.spawn_once(trued_api::probes::serve(socket, probe, shutdown.clone()));
+    }
     handle_sighup(&shutdown, file, layers, "an agent has no files to reload");
     let stop = shutdown.token();
     shutdown.spawn_once(async move {
@@ -384,6 +387,10 @@ pub struct ApiListener {
     pub listener: TcpListener,
     /// TLS certificate, or `None` for plain HTTP.
     pub certificate: Option<Arc<ServerCertificate>>,
+    /// The socket for `http.metrics_listen`, if that is set.
+    pub metrics_listener: Option<TcpListener>,
+    /// The socket for `join.listen`, if that is set.
+    pub join_listener: Option<TcpListener>,
     /// URL at which local commands reach the API.
     pub url: String,
 }
@@ -401,7 +408,10 @@ impl ApiListener {
         let listener =
             listen::bind_api(settings.listen, &listen_source, certificate.is_some()).await?;
         let url = local_url(listener.local_addr()?, certificate.is_some());
-        Ok(Self { listener, certificate, url })
+        let metrics_listener =
+            probes::bind(layers, "http.metrics_listen", settings.metrics_listen).await?;
+        let join_listener = probes::bind(layers, "join.listen", config.join.listen).await?;
+        Ok(Self { listener, certificate, metrics_listener, join_listener, url })
     }
 }
 

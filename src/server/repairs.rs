@@ -139,7 +139,7 @@ mod tests {
         std::fs::create_dir(&goals).unwrap();
         std::fs::write(goals.join("probe.sql"), GOAL).unwrap();
         let directories =
-            DefinitionDirectories { goals: goals.clone(), repairs: Some(repairs.clone()) };
+            DefinitionDirectories { goals: Some(goals.clone()), repairs: Some(repairs.clone()) };
         let current = RepairRegistry::from(Arc::new(directories.repairs().unwrap()));
         let (db, shared) = (scratch.database().clone(), SharedGoals::default());
         let overrides = OverrideSources {
@@ -148,10 +148,15 @@ mod tests {
             fallbacks: FallbackVersions::default(),
         };
         let source = GoalEvaluator::new(scratch.url()).unwrap();
-        let mut files =
-            GoalReloader::open(&goals, source, current.clone(), shared.clone(), overrides)
-                .await
-                .unwrap();
+        let mut files = GoalReloader::open(
+            Some(goals.as_path()),
+            source,
+            current.clone(),
+            shared.clone(),
+            overrides,
+        )
+        .await
+        .unwrap();
         let runs = || shared.without_overrides()[0].running.is_some();
         assert!(!runs(), "its repair does not exist yet");
 
@@ -193,10 +198,8 @@ mod tests {
             (ScratchDatabase::sqlite().await.unwrap(), tempfile::tempdir().unwrap());
         let (db, repairs_directory) = (scratch.database(), directory.path().join("repairs"));
         write_shipped(&repairs_directory).unwrap();
-        let directories = DefinitionDirectories {
-            goals: directory.path().join("goals"),
-            repairs: Some(repairs_directory.clone()),
-        };
+        let directories =
+            DefinitionDirectories { goals: None, repairs: Some(repairs_directory.clone()) };
         let file = repairs_directory.join("trim.toml");
         let text = std::fs::read_to_string(&file).unwrap();
         let in_flight = |current: &RepairRegistry| {

@@ -70,10 +70,15 @@ pub const fn anonymous_access(config: &RouterConfig) -> Option<Access> {
 pub async fn wait_until_trusted(db: &Database, agents: &AgentClient, shutdown: &Shutdown) {
     let (deadline, stop) = (Instant::now() + TRUST_TIMEOUT, shutdown.token());
     loop {
-        let all = fileservers::all(db).await.unwrap_or_default();
+        let all = fileservers::active(db).await.unwrap_or_default();
         let probes = all.iter().map(async |fileserver| {
             let endpoint = fileserver.endpoint();
             let response = agents.status(&endpoint, STATUS_TIMEOUT).await;
+            if let Ok(status) = &response {
+                // After a database restore, a router may create repositories before a controller
+                // runs. If this fails, the controller's next heartbeat repeats it.
+                let _ = trued_db::rebuild::reserve_ids_through(db, status.highest_repository).await;
+            }
             matches!(response, Err(CallError::Rejected(rpc_error)) if rpc_error.code == RpcErrorCode::Forbidden)
         });
         let untrusting =
@@ -195,15 +200,13 @@ fn lease_store(
     if !config.redis.routing_map {
         return Ok(None);
     }
-    let transport = wiring::redis_transport(config, fleet, rng)?.ok_or_else(|| {
-        ServerError::invalid("redis.routing_map is set, but redis.url is empty")
-            .hint("set redis.url, or turn the routing map off")
-    })?;
+    // Validation has rejected a routing map without Redis.
+    let Some(transport) = wiring::redis_transport(config, fleet, rng)? else { return Ok(None) };
     let redis = RedisCache::new(transport, fleet);
     Ok(Some(Arc::new(LeaseStore::new(db.clone(), redis, credentials::random_secret()?))))
 }
 
-fn pre_receive_hook(
+pub(crate) fn pre_receive_hook(
     config: &Config,
     shutdown: &Shutdown,
 ) -> anyhow::Result<Option<push::PreReceiveHook>> {
@@ -245,8 +248,7 @@ fn serve_metrics(
     let probe_state = trued_api::probes::ProbeState {
         db,
         outbox,
-        shutdown_requested: shutdown.draining(),
-        metrics: Arc::new(metrics),
+        metrics,
         // The router keeps serving reads from its cache, which would not help if load balancers
         // removed all routers at once.
         degraded_check: Some(Arc::new(move || route_cache.unavailable_reason())),

@@ -47,26 +47,6 @@ pub(crate) fn changed_keys(
     Ok(since.changed_keys(&now))
 }
 
-/// Locates a directory of built-in files. If the default path does not exist, searches the
-/// executable's ancestors and then `/usr/share/trued`.
-#[must_use]
-pub(crate) fn locate_builtin_directory(
-    layers: &ConfigLayers,
-    key: &str,
-    configured: &Path,
-) -> PathBuf {
-    if !layers.is_default(key) || configured.is_dir() {
-        return configured.to_owned();
-    }
-    let executable = std::env::current_exe().unwrap_or_default();
-    let candidates =
-        executable.ancestors().skip(1).take(4).map(|ancestor| ancestor.join(configured));
-    candidates
-        .chain([Path::new("/usr/share/trued").join(configured)])
-        .find(|path| path.is_dir())
-        .unwrap_or_else(|| configured.to_owned())
-}
-
 /// Converts a goal override from the configuration to a [`GoalOverride`].
 #[must_use]
 pub fn goal_override(configured: ConfiguredGoalOverride) -> GoalOverride {

@@ -25,14 +25,20 @@ pub(crate) async fn with_host_keys(
     db: &Database,
 ) -> anyhow::Result<Option<SshListener>> {
     let Some(listener) = listener else { return Ok(None) };
-    let host_keys = if config.ssh.host_keys.is_empty() {
+    let host_keys = if let Some(configured) = configured_host_keys(config)? {
+        configured
+    } else {
         let new = credentials::random_secret()?;
         HostKeys::from_seed(&secrets::ensure(db, Secret::SshHostKey, new).await?)
-    } else {
-        HostKeys::load(&config.ssh.host_keys)
-            .map_err(|error| ServerError::invalid(format!("ssh.host_keys: {error}")))?
     };
     Ok(Some(SshListener { listener, host_keys }))
+}
+
+/// Loads the keys in `ssh.host_keys`, if any.
+pub(crate) fn configured_host_keys(config: &Config) -> Result<Option<HostKeys>, ServerError> {
+    let paths = &config.ssh.host_keys;
+    let loaded = (!paths.is_empty()).then(|| HostKeys::load(paths)).transpose();
+    loaded.map_err(|error| ServerError::invalid(format!("ssh.host_keys: {error}")))
 }
 
 /// Logs the server's address and host keys, for publication to users.

@@ -35,6 +35,7 @@ use trued_router::authorize::Access;
 use trued_router::ssh::SshListener;
 use trued_rpc::AgentClient;
 use trued_runtime::clock::SyncedClock;
+use trued_runtime::mtls::Identity;
 use trued_runtime::shutdown::{Shutdown, wait_for_reload};
 use trued_runtime::telemetry::metrics::Metrics;
 use trued_runtime::telemetry::metrics::loops::LoopMetrics;
@@ -43,7 +44,7 @@ use trued_worker::Worker;
 
 use crate::error::{ServerError, format_chain};
 use crate::files::{
-    self, DefinitionDirectories, GoalRechecker, GoalReloader, OverrideSources, SharedGoals,
+    DefinitionDirectories, GoalRechecker, GoalReloader, OverrideSources, SharedGoals,
 };
 use crate::process::ApiListener;
 use crate::repairs::{self, RepairWatcher};
@@ -59,7 +60,6 @@ pub struct ProcessContext {
     repairs: RepairRegistry,
     goals: SharedGoals,
     configured_overrides: Arc<Vec<GoalOverride>>,
-    fallbacks: FallbackVersions,
     directories: DefinitionDirectories,
     files: Arc<tokio::sync::Mutex<GoalReloader>>,
     watcher_started: AtomicBool,
@@ -111,14 +111,13 @@ impl ProcessContext {
         let configured_overrides =
             config.goals.overrides.iter().cloned().map(settings::goal_override).collect();
         let configured_overrides: Arc<Vec<GoalOverride>> = Arc::new(configured_overrides);
-        let fallbacks = FallbackVersions::default();
         let overrides = OverrideSources {
             db: db.clone(),
             configured: Arc::clone(&configured_overrides),
-            fallbacks: fallbacks.clone(),
+            fallbacks: FallbackVersions::default(),
         };
         let files = GoalReloader::open(
-            &directories.goals,
+            directories.goals.as_deref(),
             source.clone(),
             repairs.clone(),
             goals.clone(),
@@ -133,7 +132,6 @@ impl ProcessContext {
             repairs,
             goals,
             configured_overrides,
-            fallbacks,
             directories,
             files: Arc::new(tokio::sync::Mutex::new(files)),
             watcher_started: AtomicBool::new(false),
@@ -161,10 +159,7 @@ impl ProcessContext {
         let agents = AgentClient::new(inputs.credentials)?.with_clock(&self.clock);
         let previous = credentials::previous(inputs.credentials);
         let previous_agents = previous.as_ref().map(AgentClient::new).transpose()?;
-        let library =
-            files::load(&self.directories.goals, self.source.clone(), &self.repairs.snapshot())
-                .await?;
-        let library = library.with_fallbacks(&self.fallbacks);
+        let library = self.files.lock().await.library();
         let backup_url = self.config.backup.url.as_ref().map(ToString::to_string);
         trued_db::backups::publish_store(&self.db, backup_url.as_deref()).await?;
         let controller = Controller {
@@ -210,7 +205,16 @@ impl ProcessContext {
             WebhookDispatcher { database: self.db.clone(), webhooks, fleet, holder, rng };
         dispatcher.start(shutdown).map_err(|error| ServerError::invalid(error.to_string()))?;
         shutdown.spawn_once(controller.run(shutdown.token()));
-        let ApiListener { listener, certificate, .. } = inputs.api_listener;
+        let ApiListener { listener, certificate, metrics_listener, join_listener, .. } =
+            inputs.api_listener;
+        if let Some(socket) = join_listener {
+            let identity = Identity::of(inputs.credentials)?;
+            trued_api::join::start(socket, &identity, api.admin.clone(), shutdown)?;
+        }
+        if let Some(socket) = metrics_listener {
+            let probes = trued_api::probes::serve_controller(socket, api.clone(), shutdown.clone());
+            shutdown.spawn_once(probes);
+        }
         let proxies = self.config.http.trusted_proxies.clone();
         shutdown.spawn_once(trued_api::serve(
             listener,
@@ -289,8 +293,7 @@ impl ProcessContext {
         let probe_state = trued_api::probes::ProbeState {
             db: self.db.clone(),
             outbox: self.outbox(),
-            shutdown_requested: shutdown.draining(),
-            metrics: Arc::new(Metrics::default().with_loops(&self.loops)),
+            metrics: Metrics::default().with_loops(&self.loops),
             degraded_check: None,
         };
         shutdown.spawn_once(trued_api::probes::serve(listener, probe_state, shutdown.clone()));
@@ -419,7 +422,7 @@ pub fn start_pool_monitor(db: &Database, shutdown: &Shutdown) {
 
 /// Interval between component heartbeats. Revocation is checked every second, because agents soon
 /// reject a revoked component and its work would fail.
-const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(30);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Returns a clock synchronized with the database, if the database responds.
 pub async fn database_clock(db: &Database) -> SyncedClock {

@@ -129,26 +129,11 @@ impl RepositorySnapshot {
             }
         }
         let source = match (plan.step, plan.source_id) {
-            (
-                Step::Verify
-                | Step::Scrub
-                | Step::Repack
-                | Step::Prune
-                | Step::Resume
-                | Step::Remove
-                | Step::Purge
-                | Step::RecoverPush
-                | Step::SetReplication
-                | Step::BackUp
-                | Step::VerifyBackup
-                | Step::ExpireBackups
-                | Step::PullMirror
-                | Step::Exec,
-                _,
-            )
-            | (Step::Replicate | Step::Resync, None) => None,
-            (_, None) => return Err(StepOutcome::Stale("the plan has no source".into())),
-            (_, Some(id)) => Some(self.source_endpoint(id, destination_id)?),
+            (Step::Replicate | Step::Resync | Step::Move, Some(id)) => {
+                Some(self.source_endpoint(id, destination_id)?)
+            }
+            (Step::Move, None) => return Err(StepOutcome::Stale("the plan has no source".into())),
+            _ => None,
         };
         Ok(StepEndpoints { destination_id, destination, source })
     }

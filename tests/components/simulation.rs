@@ -59,7 +59,7 @@ fn env_number(name: &str) -> Option<u64> {
 fn invariants_hold_and_fleet_recovers() {
     let single_seed = env_number("TRUED_TEST_SEED");
     let seed_count = env_number("TRUED_TEST_SEEDS")
-        .unwrap_or(if std::env::var_os("TRUED_TEST_FULL").is_some() { 2_000 } else { 200 });
+        .unwrap_or(if trued_runtime::testing::is_full_run() { 2_000 } else { 200 });
     let summary = run(single_seed.map_or(0..seed_count, |seed| seed..seed + 1), None);
     println!("{summary:?}");
     assert_eq!(summary.violation, None);

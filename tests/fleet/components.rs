@@ -148,7 +148,7 @@ impl ChaosFleet {
             let address = format!("{}:7080", fleet.network.address(node));
             let url = format!("https://{}", fleet.proxied_address(node, address));
             let credentials =
-                fleet.run_ok(&["fileserver", "add", &name, "--rack", &rack, "--url", &url]);
+                fleet.run_ok(&["fileserver", "add", &name, "--rack", &rack, "--agent-url", &url]);
             fleet.add(&name, "agent", &credentials);
         }
         (CONTROLLERS..COMPONENTS).for_each(|node| fleet.start_component(node));
@@ -373,7 +373,6 @@ impl ChaosFleet {
         let run_on = |node: usize| {
             let mut command = self.network.command_on(node, OsStr::new("timeout"));
             command.arg("20").arg(program()).args(arguments);
-            // Avoid `--url`, which fileserver commands also use.
             command
                 .env("NO_COLOR", "1")
                 .env("TRUED_URL", format!("http://127.0.0.1:{}", api_port(node)));

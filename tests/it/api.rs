@@ -34,7 +34,7 @@ fn responses_conform_to_openapi_schema() {
         up.run_ok(&["token", "create", "tester", "--role", "admin", "--database-url", &database]);
     let output = Command::new(program)
         .current_dir(dir.path())
-        .args(["run", &format!("{}/api/openapi.json", url(&up))])
+        .args(["run", &format!("{}/api/openapi.json", up.url())])
         .args(["--header", &format!("Authorization: Bearer {}", token.trim())])
         .args([
             "--checks",
@@ -62,12 +62,6 @@ fn responses_conform_to_openapi_schema() {
         printed.contains("Test cases:") && !printed.contains("No tests were run"),
         "the time limit was too short to run any case"
     );
-}
-
-fn url(up: &LocalFleet) -> String {
-    let file = std::fs::read_to_string(up.data().join("up.json")).expect("read up.json");
-    let up: Value = serde_json::from_str(&file).expect("JSON");
-    up["url"].as_str().expect("missing url in up.json").to_owned()
 }
 
 /// A name that injects a chat mention, an HTML image and a spreadsheet formula.
@@ -105,7 +99,7 @@ fn untrusted_text_is_escaped_in_all_outputs() {
         key.display()
     );
     std::fs::write(&settings, text).expect("written");
-    let up = LocalFleet::start(&["--config", settings.to_str().expect("text")]);
+    let up = LocalFleet::quiet(&["--config", settings.to_str().expect("text")]);
     std::fs::write(up.data().join("goals/nasty.sql"), HOSTILE_GOAL).expect("written");
     wait_until("the goal is evaluated", secs(60), || {
         let goals = up.json(&["goal", "list"]);
@@ -217,8 +211,8 @@ fn assert_http_escapes(up: &LocalFleet, name: &str, ids: [&str; 2]) {
         .chain(ids.map(|id| format!("/backlog/{id}")))
         .chain([format!("/repositories/{name}")]);
     let shared_paths: Vec<_> = shared_paths.collect();
-    let pages =
-        ["/", "/fleet", "/goals/nasty", "/goals/loud", "/attempts", "/audit"].map(str::to_owned);
+    let pages = ["/", "/traffic", "/fleet", "/goals/nasty", "/goals/loud", "/attempts", "/audit"]
+        .map(str::to_owned);
     for path in pages.iter().chain(&shared_paths) {
         let page = up.get(path);
         let (head, body) = page.split_once("\r\n\r\n").expect("missing body");

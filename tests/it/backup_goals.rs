@@ -50,13 +50,14 @@ fn goals_write_verify_replace_and_expire_chains() {
     let directory = tempfile::tempdir().unwrap();
     let (store, config) = (directory.path().join("store"), directory.path().join("trued.toml"));
     fs::create_dir(&store).unwrap();
-    let settings = format!(
-        "[backup]\nurl = \"{}\"\n[goal.backups-current]\nparam.delay = \"1ms\"\n",
-        store.display()
-    );
+    let schedules = ["removals-finish", "backups-expire", "backups-verified", "backups-current"]
+        .map(|goal| format!("[goal.{goal}]\nschedule = \"*/2 * * * * *\"\n"))
+        .concat();
+    // The delay belongs to the last section.
+    let settings =
+        format!("[backup]\nurl = \"{}\"\n{schedules}param.delay = \"1ms\"\n", store.display());
     fs::write(&config, settings).unwrap();
-    let up =
-        LocalFleet::start(&["--config", config.to_str().unwrap(), "--schedule", "*/2 * * * * *"]);
+    let up = LocalFleet::quiet(&["--config", config.to_str().unwrap()]);
     let source = heavy(&up.sources(), "site", 256 << 10);
     up.run_ok(&["repo", "import", source.to_str().unwrap()]);
     wait_for_backup(&up, "the full backup is verified", |backup| backup["verified_at"].is_i64());

@@ -31,7 +31,7 @@ fn a_destroyed_fleet_is_restored_from_a_directory() {
 
 #[test]
 fn a_destroyed_fleet_is_restored_from_s3() {
-    if std::env::var_os("TRUED_TEST_FULL").is_none() {
+    if !trued_runtime::testing::require_full_run() {
         return;
     }
     let has_lfs = git_succeeds(Path::new("."), &["lfs", "version"]);

@@ -17,8 +17,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-const SETTINGS: &str = "[goals]\nschedule = \"*/2 * * * * *\"\n[router]\nanonymous_reads = true\n\
-     anonymous_writes = true\n";
+const SETTINGS: &str = "[goals]\nschedule = \"*/30 * * * * *\"\n[router]\nanonymous_reads = true\n\
+     anonymous_writes = true\n[goal.replicas-match]\nschedule = \"*/2 * * * * *\"\n";
 
 /// Part of the error that a client sees while the write lock is held.
 const LOCKED: &str = "its replicas are being resynchronized";
@@ -309,13 +309,17 @@ fn wait_while_killing(
     kills
 }
 
+// `under_load`, `removal` and `takeover` cover its parts in every run.
 #[test]
 fn no_push_is_lost_during_moves_removals_and_crashes() {
+    if !trued_runtime::testing::require_full_run() {
+        return;
+    }
     let directory = tempfile::tempdir().expect("create directory");
     let engine = TestDatabase::sqlite(directory.path());
     let goals = goals_with_immediate_trim(directory.path());
     let goals = format!("[goals]\ndirectory = \"{}\"\n", goals.display());
-    let settings = SETTINGS.replace("[goals]\n", &goals)
+    let settings = SETTINGS.replace("*/30", "*/2").replace("[goals]\n", &goals)
         + "[worker]\nlease = \"6s\"\n[heartbeat]\ninterval = \"2s\"\n";
     let mut fleet = TestFleet::start(directory.path(), &engine.url, 0, &settings);
     for n in 1..=3 {

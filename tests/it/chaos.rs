@@ -306,8 +306,12 @@ fn world(directory: &Path, server: PostgresServer) -> ChaosEnv {
     ChaosEnv { fleet, agent_proxies, database_proxies, server }
 }
 
+// `tests/fleet` checks pushes under faults in every run.
 #[test]
 fn pushes_are_durable_and_atomic_under_faults() {
+    if !trued_runtime::testing::require_full_run() {
+        return;
+    }
     let (duration, seed) = (
         env_number("TRUED_TEST_STORM", 30),
         env_number("TRUED_TEST_SEED", std::process::id().into()),

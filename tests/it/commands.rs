@@ -1,6 +1,7 @@
 //! Tests every command as a script would use it: documented JSON, exit codes, and no terminal
 //! escapes in pipes.
 
+use crate::router::output_text;
 use crate::support::process::{Process, trued, trued_in_terminal};
 use crate::support::source::small;
 use crate::support::up::LocalFleet;
@@ -26,6 +27,7 @@ const SKIPPED_COMMANDS: [&str; 7] =
 /// attempt.
 const COMMANDS: &[(&str, &str, i32)] = &[
     ("migrate", "--check --database-url DATABASE", 0),
+    ("init", "--credentials /nonexistent/controller.json --database-url DATABASE", 2),
     ("repo import", "SOURCE --name demo --reason moved", 0),
     ("repo create", "other", 0),
     ("repo list", "", 0),
@@ -35,7 +37,7 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("repo log", "demo", 0),
     ("repo undo", "demo --yes", 0),
     ("repo undo", "demo 999999 --yes", 2),
-    ("repo adopt", "demo --from HOLDER --reason x --yes --dry-run", 0),
+    ("repo adopt", "demo --fileserver HOLDER --reason x --yes --dry-run", 0),
     ("repo rename", "demo demo-2 --dry-run", 0),
     ("repo scrub", "demo --dry-run", 0),
     ("repo purge-unreachable", "demo --reason x --dry-run", 0),
@@ -44,8 +46,8 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("mirror add", "upstream-copy file:///srv/a.git", 2),
     ("mirror add", "demo http://127.0.0.1:1/a.git", 2),
     ("mirror add", "upstream-copy http://127.0.0.1:1/a.git --object-format sha1", 0),
-    ("mirror set", "upstream-copy --interval 1h --ref refs/heads/*", 0),
-    ("mirror set", "upstream-copy --ref main", 2),
+    ("mirror set", "upstream-copy --pull-interval 1h --ref-pattern refs/heads/*", 0),
+    ("mirror set", "upstream-copy --ref-pattern main", 2),
     ("mirror sync", "upstream-copy", 0),
     ("mirror list", "", 0),
     ("mirror show", "upstream-copy", 0),
@@ -69,6 +71,10 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("token create", "ann --role viewer", 0),
     ("token list", "", 0),
     ("token revoke", "ann --reason x", 0),
+    ("join-token create", "rack-4 --role agent --uses 8 --for 2h", 0),
+    ("join-token create", "long --role agent --for 400d", 2),
+    ("join-token list", "", 0),
+    ("join-token revoke", "rack-4 --reason x", 0),
     ("git-token create", "ci --user ann --read a b --write team/* --for 90d", 0),
     ("git-token list", "", 0),
     ("git-token revoke", "ci --reason x", 0),
@@ -84,9 +90,9 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("fileserver weight", "fs-1 1001", 2),
     ("fileserver list", "", 0),
     ("fileserver show", "fs-1", 0),
-    ("fileserver add", "fs-9 --rack r --url https://127.0.0.1:1 --dry-run", 0),
-    ("fileserver set", "fs-1 --url https://127.0.0.1:1 --dry-run", 0),
-    ("fileserver set", "fs-1 --url http://127.0.0.1:1 --dry-run", 2),
+    ("fileserver add", "fs-9 --rack r --agent-url https://127.0.0.1:1 --dry-run", 0),
+    ("fileserver set", "fs-1 --agent-url https://127.0.0.1:1 --dry-run", 0),
+    ("fileserver set", "fs-1 --agent-url http://127.0.0.1:1 --dry-run", 2),
     ("fileserver serve", "fs-1", 0),
     ("fileserver quiesce", "fs-1 --dry-run", 0),
     ("fileserver evacuate", "fs-1 --dry-run", 0),
@@ -160,14 +166,6 @@ const PUBLIC_KEY: &str =
 const FAILING_REPAIR: &str = "summary = \"Does nothing.\"\nsubject = \"key\"\nexec = [\"/bin/false\"]\n\
      retry.first = \"1m\"\n";
 
-fn output_text(output: &Output) -> String {
-    format!(
-        "{}{}",
-        String::from_utf8_lossy(&output.stdout),
-        String::from_utf8_lossy(&output.stderr)
-    )
-}
-
 /// Builds a command with colour allowed, so that faulty terminal detection shows up.
 fn command_with_colour(up: &LocalFleet, args: &[&str]) -> Command {
     let mut command = trued();
@@ -229,7 +227,7 @@ fn slow_attempt(up: &LocalFleet) -> String {
 
 #[test]
 fn every_command_has_documented_json_and_exit_code() {
-    let mut up = LocalFleet::start(&[]);
+    let mut up = LocalFleet::quiet(&[]);
     let source = small(&up.sources(), "demo", 2);
     let (goals, repairs) = (up.data().join("goals"), up.data().join("repairs"));
     std::fs::write(repairs.join("nothing.toml"), FAILING_REPAIR).expect("written");
@@ -314,6 +312,21 @@ fn every_command_has_documented_json_and_exit_code() {
     assert_escapes_only_on_terminal(&up);
     assert_other_formats_and_exit_codes(&up);
     assert_policy_commands_took_effect(&up);
+    let behind = up.run(&["repo", "list", "--behind", "-o", "json"]);
+    assert_documented("repo list --behind", &serde_json::from_slice(&behind.stdout).expect("JSON"));
+}
+
+#[test]
+fn up_passes_its_log_settings_to_agents() {
+    let mut up = LocalFleet::idle(&["--fileservers", "1", "--log-format", "json"]);
+    up.environment.push(("TRUED_LOG_LEVEL", "info".to_owned()));
+    up.launch();
+    up.process().wait_for_output("Ctrl-C stops", secs(30));
+    let logs = up.logs();
+    let pid = logs.split_once("fs-1  pid ").and_then(|(_, rest)| rest.split(' ').next());
+    let line = std::fs::read_to_string(format!("/proc/{}/cmdline", pid.expect(&logs))).unwrap();
+    assert!(line.contains("--log-level=INFO\0--log-format=json"), "{line}");
+    assert!(!logs.contains("TRUED_LOG_LEVEL"), "the variable is not unknown: {logs}");
 }
 
 /// Checks the results of the `label`, `weight` and `default-replicas` entries in [`COMMANDS`].

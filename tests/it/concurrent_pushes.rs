@@ -13,7 +13,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Allows anonymous reads and pushes.
-const SETTINGS: &str = "[goals]\nschedule = \"*/5 * * * * *\"\n[router]\nanonymous_reads = true\n\
+const SETTINGS: &str = "[goals]\nschedule = \"*/30 * * * * *\"\n[router]\nanonymous_reads = true\n\
      anonymous_writes = true\n";
 
 /// Reads a test size from an environment variable, with a default.
@@ -99,7 +99,7 @@ fn replicas_added_during_pushes_become_voters() {
 #[test]
 fn mirror_push_with_many_refs_succeeds() {
     let count = env_size("TRUED_TEST_REFERENCES", 2_000);
-    let up = LocalFleet::start(&["--fileservers", "3"]);
+    let up = LocalFleet::quiet(&["--fileservers", "3"]);
     let source = many_references(&up.sources(), "many", count);
     up.run_ok(&["repo", "create", "mirrored"]);
     // Git's ref matching is quadratic: 4.5 s for 3,000 refs and about 20 minutes for 50,000.
@@ -367,4 +367,5 @@ fn frequent_repack_settings(dir: &Path) -> String {
     let text = std::fs::read_to_string(&file).expect("read");
     std::fs::write(file, text.replace("interval = 10m", "interval = 15s")).expect("written");
     SETTINGS.replace("[goals]\n", &format!("[goals]\ndirectory = \"{}\"\n", goals.display()))
+        + "[goal.replicas-packed]\nschedule = \"*/5 * * * * *\"\n"
 }

@@ -30,7 +30,7 @@ struct ConformanceEnv {
 
 #[test]
 fn router_matches_stock_receive_pack() {
-    let up = LocalFleet::start(&["--fileservers", "3"]);
+    let up = LocalFleet::quiet(&["--fileservers", "3"]);
     let env = ConformanceEnv::new(&up);
     let mut failures = Vec::new();
     for (number, case) in CASES.iter().enumerate() {

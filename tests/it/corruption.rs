@@ -119,8 +119,11 @@ fn every_kind_of_file_heals_from_every_kind_of_corruption() {
     let directory = tempfile::tempdir().expect("create directory");
     let mut fleet = start(directory.path());
     let source = small(directory.path(), "source", 2);
-    let cases = FILES.iter().flat_map(|file| {
-        FAULTS.map(|fault| (format!("{file}-{fault}").to_lowercase(), *file, fault))
+    // Each file gets every second fault, or every fault in a full run.
+    let step = if trued_runtime::testing::is_full_run() { 1 } else { 2 };
+    let cases = FILES.into_iter().enumerate().flat_map(|(number, file)| {
+        let faults = FAULTS.into_iter().skip(number % step).step_by(step);
+        faults.map(move |fault| (format!("{file}-{fault}").to_lowercase(), file, fault))
     });
     let cases: Vec<_> = cases.collect();
     for (name, ..) in &cases {

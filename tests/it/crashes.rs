@@ -3,7 +3,7 @@
 
 use crate::support::process::{Process, program, signal, trued};
 use crate::support::source::small;
-use crate::support::up::LocalFleet;
+use crate::support::up::{LocalFleet, agent_pid, find_agent};
 use crate::support::{scaled_timeout, secs, wait_until};
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -68,7 +68,7 @@ fn dead_fileserver_is_replaced_after_grace_period() {
 
 #[test]
 fn children_exit_with_parent_and_restart_resumes() {
-    let mut up = LocalFleet::start(&[]);
+    let mut up = LocalFleet::quiet(&[]);
     small(&up.sources(), "kept", 3);
     up.run_ok(&["repo", "import", up.sources().join("kept").to_str().expect("text")]);
     let first = children(&mut up);
@@ -114,7 +114,7 @@ fn agent_is_respawned_after_binary_is_replaced() {
     install();
     let (before, _) = agent(up.pid(), "fs-1");
     signal(before, "KILL");
-    wait_until("the agent is restarted", secs(30), || match pid_of(up.pid(), "fs-1") {
+    wait_until("the agent is restarted", secs(30), || match find_agent(up.pid(), "fs-1") {
         Some(pid) if pid != before => Ok(()),
         _ => Err(up.logs()),
     });
@@ -136,16 +136,8 @@ fn wait_for_health(up: &LocalFleet, name: &str, health: &str, timeout: Duration)
 /// Returns the PID of a fileserver's agent under `trued up`, and the arguments to start it
 /// manually.
 fn agent(up: i32, name: &str) -> (i32, Vec<String>) {
-    let pid = pid_of(up, name).expect("agent not found");
+    let pid = agent_pid(up, name);
     let line = std::fs::read(format!("/proc/{pid}/cmdline")).expect("read command line");
     let args = line.split(|byte| *byte == 0).map(|arg| String::from_utf8_lossy(arg).into_owned());
     (pid, args.skip(1).filter(|arg| !arg.is_empty() && arg != "--until-stdin-closes").collect())
-}
-
-fn pid_of(up: i32, name: &str) -> Option<i32> {
-    let found = Command::new("pgrep")
-        .args(["-P", &up.to_string(), "-f", &format!("{name}(\\.json)?( |$)")])
-        .output()
-        .expect("run pgrep");
-    String::from_utf8_lossy(&found.stdout).lines().next().and_then(|line| line.parse().ok())
 }

@@ -25,7 +25,7 @@ const FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/differential"
 
 #[test]
 fn client_operations_match_stock_git_over_http() {
-    let up = LocalFleet::start(&["--fileservers", "3"]);
+    let up = LocalFleet::quiet(&["--fileservers", "3"]);
     let stock = HttpBackend::start(&up.sources());
     up.run_ok(&["repo", "create", "probe"]);
     let router = clone_url(&up, "probe");
@@ -38,7 +38,7 @@ fn client_operations_match_stock_git_over_ssh() {
     if !require_openssh() {
         return;
     }
-    let up = LocalFleet::start(&["--fileservers", "3"]);
+    let up = LocalFleet::quiet(&["--fileservers", "3"]);
     let client = SshClient::generate(up.directory.path(), "tester");
     up.run_ok(&["ssh-key", "add", "tester", &client.public_key(), "--write", "**"]);
     up.run_ok(&["repo", "create", "probe"]);

@@ -67,7 +67,7 @@ fn database_is_rebuilt_without_changing_disks() {
     const AGENTS: usize = 6;
     let directory = tempfile::tempdir().expect("create directory");
     let engine = TestDatabase::sqlite(directory.path());
-    let settings = "[goals]\nschedule = \"*/5 * * * * *\"\n";
+    let settings = "[goals]\nschedule = \"*/30 * * * * *\"\n";
     let mut fleet = TestFleet::start(directory.path(), &engine.url, AGENTS, settings);
     fleet.start_worker();
     let sources = directory.path().join("sources");

@@ -8,7 +8,7 @@ use crate::support::fleet::TestFleet;
 use crate::support::mtls::{self, client_config, read_credentials};
 use crate::support::process::{Process, signal, trued};
 use crate::support::source::{heavy, small};
-use crate::support::up::{LocalFleet, ReplicaInfo, assert_healthy};
+use crate::support::up::{LocalFleet, ReplicaInfo, agent_pid, assert_healthy};
 use crate::support::{scaled_timeout, secs, wait_until};
 use serde_json::Value;
 use std::io::{Read as _, Write as _};
@@ -238,7 +238,7 @@ fn renamed_goals_drain_and_rereplicate_through_triggers_alone() {
 // An impossible drain is rejected immediately, with the numbers, and changes nothing.
 #[test]
 fn impossible_drain_is_rejected_immediately() {
-    let up = LocalFleet::start(&["--fileservers", "3"]);
+    let up = LocalFleet::quiet(&["--fileservers", "3"]);
     import_repositories(&up);
     for extra in [&["--dry-run"][..], &["--watch"], &[]] {
         let started = Instant::now();
@@ -346,7 +346,7 @@ fn concurrent_drains_wait_for_running_clones() {
 // timeout is honoured and the drain can be cancelled.
 #[test]
 fn blocked_drain_reports_cause_and_can_be_cancelled() {
-    let mut up = LocalFleet::start(&["--fileservers", "4", "--no-respawn", "--grace", "1h"]);
+    let mut up = LocalFleet::quiet(&["--fileservers", "4", "--no-respawn", "--grace", "1h"]);
     import_repositories(&up);
     let mut holders: Vec<String> =
         up.replicas("r0").into_iter().map(|replica| replica.fileserver).collect();
@@ -363,7 +363,7 @@ fn blocked_drain_reports_cause_and_can_be_cancelled() {
         .map(|n| format!("fs-{n}"))
         .find(|name| !holders.contains(name))
         .expect("every fileserver has r0");
-    let stopped = agent(up.process().pid(), &target);
+    let stopped = agent_pid(up.process().pid(), &target);
     // Pass the feasibility check while r0's only possible destination is stopped but still
     // considered online.
     wait_until("the drain starts before the outage is detected", secs(90), || {
@@ -396,19 +396,6 @@ fn blocked_drain_reports_cause_and_can_be_cancelled() {
     up.wait_until_goals_met(120);
     assert!(live_elsewhere(&up.replicas("r0"), &[]) >= 3);
     assert_eq!(up.json(&["fileserver", "show", &holders[0]])["intent"], "serve");
-}
-
-/// Returns the PID of a fileserver's agent under `trued up`.
-fn agent(up: i32, name: &str) -> i32 {
-    let found = Command::new("pgrep")
-        .args(["-P", &up.to_string(), "-f", &format!("{name}(\\.json)?( |$)")])
-        .output()
-        .expect("run pgrep");
-    String::from_utf8_lossy(&found.stdout)
-        .lines()
-        .next()
-        .and_then(|line| line.parse().ok())
-        .expect("agent not found")
 }
 
 /// Reads every repository repeatedly until no read fails over to another replica.
@@ -483,10 +470,10 @@ fn empty_disk_is_rebuilt_only_after_confirmation() {
 
 #[test]
 fn lost_fileserver_is_replaced_and_can_be_retired() {
-    let mut up = LocalFleet::start(&["--fileservers", "5", "--no-respawn", "--grace", "1h"]);
+    let mut up = LocalFleet::quiet(&["--fileservers", "5", "--no-respawn", "--grace", "1h"]);
     import_repositories(&up);
     let victim = up.replicas("r0")[0].fileserver.clone();
-    signal(agent(up.process().pid(), &victim), "KILL");
+    signal(agent_pid(up.process().pid(), &victim), "KILL");
     wait_until("the fileserver is offline", secs(30), || {
         let health = up.json(&["fileserver", "show", &victim])["health"].clone();
         if health == "offline" { Ok(()) } else { Err(health.to_string()) }
@@ -516,7 +503,7 @@ fn lost_fileserver_is_replaced_and_can_be_retired() {
 
 #[test]
 fn ok_to_stop_protects_quorum_and_quiesce_waits() {
-    let up = LocalFleet::start(&["--fileservers", "4"]);
+    let up = LocalFleet::quiet(&["--fileservers", "4"]);
     import_repositories(&up);
     let holders: Vec<String> =
         up.replicas("r0").into_iter().map(|replica| replica.fileserver).collect();

@@ -18,7 +18,7 @@ fn dulwich_clones_fetches_and_pushes() {
     if !found.is_ok_and(|found| found.status.success()) {
         return trued_runtime::testing::skip("dulwich with atomic push support is not installed");
     }
-    let up = &LocalFleet::start(&["--fileservers", "3"]);
+    let up = &LocalFleet::quiet(&["--fileservers", "3"]);
     let (sources, references) = (up.sources(), env_size("TRUED_TEST_REFERENCES", 400));
     small(&sources, "thing", 5);
     many_references(&sources, "many", references);

@@ -17,7 +17,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use trued_model::grant::GRANT_HEADER;
 
-const SETTINGS: &str = "[goals]\nschedule = \"*/2 * * * * *\"\n[heartbeat]\ninterval = \"2s\"\n\
+const SETTINGS: &str = "[goals]\nschedule = \"*/30 * * * * *\"\n[heartbeat]\ninterval = \"2s\"\n\
      [router]\nanonymous_reads = true\nanonymous_writes = true\n";
 const BRANCH: &str = "confidential-branch";
 /// Size of each committed file. It is far above the size of heartbeats and other small calls.
@@ -204,7 +204,7 @@ fn impersonated_agent_is_refused() {
 
     let impostor = fleet.endpoint(2);
     let mut set_url = trued();
-    set_url.args(["fileserver", "set", "fs-1", "--url", &impostor.url, "--api", &fleet.url]);
+    set_url.args(["fileserver", "set", "fs-1", "--agent-url", &impostor.url, "--url", &fleet.url]);
     let output = set_url.output().expect("run trued");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 

@@ -50,7 +50,7 @@ impl GitClient<'_> {
 
 #[test]
 fn every_installed_git_can_read_and_push() {
-    let up = LocalFleet::start(&["--fileservers", "3"]);
+    let up = LocalFleet::quiet(&["--fileservers", "3"]);
     let source = small(&up.sources(), "thing", 12);
     up.run_ok(&["repo", "import", source.to_str().expect("text")]);
     let url = clone_url(&up, "thing");

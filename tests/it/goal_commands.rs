@@ -91,7 +91,7 @@ fn goal_check_uses_current_engines_files() {
 /// Findings are counted regardless of severity. Also covers pause, set, diff and history.
 #[test]
 fn low_severity_goal_can_be_run_paused_and_overridden() {
-    let up = LocalFleet::start(&[]);
+    let up = LocalFleet::quiet(&[]);
     let file = up.data().join("goals/probe.sql");
     std::fs::write(&file, LOW_SEVERITY_GOAL).expect("written");
     wait_until("the goal has two findings", secs(45), || {

@@ -73,7 +73,7 @@ const ENDLESS_GOAL: &str = "-- goal: probe\n-- summary: Endless.\n-- subject: re
 
 #[test]
 fn invalid_edit_keeps_previous_version_and_reports_location() {
-    let up = LocalFleet::start(&[]);
+    let up = LocalFleet::quiet(&[]);
     let file = up.data().join("goals/probe.sql");
     std::fs::write(&file, VALID_GOAL).expect("written");
     wait_for_probe(&up, |goal| goal["state"] == "met" && goal["error"].is_null());
@@ -143,7 +143,7 @@ fn edit_that_times_out_falls_back_to_previous_version() {
 
 #[test]
 fn goal_show_reflects_current_file() {
-    let up = LocalFleet::start(&[]);
+    let up = LocalFleet::quiet(&[]);
     let file = up.data().join("goals/probe.sql");
     std::fs::write(&file, VALID_GOAL).expect("written");
     wait_for_probe(&up, |goal| goal["state"] == "met");

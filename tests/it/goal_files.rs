@@ -1,10 +1,10 @@
 //! Broken goal files on a running fleet, on both engines. The last valid version keeps running, and
 //! the error appears in status, logs and metrics.
 
+use crate::router::http_get;
 use crate::support::engine::{TestDatabase, postgres_server};
 use crate::support::fleet::TestFleet;
 use crate::support::{is_long, secs, wait_until};
-use std::io::{Read as _, Write as _};
 use std::path::Path;
 
 const SETTINGS: &str = "schedule = \"*/2 * * * * *\"\npoll_interval = \"2s\"\n";
@@ -211,11 +211,5 @@ fn evaluated_after(fleet: &TestFleet, timestamp: i64) -> Result<(), String> {
 }
 
 pub fn metrics(fleet: &TestFleet) -> String {
-    let host = fleet.url.strip_prefix("http://").expect("plain");
-    let mut stream = std::net::TcpStream::connect(host).expect("connect to the API");
-    write!(stream, "GET /metrics HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n")
-        .expect("asked");
-    let mut response = String::new();
-    stream.read_to_string(&mut response).expect("answered");
-    response
+    http_get(fleet.url.trim_start_matches("http://"), "/metrics")
 }

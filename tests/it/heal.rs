@@ -38,7 +38,7 @@ fn every_kind_of_corruption_is_repaired() {
 
 #[test]
 fn repository_with_many_refs_is_imported_and_replicated() {
-    let up = LocalFleet::start(&["--fileservers", "5"]);
+    let up = LocalFleet::quiet(&["--fileservers", "5"]);
     let source = many_references(&up.sources(), "many.git", 12_000);
     git(&source, &["symbolic-ref", "refs/heads/alias", "refs/heads/topic/2/b2"]);
     up.run_ok(&["repo", "import", source.to_str().expect("text")]);
@@ -51,7 +51,7 @@ fn repository_with_many_refs_is_imported_and_replicated() {
 
 #[test]
 fn unusual_repositories_are_imported_exactly() {
-    let up = LocalFleet::start(&[]);
+    let up = LocalFleet::quiet(&[]);
     let sources = up.sources();
     let detached = small(&sources, "detached", 5);
     git(&detached, &["checkout", "-q", "--detach", "HEAD~2"]);
@@ -81,7 +81,7 @@ fn unusual_repositories_are_imported_exactly() {
 
 #[test]
 fn shallow_and_corrupt_sources_are_rejected() {
-    let up = LocalFleet::start(&[]);
+    let up = LocalFleet::quiet(&[]);
     let origin = small(&up.sources(), "origin", 6);
     let shallow = up.directory.path().join("shallow");
     let url = format!("file://{}", origin.display());
@@ -101,10 +101,10 @@ fn shallow_and_corrupt_sources_are_rejected() {
 }
 
 #[test]
-fn directory_import_reports_skipped_paths() {
+fn directory_import_follows_paths_and_reports_skipped_ones() {
     let up = LocalFleet::start(&[]);
     let sources = up.sources();
-    for (inner, name) in [("a", "same.git"), ("b", "same"), ("b", "other")] {
+    for (inner, name) in [("a", "same.git"), ("a", "same"), ("a", "site.git"), ("b", "site.git")] {
         small(&sources.join(inner), name, 2);
     }
     small(up.directory.path(), "linked", 2);
@@ -113,7 +113,7 @@ fn directory_import_reports_skipped_paths() {
     let output = up.run(&["repo", "import", sources.to_str().expect("text")]);
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(1), "{stderr}");
-    for skipped in ["a/same.git", "b/same", "link"] {
+    for skipped in ["a/same.git", "a/same", "link"] {
         let path = sources.join(skipped);
         assert!(stderr.contains(&format!("rejected {}: ", path.display())), "{stderr}");
     }
@@ -124,5 +124,5 @@ fn directory_import_reports_skipped_paths() {
         .iter()
         .map(|repository| &repository["name"])
         .collect();
-    assert_eq!(names, ["other"]);
+    assert_eq!(names, ["a/site", "b/site"]);
 }

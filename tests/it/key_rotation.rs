@@ -139,7 +139,7 @@ fn fleet_serves_during_rotations_and_refuses_old_keys() {
 
 #[test]
 fn local_fleet_restarts_with_rotated_keys() {
-    let mut up = LocalFleet::start(&[]);
+    let mut up = LocalFleet::quiet(&[]);
     let files = ["controller", "worker", "router", "fs-1"]
         .map(|name| (name, up.data().join(format!("keys/{name}.json"))));
     for (name, path) in &files {

@@ -134,16 +134,14 @@ fn local_fleet_serves_objects_from_the_api_and_keeps_them_for_an_undelete() {
     if !require_git_lfs() {
         return;
     }
-    let up = LocalFleet::start(&["--fileservers", "1"]);
+    let up = LocalFleet::quiet(&["--fileservers", "1"]);
     up.run_ok(&["repo", "create", "thing", "--replicas", "1"]);
     let (root, url) = (up.sources(), clone_url(&up, "thing"));
     let source = init(&root);
     commit(&source, "small.bin", b"hello");
     git(&source, &["push", "--no-verify", &url, "main"]);
 
-    let up_file = std::fs::read(up.data().join("up.json")).unwrap();
-    let api = serde_json::from_slice::<serde_json::Value>(&up_file).unwrap()["url"].take();
-    let api = format!("{}/api/v1/repositories/thing/lfs-objects", api.as_str().unwrap());
+    let api = format!("{}/api/v1/repositories/thing/lfs-objects", up.url());
     let runtime = tokio::runtime::Runtime::new().unwrap();
     // The first body exceeds the limit for JSON, and is read to its end.
     for (body, status, text) in [

@@ -100,7 +100,7 @@ fn mirror_copies_lfs_objects_over_ssh_with_rotated_credentials() {
     if !lfs::require_git_lfs() || !require_openssh() {
         return;
     }
-    let up = LocalFleet::start(&["--fileservers", "1"]);
+    let up = LocalFleet::quiet(&["--fileservers", "1"]);
     up.run_ok(&["repo", "default-replicas", "1"]);
     up.run_ok(&["repo", "create", "origin"]);
     let (root, origin) = (up.sources(), clone_url(&up, "origin"));

@@ -37,14 +37,14 @@ fn seed() -> u64 {
     seed
 }
 
-fn fleet(directory: &Path, engine: &TestDatabase) -> TestFleet {
+fn fleet(directory: &Path, engine: &TestDatabase, repositories: u64) -> TestFleet {
     let mut fleet = TestFleet::start(directory, &engine.url, 6, SETTINGS);
     fleet.add_controller("ctl-2");
     for _ in 0..3 {
         fleet.start_worker();
     }
     let sources = directory.join("sources");
-    for n in 0..REPOSITORIES {
+    for n in 0..repositories {
         small(&sources, &format!("r{n}"), 2);
     }
     fleet.run_ok(&["repo", "import", sources.to_str().expect("text")]);
@@ -52,14 +52,18 @@ fn fleet(directory: &Path, engine: &TestDatabase) -> TestFleet {
     fleet
 }
 
+// `tests/fleet` injects the same faults in every run.
 #[test]
 fn fleet_converges_after_random_kills_and_corruption() {
+    if !trued_runtime::testing::require_full_run() {
+        return;
+    }
     let Some(server) = postgres_server() else {
         return trued_runtime::testing::skip("TRUED_TEST_POSTGRES_URL is not set");
     };
     let directory = tempfile::tempdir().expect("create directory");
     let engine = TestDatabase::postgres(&server, "many");
-    let mut fleet = fleet(directory.path(), &engine);
+    let mut fleet = fleet(directory.path(), &engine, REPOSITORIES);
     let sources = directory.path().join("sources");
     let (mut rng, started) = (TestRng::new(seed()), Instant::now());
     let (mut killed, mut corrupted, mut stopped) = (0, 0, None::<(usize, Instant)>);
@@ -134,7 +138,7 @@ fn clock_skew_causes_no_early_takeover_or_duplicate_evaluation() {
     };
     let directory = tempfile::tempdir().expect("create directory");
     let engine = TestDatabase::postgres(&server, "clocks");
-    let mut fleet = fleet(directory.path(), &engine);
+    let mut fleet = fleet(directory.path(), &engine, 3);
     let sources = directory.path().join("sources");
     let source = heavy(&sources, "heavy", MEBIBYTES << 20);
     fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);

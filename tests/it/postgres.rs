@@ -13,8 +13,9 @@ use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 use trued_db::Database;
 
-const SETTINGS: &str = "[goals]\nschedule = \"*/3 * * * * *\"\n[worker]\nlease = \"15s\"\n\
-                        [router]\nanonymous_reads = true\nanonymous_writes = true\n";
+const SETTINGS: &str = "[goals]\nschedule = \"*/30 * * * * *\"\n[worker]\nlease = \"15s\"\n\
+                        [router]\nanonymous_reads = true\nanonymous_writes = true\n\
+                        [goal.replicas-suffice]\nschedule = \"*/3 * * * * *\"\n";
 
 /// Time limit for health to report a problem.
 const DETECTION_TIMEOUT: Duration = secs(10);

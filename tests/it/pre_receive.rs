@@ -29,7 +29,7 @@ fn hook_inspects_objects_before_refs_change() {
     std::fs::set_permissions(&hook, std::fs::Permissions::from_mode(0o755))
         .expect("make executable");
     let settings = format!(
-        "[goals]\nschedule = \"*/5 * * * * *\"\n[router]\nanonymous_reads = true\n\
+        "[goals]\nschedule = \"*/30 * * * * *\"\n[router]\nanonymous_reads = true\n\
          anonymous_writes = true\n[push]\npre_receive_hook = \"{}\"\npre_receive_objects = true\n\
          pre_receive_timeout = \"30s\"\n",
         hook.display()

@@ -5,10 +5,9 @@ use crate::router::{
 };
 use crate::support::process::signal;
 use crate::support::source::{git, references, small, try_references};
-use crate::support::up::{LocalFleet, ReplicaInfo};
+use crate::support::up::{LocalFleet, ReplicaInfo, agent_pid, find_agent};
 use crate::support::{secs, wait_until};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 /// Clones into directory `name` and adds a commit on a new branch of the same name.
 pub fn clone_with_commit(dir: &Path, url: &str, name: &str) -> PathBuf {
@@ -56,18 +55,8 @@ pub fn identical_refs(replicas: &[ReplicaInfo], at_least: usize) -> Result<Strin
     }
 }
 
-/// Returns the PID of a fileserver's agent.
-fn agent(up: i32, name: &str) -> i32 {
-    let found = Command::new("pgrep")
-        .args(["-P", &up.to_string(), "-f", &format!("{name}(\\.json)?( |$)")])
-        .output()
-        .expect("run pgrep");
-    let found = String::from_utf8_lossy(&found.stdout).into_owned();
-    found.lines().next().and_then(|line| line.parse().ok()).expect("agent not found")
-}
-
 #[test]
-fn pushes_reach_every_replica_on_each_database_engine() {
+fn pushes_reach_every_replica() {
     on_engines("router_pushes", |up| {
         let source = small(&up.sources(), "thing", 5);
         up.run_ok(&["repo", "import", source.to_str().expect("text")]);
@@ -149,7 +138,7 @@ fn head_follows_the_first_branch_unless_an_operator_chose_one() {
 
 #[test]
 fn git_follows_a_rename_for_pushes_and_fetches() {
-    let up = LocalFleet::start(&["--fileservers", "3"]);
+    let up = LocalFleet::quiet(&["--fileservers", "3"]);
     let source = small(&up.sources(), "source", 1);
     up.run_ok(&["repo", "create", "team/old"]);
     let url = clone_url(&up, "team/old");
@@ -171,7 +160,7 @@ fn git_follows_a_rename_for_pushes_and_fetches() {
 // rejected.
 #[test]
 fn push_needs_quorum_and_lagging_replica_catches_up() {
-    let mut up = LocalFleet::start(&["--fileservers", "3", "--no-respawn", "--grace", "1h"]);
+    let mut up = LocalFleet::quiet(&["--fileservers", "3", "--no-respawn", "--grace", "1h"]);
     let source = small(&up.sources(), "thing", 3);
     up.run_ok(&["repo", "import", source.to_str().expect("text")]);
     let dir = up.directory.path().join("clients");
@@ -182,7 +171,7 @@ fn push_needs_quorum_and_lagging_replica_catches_up() {
 
     // Reads prefer the replica that will miss the push.
     let replicas = up.read_order("thing");
-    let [first, second] = [0, 1].map(|index| agent(pid, &replicas[index].fileserver));
+    let [first, second] = [0, 1].map(|index| agent_pid(pid, &replicas[index].fileserver));
     signal(first, "STOP");
     let tip = {
         git_client_ok(&work_dir, &["push", "-q", "origin", "one"]);
@@ -251,15 +240,11 @@ fn acknowledged_pushes_survive_fileserver_crashes() {
         let pid = up.process().pid();
         for k in 0..kills {
             let name = format!("fs-{}", 1 + k % 4);
-            let victim = agent(pid, &name);
+            let victim = agent_pid(pid, &name);
             signal(victim, "KILL");
-            wait_until("the agent is restarted", secs(30), || {
-                let found = Command::new("pgrep")
-                    .args(["-P", &pid.to_string(), "-f", &format!("{name}(\\.json)?( |$)")])
-                    .output()
-                    .expect("run pgrep");
-                let found = String::from_utf8_lossy(&found.stdout).trim().to_owned();
-                if found.is_empty() || found == victim.to_string() { Err(found) } else { Ok(()) }
+            wait_until("the agent is restarted", secs(30), || match find_agent(pid, &name) {
+                Some(found) if found != victim => Ok(()),
+                found => Err(format!("{found:?}")),
             });
         }
         pushing

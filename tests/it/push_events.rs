@@ -13,8 +13,9 @@ use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
-const SETTINGS: &str = "[goals]\nschedule = \"*/5 * * * * *\"\n[push]\nlease = \"3s\"\n\
+const SETTINGS: &str = "[goals]\nschedule = \"*/30 * * * * *\"\n[push]\nlease = \"3s\"\n\
                         [router]\nanonymous_reads = true\nanonymous_writes = true\n\
+                        [goal.pushes-finish]\nschedule = \"*/5 * * * * *\"\n\
                         [goal.events-delivered]\nparam.after = \"1s\"\n";
 
 #[derive(Debug, Clone, Copy, Default, PartialEq)]

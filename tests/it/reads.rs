@@ -50,7 +50,7 @@ fn response(mut stream: TcpStream) -> String {
 
 #[test]
 fn bad_requests_get_gits_reason_and_do_not_affect_the_fleet() {
-    let up = LocalFleet::start(&[]);
+    let up = LocalFleet::quiet(&[]);
     let source = small(&up.sources(), "thing", 2);
     let (url, tip) = (import(&up, &source), git(&source, &["rev-parse", "main"]));
     for version in ["protocol.version=0", "protocol.version=2"] {
@@ -108,7 +108,7 @@ fn bad_requests_get_gits_reason_and_do_not_affect_the_fleet() {
 
 #[test]
 fn a_replica_that_fails_mid_stream_is_avoided_and_repaired() {
-    let up = LocalFleet::start(&[]);
+    let up = LocalFleet::quiet(&[]);
     let source = heavy(&up.sources(), "thing", 1 << 20);
     std::fs::write(source.join("z"), "the last object in the pack\n").unwrap();
     git(&source, &["add", "z"]);
@@ -149,7 +149,7 @@ fn a_replica_that_fails_mid_stream_is_avoided_and_repaired() {
 
 #[test]
 fn a_client_that_pauses_receives_the_whole_pack() {
-    let up = LocalFleet::start(&[]);
+    let up = LocalFleet::quiet(&[]);
     let source = heavy(&up.sources(), "thing", 30 << 20);
     let request =
         packets(&format!("want {} side-band-64k|0000|done", git(&source, &["rev-parse", "main"])));
@@ -163,7 +163,7 @@ fn a_client_that_pauses_receives_the_whole_pack() {
 
 #[test]
 fn archives_contain_repository_files_only() {
-    let up = LocalFleet::start(&[]);
+    let up = LocalFleet::quiet(&[]);
     let url = import(&up, &small(&up.sources(), "thing", 1));
     for (arguments, expected) in [
         ("argument main", "thing 0\n"),
@@ -185,7 +185,7 @@ fn hidden_refs_are_invisible_to_clients_and_still_replicated() {
     let config = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(config.path(), "[router]\nhide_refs = \"refs/pull/ !refs/pull/open\"\n")
         .unwrap();
-    let up = LocalFleet::start(&["--config", config.path().to_str().unwrap()]);
+    let up = LocalFleet::quiet(&["--config", config.path().to_str().unwrap()]);
     let source = small(&up.sources(), "thing", 1);
     let hidden = git(&source, &["commit-tree", "-m", "hidden", "main^{tree}"]);
     git(&source, &["update-ref", "refs/pull/1", &hidden]);

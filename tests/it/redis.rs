@@ -15,8 +15,9 @@ const POLL_INTERVAL_MS: i64 = 12_000;
 
 fn settings(redis: &Redis) -> String {
     format!(
-        "[goals]\nschedule = \"*/3 * * * * *\"\n[worker]\nlease = \"15s\"\n[queue]\n\
-         poll_interval = \"12s\"\n[redis]\nurl = \"{}\"\n",
+        "[goals]\nschedule = \"*/30 * * * * *\"\n[worker]\nlease = \"15s\"\n[queue]\n\
+         poll_interval = \"12s\"\n[redis]\nurl = \"{}\"\n\
+         [goal.replicas-suffice]\nschedule = \"*/3 * * * * *\"\n",
         redis.url()
     )
 }

@@ -16,13 +16,7 @@ pub fn post(up: &LocalFleet, path: &str, body: &Value) -> (u16, Value) {
 
 /// Posts a raw body, sending all of it before reading the response.
 fn send(up: &LocalFleet, path: &str, kind: &str, body: &[u8]) -> (u16, Value) {
-    let file = std::fs::read_to_string(up.data().join("up.json")).expect("read up.json");
-    let running: Value = serde_json::from_str(&file).expect("JSON");
-    let address = running["url"]
-        .as_str()
-        .expect("missing url in up.json")
-        .trim_start_matches("http://")
-        .to_owned();
+    let address = up.url().replace("http://", "");
     let mut stream = std::net::TcpStream::connect(&address).expect("connect to the API");
     let head = format!(
         "POST {path} HTTP/1.0\r\nHost: {address}\r\nContent-Type: {kind}\r\nContent-Length: {}\r\n\

@@ -263,7 +263,7 @@ fn snapshots(replica_list: &[ReplicaInfo]) -> Vec<BTreeMap<PathBuf, Vec<u8>>> {
 
 #[test]
 fn undelete_restores_removed_repository_exactly() {
-    let up = LocalFleet::start(&[]);
+    let up = LocalFleet::quiet(&[]);
     let source = small(&up.sources(), "kept", 4);
     up.run_ok(&["repo", "import", source.to_str().expect("text")]);
     up.wait_until_goals_met(60);

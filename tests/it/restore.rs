@@ -3,6 +3,7 @@
 
 use crate::push::{clone_with_commit, identical_refs, wait_for_identical_refs};
 use crate::router::{clone_url, git_client, git_client_ok, output_text};
+use crate::support::process::trued;
 use crate::support::source::{git, git_succeeds, references, small};
 use crate::support::up::{LocalFleet, ReplicaInfo};
 use crate::support::{secs, wait_until, wait_until_with_diagnostics};
@@ -91,7 +92,7 @@ fn restored_database_loses_no_push() {
         "repo",
         "adopt",
         "lost",
-        "--from",
+        "--fileserver",
         &replicas[0].fileserver,
         "--reason",
         "a restore",
@@ -114,6 +115,100 @@ fn restored_database_loses_no_push() {
     let all = wait_for_identical_refs(|| up.replicas("lost"), 3);
     assert!(all.contains(&format!("{tip} refs/heads/before")), "{all}");
     assert!(all.contains(&format!("{tip} refs/heads/late")), "{all}");
+}
+
+/// Returns the ID, name and version of every repository that is not removed.
+fn catalog(up: &LocalFleet) -> Vec<String> {
+    let list = up.json(&["repo", "list"]);
+    let rows = list["repositories"].as_array().expect("expected an array").iter().map(|row| {
+        let shown = up.json(&["repo", "show", row["name"].as_str().expect("missing name")]);
+        format!("{} {} {} {}", shown["id"], shown["name"], shown["version"], shown["checksum"])
+    });
+    rows.collect()
+}
+
+#[test]
+fn one_command_recovers_an_old_or_lost_database() {
+    let mut up = LocalFleet::start(&["--fileservers", "4"]);
+    up.run_ok(&["fileserver", "retire", "fs-4"]);
+    let source = small(&up.sources(), "pushed", 1);
+    up.run_ok(&["repo", "import", source.to_str().expect("text")]);
+    for name in ["old-name", "removed"] {
+        up.run_ok(&["repo", "create", name]);
+    }
+    stop(&mut up);
+    let backup = up.directory.path().join("backup");
+    std::fs::create_dir(&backup).expect("create directory");
+    copy_database(&up.data(), &backup);
+
+    // The retired fileserver's agent no longer runs, and nothing waits for it.
+    up.launch();
+    assert!(!up.logs().contains("fs-4"), "{}", up.logs());
+    for command in [&["status"][..], &["component", "list"], &["inventory", "verify"]] {
+        let shown = up.json(command).to_string();
+        assert!(shown.contains("fs-3") && !shown.contains("fs-4"), "{shown}");
+    }
+    assert!(!up.metrics().contains("fs-4"));
+
+    let work_dir = clone_with_commit(&backup, &clone_url(&up, "pushed"), "topic");
+    git_client_ok(&work_dir, &["push", "-q", "origin", "topic"]);
+    wait_for_identical_refs(|| up.replicas("pushed"), 3);
+    let wait_for_files = |replicas: &[ReplicaInfo], extension: &str, text: &str| {
+        wait_until("the change reaches the disks", secs(60), || {
+            replicas.iter().try_for_each(|replica| {
+                let found = std::fs::read_to_string(replica.path.with_extension(extension));
+                let found = found.unwrap_or_default();
+                if found.contains(text) { Ok(()) } else { Err(found) }
+            })
+        });
+    };
+    up.run_ok(&["repo", "rename", "old-name", "new-name"]);
+    wait_for_files(&up.replicas("new-name"), "json", "new-name");
+    let removed = up.replicas("removed");
+    up.run_ok(&["repo", "remove", "removed", "--yes", "--reason", "test"]);
+    wait_for_files(&removed, "removal", "true");
+    up.run_ok(&["repo", "create", "created"]);
+    let expected = catalog(&up);
+    // Like a purged repository, this one leaves no replica behind.
+    up.run_ok(&["repo", "create", "forgotten"]);
+    let forgotten = up.json(&["repo", "show", "forgotten"])["id"].as_i64();
+    let replicas = up.replicas("forgotten");
+    stop(&mut up);
+    for replica in replicas {
+        shell(&format!("rm -r {}.*", replica.path.with_extension("").display()));
+    }
+
+    copy_database(&backup, &up.data());
+    for flags in [&["--dry-run"][..], &[]] {
+        let report = up.json(&[&["inventory", "import"][..], flags].concat());
+        for count in ["repositories", "rolled_forward", "renamed", "removed"] {
+            assert_eq!(report[count], 1, "{count} in {report:#}");
+        }
+        assert_eq!(report["highest"].as_i64(), forgotten);
+        assert_eq!(report["unresolved"], 0, "{report:#}");
+    }
+    up.launch();
+    assert_eq!(catalog(&up), expected);
+    git_client_ok(&work_dir, &["push", "-q", &clone_url(&up, "pushed"), "topic:late"]);
+    wait_for_identical_refs(|| up.replicas("pushed"), 3);
+    let expected = catalog(&up);
+    stop(&mut up);
+
+    copy_database(Path::new("/nonexistent"), &up.data());
+    let mut start = trued();
+    start.args(["up", "--listen", "127.0.0.1:0", "--data"]).arg(up.data());
+    let refused = output_text(&start.output().expect("run trued"));
+    assert!(refused.contains("trued inventory import"), "{refused}");
+    up.run_ok(&["inventory", "import"]);
+    up.launch();
+    assert_eq!(catalog(&up), expected);
+    stop(&mut up);
+
+    // The agents protect the forgotten ID even without an import.
+    copy_database(&backup, &up.data());
+    up.launch();
+    up.run_ok(&["repo", "create", "newest"]);
+    assert!(up.json(&["repo", "show", "newest"])["id"].as_i64() > forgotten);
 }
 
 /// Returns the agent root that contains a replica.
@@ -232,7 +327,7 @@ fn operator_chooses_when_all_replicas_are_rolled_back() {
         "repo",
         "adopt",
         "thing",
-        "--from",
+        "--fileserver",
         chosen,
         "--reason",
         "the newest that is left",

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 const SIZE: u64 = 60 << 20;
 const SETTINGS: &str = r#"
 [goals]
-schedule = "*/5 * * * * *"
+schedule = "*/30 * * * * *"
 [worker]
 lease = "9s"
 "#;

@@ -69,12 +69,15 @@ pub fn http_get(listen: &str, path: &str) -> String {
     response
 }
 
-/// Runs a test on SQLite, and on PostgreSQL if available.
+/// Runs a test on PostgreSQL. Most other tests use SQLite, so it is used only in a full run or if
+/// PostgreSQL is not available.
 pub fn on_engines(name: &str, test: impl Fn(&LocalFleet)) {
-    test(&LocalFleet::start(&[]));
+    if trued_runtime::testing::is_full_run() || postgres_server().is_none() {
+        test(&LocalFleet::quiet(&[]));
+    }
     if let Some(server) = postgres_server() {
         let engine = TestDatabase::postgres(&server, name);
-        test(&LocalFleet::start(&["--database-url", &engine.url]));
+        test(&LocalFleet::quiet(&["--database-url", &engine.url]));
     }
 }
 
@@ -97,7 +100,7 @@ pub fn clone_url(up: &LocalFleet, name: &str) -> String {
 }
 
 #[test]
-fn clones_are_routed_on_each_database_engine() {
+fn clones_are_routed_with_every_protocol() {
     on_engines("router_reads", |up| {
         let sources = up.sources();
         let source = small(&sources, "plain", 12);

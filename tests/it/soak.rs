@@ -4,7 +4,7 @@
 //! Fileservers take turns going down past the grace period and returning, which keeps
 //! re-replication and removal busy while a client pushes and clones. Memory must stay flat, and no
 //! goal may be evaluated more than one period late. Use `script/soak MINUTES=… REPOSITORIES=…` for
-//! long runs; the test suite only checks that the measurements work.
+//! long runs; `script/test --full` only checks that the measurements work.
 
 mod client;
 
@@ -123,8 +123,12 @@ fn create_fleet(url: &str, repositories: u64) {
     });
 }
 
+// A short run checks only that the measurements work.
 #[test]
 fn memory_stays_flat_and_evaluations_are_on_time() {
+    if !trued_runtime::testing::require_full_run() {
+        return;
+    }
     let duration = secs(env_number("TRUED_TEST_SOAK").unwrap_or(30));
     let repositories = env_number("TRUED_TEST_REPOSITORIES").unwrap_or(2_000);
     let is_long = duration >= LONG_RUN;

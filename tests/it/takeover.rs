@@ -1,4 +1,4 @@
-//! Worker takeover and controller crashes, with components as separate processes on both engines.
+//! Worker takeover and controller crashes, with components as separate processes.
 //! `TRUED_TEST_MEBIBYTES` sets the size of the interrupted transfer (default 24).
 
 use crate::support::corruption::CORRUPTIONS;
@@ -16,11 +16,12 @@ use trued_model::grant::Endpoint;
 use trued_model::id::RepositoryId;
 use trued_model::wire::QuarantineRequest;
 use trued_rpc::AgentClient;
+use trued_runtime::testing::is_full_run;
 
 /// Uses short leases so that they expire during the test.
 const SETTINGS: &str = r#"
 [goals]
-schedule = "*/5 * * * * *"
+schedule = "*/30 * * * * *"
 [worker]
 lease = "9s"
 "#;
@@ -30,10 +31,11 @@ const LEASE_MS: i64 = 9_000;
 /// repacking pauses for a minute after each second.
 pub const CONVERGENCE_TIMEOUT_SECS: u64 = 420;
 
+/// Returns PostgreSQL, and SQLite in a full run or if PostgreSQL is not available.
 fn engines(directory: &Path, name: &str) -> Vec<TestDatabase> {
-    let mut engines = vec![TestDatabase::sqlite(directory)];
-    engines.extend(postgres_server().map(|server| TestDatabase::postgres(&server, name)));
-    engines
+    let postgres = postgres_server().map(|server| TestDatabase::postgres(&server, name));
+    let sqlite = (is_full_run() || postgres.is_none()).then(|| TestDatabase::sqlite(directory));
+    sqlite.into_iter().chain(postgres).collect()
 }
 
 #[test]
@@ -111,18 +113,20 @@ fn worker_resuming_after_lease_expiry_is_fenced() {
 fn repairs_converge_despite_repeated_controller_crashes() {
     let directory = tempfile::tempdir().expect("create directory");
     let engine = TestDatabase::sqlite(directory.path());
-    let mut fleet = TestFleet::start(directory.path(), &engine.url, 4, SETTINGS);
+    let settings = SETTINGS.replace("*/30", "*/5");
+    let mut fleet = TestFleet::start(directory.path(), &engine.url, 4, &settings);
+    let (repositories, crashes) = if is_full_run() { (40, 50) } else { (10, 10) };
     fleet.start_worker();
     let sources = directory.path().join("sources");
-    for n in 0..40 {
+    for n in 0..repositories {
         small(&sources, &format!("r{n}"), 2);
     }
     fleet.run_ok(&["repo", "import", sources.to_str().expect("text")]);
     fleet.wait_until_goals_met(90);
     let (mut rng, mut applied) = (TestRng::new(0x5eed), BTreeMap::<_, u32>::new());
-    let (started, first) = (std::time::Instant::now(), rng.below(40));
-    for (turn, (kind, corrupt)) in (0..50).zip(CORRUPTIONS.iter().cycle()) {
-        let name = format!("r{}", (first + turn) % 40);
+    let (started, first) = (std::time::Instant::now(), rng.below(repositories));
+    for (turn, (kind, corrupt)) in (0..crashes).zip(CORRUPTIONS.iter().cycle()) {
+        let name = format!("r{}", (first + turn) % repositories);
         let replicas = fleet.replicas(&name);
         // Check the other replicas on disk, whatever the database says, so that a healthy one
         // always remains.
@@ -138,7 +142,7 @@ fn repairs_converge_despite_repeated_controller_crashes() {
     assert_eq!(applied.len(), CORRUPTIONS.len(), "{applied:?}");
     let fault_duration = started.elapsed();
     wait_until("every replica is healthy again", secs(180), || {
-        (0..40)
+        (0..repositories)
             .map(|n| format!("r{n}"))
             .try_for_each(|name| check_healthy(&fleet.replicas(&name), &sources.join(&name)))
     });
@@ -151,7 +155,7 @@ fn repairs_converge_despite_repeated_controller_crashes() {
         started.elapsed()
     );
     history::assert_no_overlapping_attempts(&history::attempts(&engine.url));
-    for n in 0..40 {
+    for n in 0..repositories {
         let name = format!("r{n}");
         assert_healthy(&fleet.replicas(&name), &sources.join(&name), 3);
     }

@@ -1,7 +1,7 @@
 //! Tests TLS to PostgreSQL and Redis and from Git clients, password files, and rejection of
 //! transaction-mode poolers.
 
-use crate::router::{git_client, git_client_ok};
+use crate::router::{git_client, git_client_ok, http_get, output_text};
 use crate::support::engine::TestDatabase;
 use crate::support::fleet::TestFleet;
 use crate::support::port::free_port;
@@ -10,18 +10,9 @@ use crate::support::process::{Process, trued};
 use crate::support::redis::Redis;
 use crate::support::source::small;
 use crate::support::{secs, wait_until};
-use std::io::{Read as _, Write as _};
 use std::path::Path;
-use std::process::{Command, Output};
+use std::process::Command;
 use trued_runtime::testing::create_certificates;
-
-fn output_text(output: &Output) -> String {
-    format!(
-        "{}{}",
-        String::from_utf8_lossy(&output.stdout),
-        String::from_utf8_lossy(&output.stderr)
-    )
-}
 
 #[test]
 fn postgres_and_redis_use_tls_and_password_files() {
@@ -126,7 +117,7 @@ fn postgres_and_redis_use_tls_and_password_files() {
     serve.wait_for_output("connected to Redis", secs(180));
     // Redis may connect before the API is listening.
     wait_until("the controller is ready and both connections are up", secs(90), || {
-        let (metrics, ready) = (get(&listen, "/metrics"), get(&listen, "/readyz"));
+        let (metrics, ready) = (http_get(&listen, "/metrics"), http_get(&listen, "/readyz"));
         let both = metrics.contains("trued_redis_up 1") && metrics.contains("trued_database_up 1");
         if both && ready.contains("200 OK") { Ok(()) } else { Err(format!("{ready}\n{metrics}")) }
     });
@@ -134,19 +125,10 @@ fn postgres_and_redis_use_tls_and_password_files() {
     // During shutdown the controller first reports not ready while it still responds.
     serve.signal("TERM");
     wait_until("the controller reports not ready", secs(20), || {
-        let response = get(&listen, "/readyz");
+        let response = http_get(&listen, "/readyz");
         if response.contains("503") { Ok(()) } else { Err(response) }
     });
     assert_eq!(serve.wait_for_exit(secs(20)), Some(0), "{}", serve.logs());
-}
-
-/// Sends a GET request and returns the raw response.
-fn get(listen: &str, path: &str) -> String {
-    let Ok(mut stream) = std::net::TcpStream::connect(listen) else { return String::new() };
-    let _ = write!(stream, "GET {path} HTTP/1.1\r\nHost: {listen}\r\nConnection: close\r\n\r\n");
-    let mut response = String::new();
-    let _ = stream.read_to_string(&mut response);
-    response
 }
 
 #[test]

@@ -80,7 +80,7 @@ fn trace_links_finding_to_git_processes() {
     let directory = tempfile::tempdir().expect("create directory");
     let file = directory.path().join("trued.toml");
     std::fs::write(&file, format!("[telemetry]\notlp = \"{address}\"\n")).expect("written");
-    let up = LocalFleet::start(&["--fileservers", "4", "--config", file.to_str().expect("text")]);
+    let up = LocalFleet::quiet(&["--fileservers", "4", "--config", file.to_str().expect("text")]);
     let source = small(&up.sources(), "traced", 5);
     up.run_ok(&["repo", "import", source.to_str().expect("text")]);
     up.run_ok(&["repo", "set-replicas", "traced", "4"]);

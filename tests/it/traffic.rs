@@ -106,7 +106,8 @@ fn ran_git(record: &OperationRecord) -> bool {
 #[test]
 fn herd_of_identical_fetches_builds_one_pack_per_replica() {
     let fixture = Fixture::start(3, "");
-    for _ in 0..4 {
+    let rounds = if trued_runtime::testing::is_full_run() { 4 } else { 2 };
+    for _ in 0..rounds {
         std::thread::scope(|scope| {
             let herd: Vec<_> = (0..50).map(|_| scope.spawn(|| fixture.shallow_clone(2))).collect();
             loop {
@@ -118,7 +119,7 @@ fn herd_of_identical_fetches_builds_one_pack_per_replica() {
             }
         });
     }
-    let mut builds = fixture.shallow_fetches(200);
+    let mut builds = fixture.shallow_fetches(50 * rounds);
     builds.retain(ran_git);
     assert!((1..=3).contains(&builds.len()), "{builds:#?}\n{}", fixture.fleet.logs());
 

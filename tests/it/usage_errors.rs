@@ -58,7 +58,7 @@ fn unknown_flags_and_keys_are_rejected() {
 
 #[test]
 fn newer_data_directory_is_rejected() {
-    let mut up = LocalFleet::start(&[]);
+    let mut up = LocalFleet::quiet(&[]);
     up.process().signal("TERM");
     up.process().wait_for_exit(crate::support::secs(15));
     let database = up.data().join("trued.db");
@@ -87,7 +87,7 @@ fn port_in_use_is_reported() {
 
 #[test]
 fn agent_rejects_another_fileservers_root() {
-    let mut up = LocalFleet::start(&[]);
+    let mut up = LocalFleet::quiet(&[]);
     up.process().signal("TERM");
     up.process().wait_for_exit(crate::support::secs(15));
     let output = trued()
@@ -206,7 +206,7 @@ fn port_in_use_error_names_the_setting() {
 
 #[test]
 fn agent_with_port_in_use_creates_nothing() {
-    let mut up = LocalFleet::start(&["--fileservers", "1"]);
+    let mut up = LocalFleet::quiet(&["--fileservers", "1"]);
     up.process().signal("TERM");
     up.process().wait_for_exit(crate::support::secs(15));
     let occupied = std::net::TcpListener::bind("127.0.0.1:0").expect("bind port");
@@ -264,7 +264,7 @@ fn invalid_goal_override_is_reported() {
 
     // Startup only warns, because the goal may have been removed long before an unattended
     // controller restart.
-    let mut up = LocalFleet::start(&["--config", file.to_str().expect("text")]);
+    let mut up = LocalFleet::quiet(&["--config", file.to_str().expect("text")]);
     let printed = up.process().logs();
     assert!(fragments.iter().all(|fragment| printed.contains(fragment)), "{printed}");
     let health = up.json(&["status"])["health"].clone();

@@ -4,6 +4,8 @@
 //! Screenshots are saved in `target/pages/`. Skipped if chromium or chromedriver is missing;
 //! `script/test` installs them when it can.
 
+mod overview;
+
 use crate::support::browser::Browser;
 use crate::support::source;
 use crate::support::up::LocalFleet;
@@ -62,7 +64,7 @@ fn url(up: &LocalFleet) -> String {
 
 /// Starts a fleet in which a repository's replication factor exceeds the number of fileservers.
 fn unhealthy_fleet() -> LocalFleet {
-    let up = LocalFleet::start(&["--fileservers", "4"]);
+    let up = LocalFleet::quiet(&["--fileservers", "4"]);
     let from = source::small(&up.sources(), "first", 3);
     up.run_ok(&["repo", "import", from.to_str().expect("text")]);
     up.run_ok(&["repo", "create", HOSTILE_NAME]);
@@ -142,6 +144,44 @@ fn assert_checks_detect_problems(browser: &Browser, base: &str) {
     assert!(browser.requested_urls().iter().any(|item| item == "http://127.0.0.2:9/picture"));
 }
 
+/// Searches from the layout, then sorts a table across a live refresh.
+fn assert_search_and_sorting_work(browser: &Browser, base: &str) {
+    browser.open(&format!("{base}/limits"));
+    browser.run(
+        "const box = document.querySelector('[name=q]'); box.value = 'fir'; box.form.submit();",
+    );
+    browser.wait_for("document.querySelector('main a[href=\"/repositories/first\"]')");
+
+    browser.open(&format!("{base}/fileservers"));
+    browser.run(
+        "const button = document.querySelector('button.sort'); \
+         button.focus(); button.click(); button.click(); \
+         document.querySelector('table').id = 'before-refresh'; \
+         document.dispatchEvent(new Event('visibilitychange'));",
+    );
+    browser.wait_for("!document.querySelector('#before-refresh')");
+    let state = browser.run(
+        "return [Array.from(document.querySelectorAll('tbody th'), (cell) => cell.innerText), \
+         document.activeElement.textContent, document.querySelector('.sorted').textContent]",
+    );
+    let note = "The 4 rows shown are sorted by Name, descending.";
+    assert_eq!(state, json!([["fs-4", "fs-3", "fs-2", "fs-1"], "Name", note]));
+
+    for ascending in [
+        ["≥ 900", "1,000", "20,000", ""],
+        ["900 B", "1.5 KiB", "20 KiB", "1 GiB"],
+        ["900 ms", "59s", "2m05s", "never"],
+    ] {
+        let script = "const texts = TEXTS; const body = document.querySelector('tbody'); \
+             texts.reverse().forEach((text, at) => body.rows[at].cells[1].textContent = text); \
+             document.querySelectorAll('button.sort')[0].click(); \
+             document.querySelectorAll('button.sort')[1].click(); \
+             return Array.from(body.rows, (row) => row.cells[1].textContent);";
+        let sorted = browser.run(&script.replace("TEXTS", &json!(ascending).to_string()));
+        assert_eq!(sorted, json!(ascending));
+    }
+}
+
 #[test]
 fn every_page_passes_browser_checks() {
     let Some(browser) = Browser::start() else {
@@ -154,6 +194,8 @@ fn every_page_passes_browser_checks() {
     let finding_path = format!("/backlog/{finding}");
     let pages = [
         ("overview", "/"),
+        ("traffic", "/traffic"),
+        ("components", "/components"),
         ("fleet", "/fleet"),
         ("fleet-fill", "/fleet?by=fill"),
         ("fleet-backlog", "/fleet?by=backlog"),
@@ -169,6 +211,7 @@ fn every_page_passes_browser_checks() {
         ("repositories", "/repositories"),
         ("repository", "/repositories/first"),
         ("repository-markup", "/repositories/%3Cimg%20src%3Dx%20onerror%3Dalert(1)%3E"),
+        ("search", "/search?q=f"),
         ("attempts", "/attempts"),
         ("limits", "/limits"),
         ("audit", "/audit"),
@@ -213,6 +256,7 @@ fn every_page_passes_browser_checks() {
             .filter(|item| name != "problem" || !item.contains("404"));
         problems.extend(logged.map(|item| format!("{name}: console message {item}")));
     }
+    assert_search_and_sorting_work(&browser, &base);
     assert_checks_detect_problems(&browser, &base);
     // Every page must also be readable and usable without JavaScript.
     browser.command("Emulation.setScriptExecutionDisabled", &json!({ "value": true }));
@@ -233,14 +277,21 @@ fn every_page_passes_browser_checks() {
 }
 
 #[test]
-fn goal_can_be_paused_and_resumed_without_javascript() {
+fn fleet_can_be_watched_and_operated() {
     let Some(browser) = Browser::start() else {
         trued_runtime::testing::skip("chromium and chromedriver are not on PATH");
         return;
     };
-    let up = LocalFleet::start(&[]);
-    let page = format!("{}/goals/replicas-match", url(&up));
+    let mut up = LocalFleet::quiet(&["--no-respawn", "--grace", "1h"]);
+    let base = url(&up);
+    overview::assert_new_fleet_is_not_blank(&browser, &up, &base);
     browser.command("Emulation.setScriptExecutionDisabled", &json!({ "value": true }));
+    assert_goal_can_be_paused_and_resumed(&browser, &up);
+    overview::assert_damage_is_explained(&browser, &mut up, &base);
+}
+
+fn assert_goal_can_be_paused_and_resumed(browser: &Browser, up: &LocalFleet) {
+    let page = format!("{}/goals/replicas-match", url(up));
     browser.open(&page);
     browser.run("document.querySelector('#pause-reason').value = '<b>a rack</b> moves';");
     browser.run("document.querySelector('form[action$=pause] button').click();");

@@ -4,7 +4,7 @@ use super::fault_proxy::FaultProxy;
 use super::mtls::read_credentials;
 use super::port::free_port;
 use super::process::{Process, trued};
-use super::up::{ReplicaInfo, goals_met_since, replicas};
+use super::up::{QUIET_SCHEDULE, ReplicaInfo, check_goals_met, replicas};
 use super::{secs, wait_until};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
@@ -250,7 +250,7 @@ impl TestFleet {
                 &name,
                 "--rack",
                 rack,
-                "--url",
+                "--agent-url",
                 &format!("https://{advertised}"),
             ])
             .output()
@@ -410,9 +410,11 @@ impl TestFleet {
     /// Waits until every goal is met by an evaluation that started after this call.
     pub fn wait_until_goals_met(&self, timeout_secs: u64) {
         let since = trued_runtime::clock::now();
+        let settings = std::fs::read_to_string(&self.settings).expect("read settings");
+        let is_quiet = settings.contains(QUIET_SCHEDULE);
         wait_until("every goal is met", secs(timeout_secs), || {
-            let status = self.json(&["status"]);
-            goals_met_since(&status, since).map_err(|last| format!("{last}\n{}", self.logs()))
+            check_goals_met(|arguments| self.json(arguments), since, is_quiet)
+                .map_err(|last| format!("{last}\n{}", self.logs()))
         });
     }
 

@@ -7,6 +7,10 @@ use std::path::{Path, PathBuf};
 use std::process::Output;
 use trued_model::id::{FileserverId, RepositoryId};
 
+/// Goal schedule for tests that rely on triggers. Evaluating every goal frequently would cost more
+/// CPU time than most tests do. `wait_until_goals_met` requests evaluations from such a fleet.
+pub const QUIET_SCHEDULE: &str = "*/30 * * * * *";
+
 /// A local fleet run by `trued up`.
 pub struct LocalFleet {
     /// Contains the source repositories and data; deleted on drop.
@@ -23,6 +27,11 @@ impl LocalFleet {
         let mut up = Self::idle(arguments);
         up.launch();
         up
+    }
+
+    /// Like [`Self::start`], but with [`QUIET_SCHEDULE`].
+    pub fn quiet(arguments: &[&str]) -> Self {
+        Self::start(&[arguments, &["--schedule", QUIET_SCHEDULE]].concat())
     }
 
     /// Prepares the directory without starting the fleet.
@@ -55,6 +64,13 @@ impl LocalFleet {
         self.process.as_mut().expect("the fleet was not started")
     }
 
+    /// Returns the URL of the API.
+    pub fn url(&self) -> String {
+        let file = std::fs::read_to_string(self.data().join("up.json")).expect("read up.json");
+        let up: Value = serde_json::from_str(&file).expect("JSON");
+        up["url"].as_str().expect("missing url in up.json").to_owned()
+    }
+
     pub fn data(&self) -> PathBuf {
         self.directory.path().join("data")
     }
@@ -67,13 +83,7 @@ impl LocalFleet {
     /// Sends a GET request and returns the raw headers and body.
     pub fn get(&self, path: &str) -> String {
         use std::io::{Read as _, Write as _};
-        let file = std::fs::read_to_string(self.data().join("up.json")).expect("read up.json");
-        let up: Value = serde_json::from_str(&file).expect("JSON");
-        let address = up["url"]
-            .as_str()
-            .expect("missing url in up.json")
-            .trim_start_matches("http://")
-            .to_owned();
+        let address = self.url().replace("http://", "");
         let mut stream = std::net::TcpStream::connect(&address).expect("connect to the API");
         write!(stream, "GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n")
             .expect("sent");
@@ -151,12 +161,41 @@ impl LocalFleet {
     pub fn wait_until_goals_met(&self, timeout_secs: u64) -> std::time::Duration {
         let started = std::time::Instant::now();
         let since = trued_runtime::clock::now();
-        let check = || goals_met_since(&self.json(&["status"]), since);
+        let is_quiet = self.arguments.iter().any(|argument| argument == QUIET_SCHEDULE);
+        let check = || check_goals_met(|arguments| self.json(arguments), since, is_quiet);
         wait_until_with_diagnostics("every goal is met", secs(timeout_secs), check, || {
             self.diagnostics()
         });
         started.elapsed()
     }
+}
+
+/// Returns the PID of a fileserver's agent, if the `trued up` process `up` is running one.
+pub fn find_agent(up: i32, name: &str) -> Option<i32> {
+    let found = std::process::Command::new("pgrep")
+        .args(["-P", &up.to_string(), "-f", &format!("{name}(\\.json)?( |$)")])
+        .output()
+        .expect("run pgrep");
+    String::from_utf8_lossy(&found.stdout).lines().next().and_then(|line| line.parse().ok())
+}
+
+/// Like [`find_agent`], but the agent must be running.
+pub fn agent_pid(up: i32, name: &str) -> i32 {
+    find_agent(up, name).expect("agent not found")
+}
+
+/// Checks [`goals_met_since`] with a function that runs commands. Requests an evaluation from a
+/// quiet fleet once all of its goals appear to be met.
+pub fn check_goals_met(
+    json: impl Fn(&[&str]) -> Value,
+    since: i64,
+    is_quiet: bool,
+) -> Result<(), String> {
+    let status = json(&["status"]);
+    if is_quiet && goals_met_since(&status, 0).is_ok() {
+        return goals_met_since(&json(&["goal", "evaluate"]), since);
+    }
+    goals_met_since(&status, since)
 }
 
 /// Checks that every goal was met by an evaluation that started after the given timestamp.

@@ -173,6 +173,7 @@ fn guarantees_name_tests_that_run() {
                     attributes.contains("#[test]") || attributes.contains("#[tokio::test");
                 (is_test || matches!(parameter, "db" | "scratch"))
                     && !attributes.contains("#[ignore")
+                    && !file.text[at..].lines().take(2).any(|row| row.contains("require_full_run"))
             })
         })
     };
@@ -204,8 +205,15 @@ fn links_resolve() {
 }
 
 #[test]
+fn the_readme_quotes_a_shipped_goal() {
+    let quoted = format!("```sql\n{}```", read("goals/replicas-suffice.sql"));
+    assert!(read("README.md").contains(&quoted), "copy the goal file to README.md");
+}
+
+#[test]
 fn the_container_uses_the_pinned_toolchain() {
-    let (toolchain, container) = (read("rust-toolchain.toml"), read("packaging/Containerfile"));
+    let (toolchain, container) =
+        (read("rust-toolchain.toml"), read("packaging/compose/Dockerfile"));
     let channel = toolchain.split('"').nth(1).unwrap();
     let expected = [format!("/rust:{channel}-slim"), format!("RUSTUP_TOOLCHAIN={channel}\n")];
     assert_none(expected.into_iter().filter(|text| !container.contains(text)));

@@ -442,15 +442,15 @@ fn claims_table(costs: &[claims::ClaimCost]) -> String {
 
 fn latency_table(costs: &responses::ResponseCosts) -> String {
     let row = |cost: &responses::ResponseCost| -> Vec<String> {
-        let times = [cost.median_ms, cost.slowest_ms].map(|ms| format!("{ms:.1}"));
+        let times = [cost.first_ms, cost.median_ms, cost.slowest_ms].map(|ms| format!("{ms:.1}"));
         let response = [cost.status.to_string(), format_number(cost.bytes)];
         [cost.path.clone()].into_iter().chain(times).chain(response).collect()
     };
     let requests = table(
-        &["GET", "MEDIAN MS", "SLOWEST MS", "STATUS", "BYTES"],
+        &["GET", "FIRST MS", "MEDIAN MS", "SLOWEST MS", "STATUS", "BYTES"],
         costs.requests.iter().map(row),
     );
-    let columns = ["COMMAND", "MEDIAN MS", "SLOWEST MS", "EXIT CODE", "BYTES"];
+    let columns = ["COMMAND", "FIRST MS", "MEDIAN MS", "SLOWEST MS", "EXIT CODE", "BYTES"];
     format!("{requests}\n\n{}", table(&columns, costs.commands.iter().map(row)))
 }
 

@@ -9,6 +9,8 @@ static BUILTIN_CODES: LazyLock<BTreeMap<String, GoalHealthCode>> = LazyLock::new
     goals.into_iter().filter_map(|goal| Some((goal.name, goal.health?))).collect()
 });
 
+static NO_REPOSITORIES: LazyLock<RepositoryCounts> = LazyLock::new(RepositoryCounts::default);
+
 pub(crate) fn goal(name: &str, state: GoalState, findings: i64) -> GoalStatus {
     GoalStatus {
         goal: name.into(),
@@ -37,6 +39,11 @@ pub(crate) fn facts<'a>(
         goals,
         goal_codes: &BUILTIN_CODES,
         backlog,
+        repositories: Some(&NO_REPOSITORIES),
+        roles: &[],
+        forecasts: &[],
+        restoring_repairs: &[],
+        key_errors: &[],
         fileservers: &[],
         drains: &[],
         breakers,
@@ -372,8 +379,27 @@ fn codes_follow_the_header_and_not_the_name() {
 fn routine_findings_raise_no_warning() {
     let none = BacklogCounts::default();
     let level = |name| report(&facts(&[goal(name, GoalState::Unmet, 1)], &none, &[])).level;
-    assert_eq!(level("mirrors-fresh"), "HEALTH_OK");
+    for name in ["mirrors-fresh", "replicas-scrubbed", "replicas-packed", "backups-current"] {
+        assert_eq!(level(name), "HEALTH_OK", "{name}");
+    }
     assert_eq!(level("mirrors-keep-up"), "HEALTH_WARN");
+}
+
+#[test]
+fn routine_work_warns_when_it_keeps_failing_or_is_stuck() {
+    let goals = [goal("backups-current", GoalState::Unmet, 5)];
+    let codes = |state, failing| {
+        let (goal, repair) = ("backups-current".to_owned(), "back-up".to_owned());
+        let backlog = BacklogCounts {
+            states: vec![(state, 5)],
+            goals: vec![trued_db::report::GoalBacklog { goal, repair, state, count: 5, failing }],
+            ..BacklogCounts::default()
+        };
+        report(&facts(&goals, &backlog, &[])).codes
+    };
+    assert!(codes(FindingState::Waiting, 0).is_empty());
+    assert_eq!(codes(FindingState::Waiting, 2), ["REPAIR_FAILING"]);
+    assert_eq!(codes(FindingState::Stuck, 0), ["REPOSITORY_STUCK"]);
 }
 
 #[test]

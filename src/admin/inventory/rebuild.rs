@@ -1,15 +1,16 @@
-//! Rebuilds database rows from the replicas on disk.
+//! Rolls a restored or empty database forward to the state of the replicas on disk.
 
-use super::reconcile::{RestoreDecision, decide};
+use super::importer::{ACTOR, Importer};
+use super::roll_forward::Unscanned;
 use super::{DiskCursor, InventoryContext, ScanTarget, next_repository};
 use crate::AdminError;
 use crate::fileservers::normalize_url;
+use futures::future::{join_all, try_join_all};
 use serde::Serialize;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use trued_db::audit::{self, AuditEvent};
 use trued_db::fleet::FleetIdentity;
-use trued_db::rebuild::{self, RestoredRepository};
-use trued_db::{components, fileservers, fleet, repositories};
+use trued_db::{components, fileservers, fleet, rebuild};
 use trued_model::checksum::ChecksumKey;
 use trued_model::grant::{Component, Credentials, Endpoint, Role};
 use trued_model::id::RepositoryId;
@@ -17,16 +18,41 @@ use trued_model::key::PublicKey;
 
 /// Repositories per transaction.
 const BATCH_SIZE: usize = 200;
+/// Batches between progress reports.
+const PROGRESS_INTERVAL: u64 = 250;
+/// IDs that are skipped if a fileserver was not scanned, because it may store the newest
+/// repositories.
+const UNSEEN_IDS: i64 = 1_000_000;
 /// Maximum number of conflicts in the report.
 pub const MAX_LISTED_CONFLICTS: usize = 10_000;
 
-/// The rows that were created, or would be in a dry run.
+/// Options of an import.
+#[derive(Debug)]
+pub struct InventoryImportOptions<'a> {
+    /// Fileservers as `NAME`, to scan only the named ones, or as `NAME=RACK@URL`, to register them.
+    pub fileservers: &'a [String],
+    /// Fileservers that no longer exist. Their replicas are not waited for.
+    pub gone: &'a [String],
+    /// An agent's credentials. An empty database needs them for the fleet's checksum key and the
+    /// key of at least one agent.
+    pub key_from: Option<&'a Credentials>,
+    /// Repositories up to this ID are skipped.
+    pub after: RepositoryId,
+    /// Whether to leave repositories and replicas unchanged.
+    pub dry_run: bool,
+    /// Called regularly with the last repository that is done.
+    pub on_progress: fn(RepositoryId),
+}
+
+/// The changes that were made, or would be in a dry run.
 #[derive(Debug, Default, Serialize)]
 pub struct InventoryImportReport {
     /// Whether this was a dry run.
     pub dry_run: bool,
     /// Fileservers that were scanned.
     pub fileservers: Vec<String>,
+    /// Fileservers that are unreachable, unregistered or not selected.
+    pub unscanned: Vec<String>,
     /// Number of repositories created.
     pub repositories: u64,
     /// Number of replicas created.
@@ -35,8 +61,18 @@ pub struct InventoryImportReport {
     pub in_sync: u64,
     /// Number of repositories that were already in the database.
     pub known: u64,
-    /// Highest repository ID on any disk.
+    /// Number of known repositories with new refs or a new placement.
+    pub rolled_forward: u64,
+    /// Number of known repositories that were renamed.
+    pub renamed: u64,
+    /// Number of known repositories that were removed.
+    pub removed: u64,
+    /// Number of known repositories that were undeleted.
+    pub undeleted: u64,
+    /// Highest repository ID that is reserved.
     pub highest: i64,
+    /// Number of conflicts that need an operator.
+    pub unresolved: u64,
     /// Inconsistencies that were found.
     pub conflicts: Vec<Conflict>,
     /// Whether the list of conflicts was truncated.
@@ -52,54 +88,113 @@ pub struct Conflict {
     pub name: String,
     /// Description of the inconsistency.
     pub message: String,
+    /// The command that resolves it, or `None` if it needs no action.
+    pub command: Option<String>,
 }
 
-/// Restores the repositories on `fileservers`, each given as `NAME` or `NAME=RACK@URL`, or on all
-/// registered fileservers if the list is empty. An empty database needs `key_from`, an agent's
-/// credentials, for the fleet's checksum key and the key of at least one agent.
+/// Restores the repositories that the database lacks, and updates those that it knows in an older
+/// state. Each batch commits separately, and repeating the import is safe.
 ///
 /// # Errors
-/// Fails if the database belongs to another fleet, or if it or an agent cannot be queried.
+/// Fails if the database belongs to another fleet or cannot be queried, if no agent is reachable,
+/// or if an agent fails during the scan.
 pub async fn run(
     context: &InventoryContext,
-    fileservers: &[String],
-    key_from: Option<&Credentials>,
-    dry_run: bool,
+    options: &InventoryImportOptions<'_>,
 ) -> anyhow::Result<InventoryImportReport> {
-    let checksum_key = key_from.unwrap_or(&context.controller).checksum_key.clone();
+    let checksum_key = options.key_from.unwrap_or(&context.controller).checksum_key.clone();
     ensure_same_fleet(context, checksum_key).await?;
-    let targets = resolve_targets(context, fileservers, key_from).await?;
-    let mut report = InventoryImportReport {
-        dry_run,
-        fileservers: targets.iter().map(|target| target.endpoint.name.clone()).collect(),
+    let targets = resolve_targets(context, options.fileservers, options.key_from).await?;
+    let (targets, unscanned) = probe(context, targets, options.gone).await?;
+    let cursor = |target| DiskCursor { through: options.after, ..DiskCursor::new(target) };
+    let mut disks: Vec<DiskCursor> = targets.into_iter().map(cursor).collect();
+    try_join_all(disks.iter_mut().map(|disk| disk.fill(&context.agents))).await?;
+
+    // Reserve the IDs first, so that an interrupted import also protects them.
+    let highest = disks.iter().map(|disk| disk.highest).max().unwrap_or_default();
+    let is_complete = unscanned.names.is_empty()
+        && options.gone.is_empty()
+        && disks.len() >= fileservers::active(&context.db).await?.len();
+    let reserved = highest.0.saturating_add(if is_complete { 0 } else { UNSEEN_IDS });
+    if !options.dry_run {
+        rebuild::reserve_ids_through(&context.db, RepositoryId(reserved)).await?;
+    }
+    let report = InventoryImportReport {
+        dry_run: options.dry_run,
+        fileservers: disks.iter().map(|disk| disk.target.endpoint.name.clone()).collect(),
+        unscanned: unscanned.names.iter().cloned().collect(),
+        highest: reserved,
         ..InventoryImportReport::default()
     };
-    let mut disks: Vec<DiskCursor> = targets.into_iter().map(DiskCursor::new).collect();
-    let mut batch = Vec::new();
+    let mut importer = Importer::new(&context.db, unscanned, options.after, report);
+    let (mut batch, mut batches) = (Vec::new(), 0_u64);
     while let Some(replicas) = next_repository(&context.agents, &mut disks).await? {
         let Some(id) = replicas.first().map(|(_, _, on_disk)| on_disk.repository) else { break };
-        batch.push((id, decide(id, &replicas)));
+        batch.push((id, replicas));
         if batch.len() == BATCH_SIZE {
-            write_batch(context, std::mem::take(&mut batch), &mut report).await?;
+            importer.apply(&std::mem::take(&mut batch), id).await?;
+            batches += 1;
+            if batches.is_multiple_of(PROGRESS_INTERVAL) {
+                (options.on_progress)(id);
+            }
         }
     }
-    write_batch(context, batch, &mut report).await?;
-    let highest = disks.iter().map(|disk| disk.highest).max().unwrap_or(RepositoryId(0));
-    report.highest = highest.0;
-    if !dry_run {
-        rebuild::reserve_ids_through(&context.db, highest).await?;
-        let detail =
-            serde_json::json!({ "repositories": report.repositories, "replicas": report.replicas });
-        let audit_entry = AuditEvent {
-            actor: "local",
-            action: "inventory.import",
-            subject: "fleet",
-            reason: None,
-            detail,
-        };
-        audit::append(&context.db, &audit_entry).await?;
+    importer.apply(&batch, highest).await?;
+    let report = importer.finish().await?;
+    if !options.dry_run {
+        let detail = serde_json::json!({
+            "repositories": report.repositories, "replicas": report.replicas,
+            "rolled_forward": report.rolled_forward, "unresolved": report.unresolved,
+            "unscanned": report.unscanned, "gone": options.gone,
+        });
+        let action = "inventory.import";
+        let event = AuditEvent { actor: ACTOR, action, subject: "fleet", reason: None, detail };
+        audit::append(&context.db, &event).await?;
     }
     Ok(report)
+}
+
+/// Returns the targets that respond, and all other fileservers that may store replicas. The agents'
+/// trusted keys reveal fileservers that were added after the database's backup.
+async fn probe(
+    context: &InventoryContext,
+    mut targets: Vec<ScanTarget>,
+    gone: &[String],
+) -> anyhow::Result<(Vec<ScanTarget>, Unscanned)> {
+    targets.retain(|target| !gone.contains(&target.endpoint.name));
+    let probes = targets.iter().map(|target| context.agents.components(&target.endpoint));
+    let responses = join_all(probes).await;
+    let (mut reachable, mut trusted, mut failure) = (Vec::new(), BTreeSet::new(), None);
+    for (target, response) in targets.into_iter().zip(responses) {
+        match response {
+            Ok(list) => {
+                trusted.extend(agent_keys(&list.components).into_keys());
+                reachable.push(target);
+            }
+            Err(error) => {
+                tracing::warn!("{error}");
+                failure = Some(error.to_string());
+            }
+        }
+    }
+    if reachable.is_empty() {
+        let message = failure.unwrap_or_else(|| "no fileserver is left to scan".to_owned());
+        return Err(AdminError::unavailable(message).hint("start the agents").into());
+    }
+    let registered = fileservers::all(&context.db).await?;
+    let is_registered = |name: &str| registered.iter().any(|fileserver| fileserver.name == name);
+    if let Some(name) = gone.iter().find(|name| !is_registered(name) && !trusted.contains(*name)) {
+        return Err(AdminError::bad_request(format!("fileserver {name} not found")).into());
+    }
+    trusted.retain(|name| !is_registered(name) && !gone.contains(name));
+    let mut unscanned = Unscanned { names: trusted, ids: BTreeSet::new() };
+    for ScanTarget { id, endpoint } in context.fileservers(&[]).await? {
+        if !gone.contains(&endpoint.name) && !reachable.iter().any(|target| target.id == id) {
+            unscanned.ids.insert(id);
+            unscanned.names.insert(endpoint.name);
+        }
+    }
+    Ok((reachable, unscanned))
 }
 
 /// Checks that the database belongs to the controller's fleet, and initializes an empty database
@@ -174,7 +269,6 @@ async fn resolve_targets(
         let pinned = keys.get(name).cloned().unwrap_or_default();
         let endpoint = Endpoint { name: name.to_owned(), url: url.to_owned(), keys: pinned };
         keys.extend(agent_keys(&register(context, &endpoint, rack).await?));
-        selected.push(endpoint.name);
     }
     if let Some((name, ..)) = pending.first() {
         return Err(AdminError::bad_request(format!("the key of fileserver {name} is unknown"))
@@ -228,69 +322,6 @@ async fn restore_component(
 ) -> anyhow::Result<()> {
     if component.role != Role::Agent {
         components::add(&context.db, component).await?;
-    }
-    Ok(())
-}
-
-/// Restores a batch of repositories and adds the results and conflicts to the report.
-async fn write_batch(
-    context: &InventoryContext,
-    batch: Vec<(RepositoryId, RestoreDecision)>,
-    report: &mut InventoryImportReport,
-) -> anyhow::Result<()> {
-    let restored: Vec<RestoredRepository> =
-        batch.iter().filter_map(|(_, entry)| entry.restored.clone()).collect();
-    let rebuilt = rebuild::restore(&context.db, &restored, report.dry_run).await?;
-    let ids: Vec<_> = batch.iter().map(|(id, _)| *id).collect();
-    let rows = repositories::by_ids(&context.db, &ids).await?;
-    for (id, decision) in batch {
-        let name = decision.restored.as_ref().map(|entry| entry.name.clone()).unwrap_or_default();
-        let mut conflicts = decision.conflicts;
-        if let Some(entry) = decision.restored.filter(|_| rebuilt.created.contains(&id)) {
-            report.repositories += 1;
-            report.replicas += entry.replicas.len() as u64;
-            report.in_sync +=
-                entry.replicas.iter().filter(|replica| replica.in_sync).count() as u64;
-        } else {
-            report.known += 1;
-            conflicts.clear();
-            let row = rows.iter().find(|row| row.id == id);
-            if row.is_none() && repositories::find_import(&context.db, id).await?.is_some() {
-                conflicts.push(
-                    "has an unfinished import; run the same import again to resume it".to_owned(),
-                );
-            }
-            let removed_on_disk = restored.iter().any(|entry| entry.id == id && entry.removed);
-            if removed_on_disk && row.is_some_and(|row| row.removed_at.is_none()) {
-                conflicts.push(
-                    "is marked as removed on disk but live in the database; run `trued repo \
-                     remove` again"
-                        .to_owned(),
-                );
-            }
-            let newest =
-                restored.iter().find(|entry| entry.id == id).map_or(0, |entry| entry.version);
-            if let Some(row) = row.filter(|row| row.version < newest) {
-                conflicts.push(format!(
-                    "DATABASE_BEHIND: the database has version {}, but a disk has {newest}; the \
-                     row is unchanged",
-                    row.version
-                ));
-            }
-        }
-        if let Some((_, other)) = rebuilt.renamed.iter().find(|(entry, _)| *entry == id) {
-            conflicts.push(format!("its name is taken by another repository; restored as {other}"));
-        }
-        for description in conflicts {
-            report.more_conflicts |= report.conflicts.len() >= MAX_LISTED_CONFLICTS;
-            if report.conflicts.len() < MAX_LISTED_CONFLICTS {
-                report.conflicts.push(Conflict {
-                    repository: id.0,
-                    name: name.clone(),
-                    message: description,
-                });
-            }
-        }
     }
     Ok(())
 }

@@ -17,8 +17,8 @@ const MAX_REPOSITORIES: usize = 100_000;
 /// Result of a search for repositories.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct FoundRepositories {
-    /// Repositories without duplicates, sorted within each search path.
-    pub repositories: Vec<PathBuf>,
+    /// Repositories and their default names, without duplicates, sorted within each search path.
+    pub repositories: Vec<(PathBuf, String)>,
     /// Skipped paths that may contain repositories, each with the reason.
     pub skipped: Vec<(PathBuf, String)>,
 }
@@ -40,7 +40,7 @@ pub fn search(paths: &[PathBuf]) -> anyhow::Result<FoundRepositories> {
             .into());
         }
         let before = (found.repositories.len(), found.skipped.len());
-        walk(path, MAX_DEPTH, &roots, &mut found);
+        walk(path, path, MAX_DEPTH, &roots, &mut found);
         if before == (found.repositories.len(), found.skipped.len()) {
             return Err(AdminError::bad_request(format!(
                 "no repository found at or under {}",
@@ -56,7 +56,7 @@ pub fn search(paths: &[PathBuf]) -> anyhow::Result<FoundRepositories> {
         }
     }
     let mut seen = BTreeSet::new();
-    found.repositories.retain(|path| seen.insert(canonical_directory(path)));
+    found.repositories.retain(|(path, _)| seen.insert(canonical_directory(path)));
     Ok(found)
 }
 
@@ -77,10 +77,17 @@ fn suggest_sibling(path: &Path) -> String {
     })
 }
 
-/// Searches `path` recursively. `roots` are the canonical search paths.
-fn walk(path: &Path, depth_left: usize, roots: &[PathBuf], found: &mut FoundRepositories) {
+/// Searches `path`, which is at or below the search path `start`, recursively. `roots` are all
+/// canonical search paths.
+fn walk(
+    start: &Path,
+    path: &Path,
+    depth_left: usize,
+    roots: &[PathBuf],
+    found: &mut FoundRepositories,
+) {
     if is_repository(path) {
-        found.repositories.push(path.to_owned());
+        found.repositories.push((path.to_owned(), name_of(start, path)));
         return;
     }
     if found.repositories.len() > MAX_REPOSITORIES {
@@ -114,7 +121,7 @@ fn walk(path: &Path, depth_left: usize, roots: &[PathBuf], found: &mut FoundRepo
         return;
     }
     for path in subdirectories {
-        walk(&path, depth_left - 1, roots, found);
+        walk(start, &path, depth_left - 1, roots, found);
     }
 }
 
@@ -179,12 +186,14 @@ fn canonical_directory(path: &Path) -> PathBuf {
     }
 }
 
-/// Derives a repository's name from its directory, without `.git`.
-#[must_use]
-pub fn name_of(path: &Path) -> String {
-    let canonical_directory = canonical_directory(path);
-    let name = canonical_directory.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    name.strip_suffix(".git").filter(|rest| !rest.is_empty()).unwrap_or(&name).to_owned()
+/// Derives a repository's name from its path below `start`, without `.git`. If `start` is the
+/// repository itself, the name is that of its directory.
+fn name_of(start: &Path, path: &Path) -> String {
+    let directory = canonical_directory(path);
+    let last = directory.file_name().unwrap_or_default().to_string_lossy();
+    let last = last.strip_suffix(".git").filter(|rest| !rest.is_empty()).unwrap_or(&last);
+    let parents = path.strip_prefix(start).ok().and_then(Path::parent).unwrap_or(Path::new(""));
+    parents.join(last).to_string_lossy().into_owned()
 }
 
 #[cfg(test)]
@@ -199,6 +208,10 @@ mod tests {
         std::fs::write(path.join("HEAD"), "ref: refs/heads/main\n").unwrap();
     }
 
+    fn paths(found: &FoundRepositories) -> Vec<PathBuf> {
+        found.repositories.iter().map(|(path, _)| path.clone()).collect()
+    }
+
     #[test]
     fn finds_repositories_without_descending_into_them() {
         let directory = tempfile::tempdir().unwrap();
@@ -208,13 +221,24 @@ mod tests {
         bare(&root.join("a/ordinary/vendored.git"));
         std::os::unix::fs::symlink(root, root.join("a/loop")).unwrap();
         let found = search(&[root.to_owned()]).unwrap();
-        assert_eq!(found.repositories, [root.join("a/ordinary"), root.join("b/bare.git")]);
+        assert_eq!(paths(&found), [root.join("a/ordinary"), root.join("b/bare.git")]);
         assert!(found.skipped.is_empty(), "the symlink points into the search path: {found:?}");
-        assert_eq!(
-            found.repositories.iter().map(|path| name_of(path)).collect::<Vec<_>>(),
-            ["ordinary", "bare"]
-        );
-        assert_eq!(name_of(&root.join("a/ordinary/.git")), "ordinary");
+    }
+
+    #[test]
+    fn names_follow_the_paths_below_the_source() {
+        let directory = tempfile::tempdir().unwrap();
+        for path in ["ann/site.git", "bob/site.git", "org/team/tool/.git", "top.git"] {
+            bare(&directory.path().join(path));
+        }
+        let names = |source: &str| -> Vec<String> {
+            let found = search(&[directory.path().join(source)]).unwrap();
+            found.repositories.into_iter().map(|(_, name)| name).collect()
+        };
+        assert_eq!(names(""), ["ann/site", "bob/site", "org/team/tool", "top"]);
+        assert_eq!(names("./org/"), ["team/tool"]);
+        assert_eq!(names("ann/site.git"), ["site"]);
+        assert_eq!(names("org/team/tool/.git"), ["tool"]);
     }
 
     #[test]
@@ -243,7 +267,7 @@ mod tests {
         std::os::unix::fs::symlink(root.join("nowhere"), root.join("lost")).unwrap();
         std::os::unix::fs::symlink(root.join("file"), root.join("to-a-file")).unwrap();
         let found = search(&[root.to_owned(), root.join("here.git")]).unwrap();
-        assert_eq!(found.repositories, [root.join("here.git")], "duplicates are removed");
+        assert_eq!(paths(&found), [root.join("here.git")], "duplicates are removed");
         let skipped: Vec<_> = found.skipped.into_iter().map(|(path, _)| path).collect();
         let mut expected = vec![root.join("link"), root.join("lost"), deep];
         // Root can read the directory regardless of its mode.
@@ -252,16 +276,13 @@ mod tests {
         }
         assert_eq!(skipped, expected);
         std::fs::set_permissions(&unreadable, std::fs::Permissions::from_mode(0o755)).unwrap();
-        assert_eq!(
-            search(&[root.join("link")]).unwrap().repositories,
-            [root.join("link/there.git")]
-        );
+        assert_eq!(paths(&search(&[root.join("link")]).unwrap()), [root.join("link/there.git")]);
     }
 
     #[test]
     fn detects_name_collisions() {
         let named = ["a/x.git", "b/x", "c/y", "d/x"]
-            .map(|path| (PathBuf::from(path), name_of(Path::new(path))));
+            .map(|path| (PathBuf::from(path), name_of(Path::new(path), Path::new(path))));
         let pairs: Vec<_> = name_collisions(&named).into_iter().collect();
         let expected = [("a/x.git", "b/x"), ("b/x", "a/x.git"), ("d/x", "a/x.git")];
         assert_eq!(

@@ -13,12 +13,11 @@ use tokio::time::Instant;
 use trued_model::contents::{ContentsPage, EpochsResponse, RemovalMarker, StoredReplica};
 use trued_model::grant::Action;
 use trued_model::id::RepositoryId;
-use trued_model::traffic::{QuotaOverride, TrafficStatus};
+use trued_model::traffic::QuotaOverride;
 use trued_model::wire::{
     AgentStatus, ChecksumRequest, ChecksumResponse, InventoryPage, ReplicaIdentity, RpcError,
     RpcErrorCode, SignedKeyList, TrustedComponents,
 };
-use trued_runtime::fair_share;
 
 use super::repairs::{authorize_repair, fence, lock_exclusive};
 use super::{
@@ -32,31 +31,7 @@ pub(super) async fn status(
     headers: PeerHeaders,
 ) -> Result<Json<AgentStatus>, RpcErrorResponse> {
     agent.authorize(&headers, Action::Observe, None)?;
-    let revision = agent.authorizer.trusted_keys().revision();
-    let [sessions, uploads] = agent.pushes.limits();
-    let traffic = TrafficStatus {
-        dropped_records: agent.operation_log.dropped(),
-        cache_bytes: i64::try_from(agent.store.cache.size()).unwrap_or(i64::MAX),
-        admission: agent.admission.status(),
-        ..agent.operation_log.counters.snapshot()
-    };
-    Ok(Json(
-        agent.monitor.status(
-            &agent.store,
-            revision,
-            agent.reads.long_running_count(),
-            agent.epochs.highest(),
-            fair_share::saturation(&[
-                &agent.response_permits,
-                &agent.read_permits,
-                &agent.ref_list_permits,
-                sessions,
-                uploads,
-            ])
-            .or_else(|| agent.admission.saturation()),
-            (traffic, agent.admission.quotas_digest()),
-        ),
-    ))
+    Ok(Json(agent.status()))
 }
 
 pub(super) async fn set_trusted_keys(

@@ -13,6 +13,7 @@ use trued_model::wire::{ReplicaIdentity, RpcError, RpcErrorCode};
 
 use super::disk;
 use crate::inventory::fingerprint::contents_if_readable;
+use crate::layout::RootLayout;
 use crate::store::ReplicaStore;
 
 /// Key of the optional checksum. Without it, a bit flip in `version` would look like a database
@@ -70,6 +71,28 @@ pub(super) fn write(path: &Path, identity: &ReplicaIdentity) -> Result<(), RpcEr
     fields.insert(CRC_KEY.to_owned(), crc(identity).into());
     let text = serde_json::to_vec_pretty(&fields).map_err(|error| encode_error(&error))?;
     disk::write_atomic(path, &text)
+}
+
+/// Makes comparing and replacing the highest repository ID atomic.
+static HIGHEST_ID_LOCK: Mutex<()> = Mutex::new(());
+
+/// Returns the highest repository ID ever stored, or 0 if the record is missing or corrupt.
+pub(crate) fn highest_id(layout: &RootLayout) -> Result<RepositoryId, RpcError> {
+    let path = layout.highest_repository();
+    let json = contents_if_readable(std::fs::read(&path))
+        .map_err(|error| disk::io_error("cannot read", &path, &error))?;
+    Ok(json.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default())
+}
+
+/// Records durably that `id` is in use. The record outlives the replica, because backups and LFS
+/// objects are stored by ID: a restored database must not assign it to another repository.
+pub(super) fn record_id(layout: &RootLayout, id: RepositoryId) -> Result<(), RpcError> {
+    let _guard = HIGHEST_ID_LOCK.lock();
+    if highest_id(layout)? >= id {
+        return Ok(());
+    }
+    disk::create_directories(layout.root(), &layout.journal())?;
+    disk::write_atomic(&layout.highest_repository(), id.to_string().as_bytes())
 }
 
 /// Makes comparing and replacing a marker atomic. Removals are rare, so one lock covers all

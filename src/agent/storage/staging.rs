@@ -104,18 +104,17 @@ impl StagingDir {
         identity: &ReplicaIdentity,
     ) -> Result<(), RpcError> {
         let (from, to) = (self.path.clone(), store.layout.repository(identity.repository));
-        let (root, identity_path) =
-            (store.layout.root().to_path_buf(), store.layout.identity(identity.repository));
-        let identity = identity.clone();
+        let (layout, identity) = (store.layout.clone(), identity.clone());
         disk::blocking(move || {
             if let Some(parent) = to.parent() {
                 create_unsynced(parent)?;
-                disk::sync_ancestors(&root, parent)?;
+                disk::sync_ancestors(layout.root(), parent)?;
             }
             if fs::symlink_metadata(&to).is_ok() {
                 return Err(exists_error(identity.repository));
             }
-            identity::write(&identity_path, &identity)?;
+            identity::record_id(&layout, identity.repository)?;
+            identity::write(&layout.identity(identity.repository), &identity)?;
             disk::rename_no_replace(&from, &to).map_err(|error| match error.kind() {
                 std::io::ErrorKind::AlreadyExists => exists_error(identity.repository),
                 _ => disk::io_error("cannot rename into place", &to, &error),

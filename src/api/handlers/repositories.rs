@@ -5,10 +5,10 @@ use crate::error::ApiResult;
 use axum::Json;
 use axum::extract::{Path, Query, State};
 use trued_admin::Admin;
-use trued_admin::repositories::{self, RepositoryQuery};
+use trued_admin::repositories::{self, LagQuery, RepositoryQuery};
 use trued_api_types::{
-    BackupRequest, ChangeResponse, DefaultReplicationFactor, RepositoryDetails, RepositoryList,
-    ScrubRequest, SetReplicationFactorRequest,
+    BackupRequest, ChangeResponse, DefaultReplicationFactor, LaggingReplicaList, RepositoryDetails,
+    RepositoryList, ScrubRequest, SetReplicationFactorRequest,
 };
 
 /// `GET /api/v1/repositories?after=&limit=&under_replicated=&removed=`
@@ -17,6 +17,14 @@ pub async fn list(
     Query(query): Query<RepositoryQuery>,
 ) -> ApiResult<RepositoryList> {
     Ok(Json(repositories::list(&admin, query).await?))
+}
+
+/// `GET /api/v1/lagging-replicas?after=&limit=`
+pub async fn lagging(
+    State(admin): State<Admin>,
+    Query(query): Query<LagQuery>,
+) -> ApiResult<LaggingReplicaList> {
+    Ok(Json(repositories::lagging(&admin, query).await?))
 }
 
 /// `GET /api/v1/repositories/{name}`

@@ -98,6 +98,7 @@ fn viewers_cannot_mutate_and_only_admins_manage_credentials() {
         "/tokens",
         "/repositories/{name}/purge-unreachable",
         "/git-tokens",
+        "/join-tokens",
         "/ssh-keys",
         "/components",
     ] {

@@ -9,15 +9,18 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use trued_admin::sampler::MetricsSampler;
-use trued_db::circuit_breakers;
 use trued_db::findings::{BreakerCheck, FindingMerge, MergeParams};
+use trued_db::{circuit_breakers, components, fileservers};
 use trued_goals::Goal;
 use trued_model::circuit_breaker::{BreakerObservation, PARTITIONED};
 use trued_model::cron;
 use trued_model::finding::{PlanHints, Subject, Violation};
+use trued_model::fleet::Health;
+use trued_model::grant::Role;
 use trued_model::id::RepositoryId;
 use trued_planner::RepairSet;
 use trued_runtime::telemetry::metrics::Metrics;
+use trued_runtime::testing::component;
 
 /// A goal with a repair and the default circuit breaker.
 const MATCH_ALL_GOAL: &str = "\
@@ -105,6 +108,73 @@ async fn no_forecast_while_awaiting_approval() {
         .await
         .unwrap();
         assert!(forecast_seconds().await.is_some());
+        fixture.scratch.close().await;
+    }
+}
+
+#[tokio::test]
+async fn forecast_respects_the_start_limit() {
+    let mut fixture = super::fixture().await;
+    let (path, engine) =
+        (Path::new("goals/everything-is-wrong.sql"), fixture.api.admin.source.engine());
+    let goal = Arc::new(Goal::parse(path, MATCH_ALL_GOAL, engine).unwrap());
+    let running = Arc::clone(&goal);
+    fixture.api.admin.hooks.goals = Arc::new(move || vec![entry(&running)]);
+    let limit = json!({ "value": "3", "reason": "slow disks", "dry_run": false });
+    let path = "/api/v1/limits/re-replicate.starts_per_minute";
+    assert_eq!(fixture.send("PUT", path, Some(limit)).await.0, StatusCode::OK);
+    for left in [33, 30, 27] {
+        // Evaluations need distinct timestamps to have a rate.
+        tokio::time::sleep(Duration::from_millis(2)).await;
+        merge(&fixture, &goal, left).await;
+    }
+    let forecast = &status(&fixture).await["forecasts"][0];
+    assert!(forecast["seconds"].as_i64().unwrap() >= 9 * 60, "{forecast}");
+    fixture.scratch.close().await;
+}
+
+#[tokio::test]
+async fn status_and_metrics_agree_about_an_outage() {
+    for fixture in fixtures().await {
+        let db = &fixture.api.admin.db;
+        fixture.add_fileservers(3).await;
+        let plan = fixture.plan("app").await;
+        let finish = format!("/api/v1/imports/{}/finish", plan.id);
+        fixture.send("POST", &finish, Some(ApiFixture::receipts(&plan, &[7, 7]))).await;
+        let degraded = status(&fixture).await;
+        assert_eq!(degraded["repositories"]["degraded"]["examples"], json!(["app"]), "{degraded}");
+        let holder = &plan.replicas[0].to.name;
+        let all = fileservers::all(db).await.unwrap();
+        let offline = fileservers::HealthAssessment {
+            id: all.iter().find(|server| server.name == *holder).unwrap().id,
+            health: Health::Offline,
+            health_since: 1,
+            offline_ms: 0,
+            counts: true,
+            empty_since: None,
+        };
+        fileservers::record_assessments(db, &[offline]).await.unwrap();
+        components::add(db, &component("rt-1", Role::Router, 9)).await.unwrap();
+        components::record_key_update(db, "fs-3", Some("disk full")).await.unwrap();
+        let health = status(&fixture).await["health"].clone();
+        let codes = ["ROUTERS_DOWN", "REPOSITORY_READ_ONLY", "FILESERVER_DOWN", "KEYS_OUTDATED"];
+        assert_eq!((&health["level"], &health["codes"]), (&json!("HEALTH_ERR"), &json!(codes)));
+        assert_eq!(health["details"][1]["impact"], "pushes fail for app");
+        let waiting = format!("waiting for {holder} until fleet.grace ends, then re-replicating");
+        assert_eq!(health["details"][2]["action"], waiting);
+        let (_, shown) = fixture.send("GET", "/api/v1/repositories/app", None).await;
+        assert_eq!(shown["availability"], "read-only");
+        let (_, metrics) = fixture.send("GET", "/metrics", None).await;
+        for line in [
+            "trued_repositories{availability=\"read-only\"} 1",
+            "trued_components{role=\"router\",state=\"down\"} 1",
+            "trued_health_code{code=\"ROUTERS_DOWN\"} 1",
+        ] {
+            assert!(metrics.as_str().unwrap().contains(line), "{line}: {metrics}");
+        }
+        components::record_heartbeat(db, "rt-1", true).await.unwrap();
+        components::record_key_update(db, "fs-3", None).await.unwrap();
+        assert_eq!(status(&fixture).await["health"]["codes"], json!(codes[1..3]));
         fixture.scratch.close().await;
     }
 }

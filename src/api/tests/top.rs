@@ -4,6 +4,7 @@ use super::ApiFixture;
 use super::dry_runs::fixtures;
 use axum::http::StatusCode;
 use serde_json::Value;
+use trued_admin::trends::{self, FleetEvent};
 use trued_api_types::TrafficReport;
 use trued_db::with_pool;
 
@@ -30,6 +31,36 @@ async fn get(fixture: &ApiFixture, query: &str) -> (StatusCode, Value) {
 
 async fn report(fixture: &ApiFixture, query: &str) -> TrafficReport {
     serde_json::from_value(get(fixture, query).await.1).unwrap()
+}
+
+/// Checks the series and pages for the traffic that the test below records.
+async fn assert_trends_and_pages(fixture: &ApiFixture) {
+    let admin = &fixture.api.admin;
+    let minute = admin.db.now().await.unwrap() / 60_000 * 60_000;
+    record(fixture, 90, 1, "operation clone", [1_000, 0, 0, 0]).await;
+    for (age, findings, opened, closed) in
+        [(7_200_000, 1, 1, 0), (58_000, 5, 4, 0), (57_000, 3, 0, 2)]
+    {
+        with_pool!(&admin.db, pool => sqlx::query(
+            "INSERT INTO evaluations (goal, started_at, duration_ms, findings, opened, closed, changed)
+             VALUES ('a', $1, 1, $2, $3, $4, 0)",
+        )
+        .bind(minute - age).bind::<i64>(findings).bind::<i64>(opened).bind::<i64>(closed)
+        .execute(pool).await.map(drop))
+        .unwrap();
+    }
+    let found = trends::read(admin).await.unwrap();
+    let requests: Vec<_> = found.traffic.iter().map(|(_, totals)| totals.requests).collect();
+    assert_eq!((requests.len(), requests.iter().sum::<i64>()), (11, 15), "{requests:?}");
+    let samples = found.events.iter().filter_map(|(_, event)| match event {
+        FleetEvent::Findings(sample) => Some((sample.findings, sample.opened, sample.closed)),
+        _ => None,
+    });
+    assert_eq!(samples.collect::<Vec<_>>(), [(3, 4, 2)]);
+    for (path, text) in [("/", "15 requests in 10 min"), ("/traffic?sort=bytes", "10.0.0.1")] {
+        let (_, page) = fixture.send("GET", path, None).await;
+        assert!(page.as_str().unwrap().contains(text), "{page}");
+    }
 }
 
 #[tokio::test]
@@ -77,6 +108,7 @@ async fn ranks_recent_traffic_and_names_repositories() {
             "cache_hits": 6, "queued": 4, "shed": 2,
         });
         assert_eq!(get(&fixture, "by=user").await.1["total"], expected);
+        assert_trends_and_pages(&fixture).await;
         for (query, status) in [
             ("window_ms=0", StatusCode::BAD_REQUEST),
             ("window_ms=86400001", StatusCode::BAD_REQUEST),

@@ -1,4 +1,5 @@
-//! The fileserver page: disk usage, open findings, evacuation progress and the intent form.
+//! The fileserver page: disk usage, open findings, evacuation progress, replicas and the intent
+//! form.
 
 use super::super::auth::UiUser;
 use super::super::error::ApiError;
@@ -8,17 +9,29 @@ use super::layout::{PageLayout, PageResult, page, parse_query, url_encode};
 use super::outcome::{ConfirmationForm, done, render_confirmation};
 use askama::Template;
 use axum::Form;
-use axum::extract::{Path, State};
+use axum::extract::{Path, Query, State};
 use serde::Deserialize;
-use trued_admin::{Admin, drains, fileservers, why};
+use trued_admin::fileservers::ReplicaPage;
+use trued_admin::{Admin, fileservers, why};
 use trued_api_types::{
     BacklogRow, DrainDetails, FileserverDetails, SetIntentRequest, SubjectGoalResult, SubjectReport,
 };
 use trued_model::fleet::Intent;
 use trued_model::humanize::percent;
+use trued_model::id::RepositoryId;
 
 /// Maximum number of open findings shown. The backlog page lists all of them.
 const MAX_FINDINGS_SHOWN: usize = 20;
+/// Replicas per page.
+const PAGE_SIZE: i64 = 50;
+
+/// Pagination of the replica list.
+#[derive(Debug, Deserialize)]
+pub struct ReplicaListParams {
+    /// The last repository ID of the previous page.
+    #[serde(default)]
+    after: i64,
+}
 
 #[derive(Template)]
 #[template(path = "fileserver.html")]
@@ -30,11 +43,12 @@ struct FileserverPage {
     names: SubjectNames,
     drain: Option<DrainDetails>,
     percent: i64,
+    stored: ReplicaPage,
     fileserver: FileserverDetails,
     report: SubjectReport,
 }
 
-/// `GET /fileservers/{name}`
+/// `GET /fileservers/{name}?after=`
 ///
 /// # Errors
 /// Fails if the fileserver does not exist, or on a database error.
@@ -42,20 +56,19 @@ pub async fn show(
     State(admin): State<Admin>,
     user: UiUser,
     Path(name): Path<String>,
+    Query(params): Query<ReplicaListParams>,
 ) -> PageResult {
-    let subject = format!("fileserver:{}", fileservers::find(&admin, &name).await?.id);
+    let server = fileservers::find(&admin, &name).await?;
+    let stored =
+        fileservers::replica_page(&admin, &server, RepositoryId(params.after), PAGE_SIZE).await?;
+    let subject = format!("fileserver:{}", server.id);
     let mut report =
         why::show(&admin, parse_query(serde_json::json!({ "subject": subject }))?).await?;
     let fileserver = report
         .fileserver
         .take()
         .ok_or_else(|| ApiError::not_found("the fileserver was removed during the request"))?;
-    let drain = if fileserver.row.intent == Intent::Serve {
-        None
-    } else {
-        let query = parse_query(serde_json::json!({ "fileservers": fileserver.row.name }))?;
-        drains::list(&admin, query).await?.drains.pop()
-    };
+    let drain = report.evacuation.take();
     let moved = drain.as_ref().map_or(0, |drain| drain.replicas - drain.left);
     let (mut open, unknown) = summarize_goals(&report);
     let more = open.len() > MAX_FINDINGS_SHOWN;
@@ -70,6 +83,7 @@ pub async fn show(
             .as_ref()
             .map_or(0, |drain| if drain.left == 0 { 100 } else { percent(moved, drain.replicas) }),
         drain,
+        stored,
         fileserver,
         report,
     })

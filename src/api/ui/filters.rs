@@ -73,6 +73,14 @@ pub fn path_segment(text: impl Display, _: &dyn Values) -> Result<String> {
     Ok(percent_encoding::utf8_percent_encode(&text, percent_encoding::NON_ALPHANUMERIC).to_string())
 }
 
+/// Abbreviates an object ID. A symbolic ref's target is only truncated.
+#[askama::filter_fn]
+pub fn ref_target(target: impl Display, _: &dyn Values) -> Result<String> {
+    let text = format_prefix(&target, MAX_EXCERPT_CHARS);
+    let length = if text.starts_with("refs/") { MAX_EXCERPT_CHARS } else { 10 };
+    Ok(replace_invisible(&text, false).chars().take(length).collect())
+}
+
 /// Formats a number with thousands separators.
 #[askama::filter_fn]
 pub fn number(value: impl Display, _: &dyn Values) -> Result<String> {
@@ -153,13 +161,11 @@ fn render_bar(percent: i64, tone: &str) -> Safe<String> {
 /// Returns the CSS class and symbol of a state.
 fn state_style(word: &str) -> (&'static str, &'static str) {
     match word {
-        "met" | "online" | "succeeded" | "in sync" | "healthy" | "committed" | "empty" => {
-            ("good", "✓")
-        }
+        "met" | "online" | "succeeded" | "healthy" | "committed" | "empty" => ("good", "✓"),
         "unmet" | "suspect" | "held" | "quiesce" | "evacuate" | "leaving" | "paused"
-        | "under-replicated" | "not counted" => ("warn", "!"),
+        | "degraded" | "not counted" => ("warn", "!"),
         "unknown" | "offline" | "stuck" | "failed" | "not in sync" | "lost" | "aborted"
-        | "root changed" => ("bad", "✕"),
+        | "root changed" | "read-only" | "unavailable" => ("bad", "✕"),
         "running" => ("busy", "▸"),
         _ => ("plain", "·"),
     }
@@ -189,7 +195,7 @@ fn format_prefix(text: &impl Display, max_chars: usize) -> String {
 /// Replaces control, bidirectional and zero-width characters with U+FFFD.
 fn replace_invisible(text: &str, keep_newlines: bool) -> String {
     let hidden = |c: char| {
-        (c.is_control() && !(keep_newlines && c == '\n'))
+        (c.is_control() && !(keep_newlines && matches!(c, '\n' | '\t')))
             || matches!(c, '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}')
     };
     text.chars().map(|c| if hidden(c) { '\u{fffd}' } else { c }).collect()

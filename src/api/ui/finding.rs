@@ -42,7 +42,7 @@ pub async fn show(State(admin): State<Admin>, user: UiUser, Path(id): Path<i64>)
 }
 
 /// Returns a string as is, and any other value as JSON.
-fn display_value(value: &Value) -> String {
+pub fn display_value(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 

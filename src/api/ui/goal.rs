@@ -1,5 +1,6 @@
-//! The goal list and the goal page: findings, history, query, edit preview and action forms.
+//! The goal list and the goal page: query, current rows, history, edit preview and action forms.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 use askama::Template;
@@ -18,24 +19,38 @@ use trued_model::humanize::format_count;
 
 use super::super::auth::UiUser;
 use super::super::error::ApiError;
+use super::chart::{Chart, Series, Shape, Unit};
+use super::finding::display_value;
+use super::highlight::highlight;
 use super::layout::{PageLayout, PageResult, page, parse_query};
 use super::outcome::{BackLink, done};
 use super::{filters, help};
 
 /// Number of evaluations in the chart: over half a day at one every two minutes.
 const CHART_EVALUATIONS: usize = 500;
-/// Maximum number of findings shown. The backlog page lists all of them.
-const MAX_FINDINGS_SHOWN: i64 = 10;
+/// Maximum number of the query's rows shown.
+const MAX_ROWS_SHOWN: i64 = 25;
+/// Maximum number of evidence columns shown. The finding page has the others.
+const MAX_COLUMNS_SHOWN: usize = 6;
 /// Maximum number of differences shown.
 const MAX_DIFF_ROWS: usize = 50;
+
+/// The name and value of an evidence column.
+type Cell = (String, String);
 
 #[derive(Template)]
 #[template(path = "goal.html")]
 struct GoalPage {
     layout: PageLayout,
     documented: bool,
-    rows: Vec<BacklogRow>,
-    chart: Option<HistoryChart>,
+    sql: Vec<(&'static str, String)>,
+    /// Names of the evidence columns.
+    columns: Vec<String>,
+    /// Each finding with a cell for each of `columns`.
+    rows: Vec<(BacklogRow, Vec<Cell>)>,
+    /// Whether the goal has more rows than are shown.
+    partial: bool,
+    chart: Option<Chart>,
     history: GoalHistory,
     goal: GoalDetails,
 }
@@ -52,15 +67,23 @@ pub async fn show(
     let goal = goals::show(&admin, name.clone()).await?;
     let query = parse_query(serde_json::json!({ "limit": CHART_EVALUATIONS }))?;
     let history = dry_run::history(&admin, name.clone(), query).await?;
-    let rows = if goal.row.findings > 0 {
-        let query = parse_query(serde_json::json!({ "goal": name, "limit": MAX_FINDINGS_SHOWN }))?;
-        backlog::list(&admin, query).await?.findings
-    } else {
-        Vec::new()
+    let found = backlog::sample(&admin, &name, MAX_ROWS_SHOWN).await?;
+    let columns: BTreeSet<&String> = found
+        .iter()
+        .filter_map(|(_, evidence)| evidence.as_object())
+        .flat_map(serde_json::Map::keys)
+        .collect();
+    let columns: Vec<String> = columns.into_iter().take(MAX_COLUMNS_SHOWN).cloned().collect();
+    let cells = |evidence: &serde_json::Value| -> Vec<Cell> {
+        columns.iter().map(|column| (column.clone(), display_value(&evidence[column]))).collect()
     };
+    let rows: Vec<_> = found.into_iter().map(|(row, evidence)| (row, cells(&evidence))).collect();
     page(&GoalPage {
         layout: PageLayout::new("/goals", &user),
         documented: help::page_exists(&format!("goals/{name}")),
+        sql: highlight(goal.sql.as_deref().unwrap_or_default(), admin.source.engine()),
+        partial: i64::try_from(rows.len()).is_ok_and(|shown| shown < goal.row.findings),
+        columns,
         rows,
         chart: chart(&history),
         history,
@@ -247,72 +270,38 @@ pub async fn set(
     done(&user, changed, back_link(&name))
 }
 
-/// Width in SVG user units. The chart scales to the available space.
-const WIDTH: i64 = 1_000;
-const HEIGHT: i64 = 200;
-
-/// Data for rendering the chart.
-#[derive(Debug, PartialEq, Eq)]
-pub struct HistoryChart {
-    /// Text summary of the chart.
-    pub summary: String,
-    /// SVG path of the line.
-    pub line: String,
-    /// SVG path of the area below the line.
-    pub area: String,
-    /// X coordinates of failed evaluations.
-    pub errors: Vec<i64>,
-    /// Highest finding count.
-    pub peak: i64,
-    /// Start of the time axis.
-    pub from: Timestamp,
-    /// End of the time axis.
-    pub until: Timestamp,
-}
-
 /// Builds the chart. Returns `None` if there are fewer than two evaluations or none succeeded.
-#[must_use]
-pub fn chart(history: &GoalHistory) -> Option<HistoryChart> {
-    let (last, first) = (history.evaluations.first()?, history.evaluations.last()?);
-    let (from, until) = (first.started_at, last.started_at);
-    let rows = || history.evaluations.iter().rev();
-    let finished: Vec<&EvaluationRow> = rows().filter(|row| row.error.is_none()).collect();
-    if until <= from || finished.is_empty() {
+fn chart(history: &GoalHistory) -> Option<Chart> {
+    let mut rows: Vec<&EvaluationRow> = history.evaluations.iter().rev().collect();
+    rows.sort_by_key(|row| row.started_at);
+    let counts = || rows.iter().filter(|row| row.error.is_none()).map(|row| row.findings);
+    let (now, peak) = (counts().next_back()?, counts().max()?);
+    if rows.len() < 2 {
         return None;
     }
-    let peak = finished.iter().map(|row| row.findings).max().unwrap_or(0);
-    let x = |at: Timestamp| (at - from) * WIDTH / (until - from);
-    // Leave 10% headroom so that the line is not clipped at its peak.
-    let y = |findings: i64| HEIGHT - findings * (HEIGHT * 9 / 10) / peak.max(1) - 1;
-    let mut line = String::new();
-    for (index, row) in finished.iter().enumerate() {
-        // A count applies until the next evaluation, so draw steps instead of slopes.
-        let _ = match index {
-            0 => write!(line, "M{} {}", x(row.started_at), y(row.findings)),
-            _ => write!(line, "H{}V{}", x(row.started_at), y(row.findings)),
-        };
-    }
-    let _ = write!(line, "H{WIDTH}");
-    let start = finished.first().map_or(0, |row| x(row.started_at));
-    let errors: Vec<i64> =
-        rows().filter(|row| row.error.is_some()).map(|row| x(row.started_at)).collect();
-    let now = finished.last().map_or(0, |row| row.findings);
     let mut summary = format!(
         "{} now; peak of {peak} in {}",
         format_count(now, "finding"),
-        format_count(rows().count(), "evaluation")
+        format_count(rows.len(), "evaluation")
     );
-    if !errors.is_empty() {
-        let _ = write!(summary, ", of which {} failed", errors.len());
+    let failures = rows.len() - counts().count();
+    if failures > 0 {
+        let _ = write!(summary, ", of which {failures} failed");
     }
-    Some(HistoryChart {
-        area: format!("{line}V{HEIGHT}H{start}Z"),
-        line,
+    let (findings, failed) = rows
+        .iter()
+        .map(|row| if row.error.is_none() { (Some(row.findings), None) } else { (None, Some(0)) })
+        .unzip();
+    Some(Chart {
+        id: "findings",
+        title: "Findings",
         summary,
-        errors,
-        peak,
-        from,
-        until,
+        unit: Unit::Count,
+        times: rows.iter().map(|row| row.started_at).collect(),
+        series: vec![
+            Series { label: "findings", colour: "amber", shape: Shape::Steps, values: findings },
+            Series { label: "failed", colour: "red", shape: Shape::Points, values: failed },
+        ],
     })
 }
 
@@ -364,7 +353,7 @@ mod tests {
         }
     }
 
-    fn chart_for(evaluations: Vec<EvaluationRow>) -> Option<HistoryChart> {
+    fn chart_for(evaluations: Vec<EvaluationRow>) -> Option<Chart> {
         chart(&GoalHistory { goal: "a".into(), now: 0, evaluations, next: None, note: None })
     }
 
@@ -377,15 +366,16 @@ mod tests {
             row(0, 5, None),
         ]);
         let chart = chart.unwrap();
-        assert_eq!(chart.line, "M0 109H500V19H1000V199H1000");
-        assert_eq!(chart.errors, [750]);
+        assert_eq!(chart.times, [0, 200, 300, 400]);
+        assert_eq!(chart.series[0].values, [Some(5), Some(10), None, Some(0)]);
+        assert_eq!(chart.series[1].values, [None, None, Some(0), None]);
         assert_eq!(chart.summary, "0 findings now; peak of 10 in 4 evaluations, of which 1 failed");
     }
 
     #[test]
     fn needs_two_evaluations() {
-        assert_eq!(chart_for(vec![]), None);
-        assert_eq!(chart_for(vec![row(1, 1, None)]), None);
-        assert_eq!(chart_for(vec![row(2, 0, Some("x")), row(1, 0, Some("x"))]), None);
+        assert!(chart_for(vec![]).is_none());
+        assert!(chart_for(vec![row(1, 1, None)]).is_none());
+        assert!(chart_for(vec![row(2, 0, Some("x")), row(1, 0, Some("x"))]).is_none());
     }
 }

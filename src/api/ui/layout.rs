@@ -14,11 +14,13 @@ pub type PageResult = Result<Html<String>, ApiError>;
 /// Navigation entries: path and label.
 const NAV_ITEMS: &[(&str, &str)] = &[
     ("/", "Overview"),
+    ("/traffic", "Traffic"),
+    ("/repositories", "Repositories"),
+    ("/components", "Components"),
+    ("/fileservers", "Fileservers"),
+    ("/fleet", "Fleet map"),
     ("/goals", "Goals"),
     ("/backlog", "Backlog"),
-    ("/fleet", "Fleet"),
-    ("/fileservers", "Fileservers"),
-    ("/repositories", "Repositories"),
     ("/attempts", "Attempts"),
     ("/limits", "Limits"),
     ("/audit", "Audit"),

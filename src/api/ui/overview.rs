@@ -1,40 +1,47 @@
-//! The overview page: current problems, their causes, repair progress and estimated completion, at
-//! a glance.
+//! The overview page: health and its causes first, then the fleet's totals, trends and events.
 
 use super::super::auth::UiUser;
+use super::chart::Chart;
+use super::components::{RoleSummary, roles};
 use super::filters;
 use super::layout::{PageLayout, PageResult, page, parse_query};
 use askama::Template;
 use axum::extract::State;
+use std::cmp::Reverse;
 use std::fmt::Write as _;
+use trued_admin::trends::{self, FleetEvent};
 use trued_admin::{Admin, backlog, status};
 use trued_api_types::{
     BacklogForecast, BacklogRow, BacklogSummary, FileserverSummary, FleetStatus, GoalForecast,
-    GoalSummary, needs_attention,
+    GoalSummary, RepositoryCounts, needs_attention,
 };
+use trued_model::Timestamp;
 use trued_model::finding::FindingState;
-use trued_model::fleet::Health;
+use trued_model::fleet::{Availability, Health};
 use trued_model::goal::GoalState;
-use trued_model::humanize::{format_count, format_duration, format_number};
+use trued_model::humanize::{format_count, format_duration, format_number, percent};
 
 /// Maximum number of findings shown. The backlog page lists all of them.
 const MAX_FINDINGS_SHOWN: i64 = 5;
+/// Maximum number of fileservers shown.
+const MAX_FILESERVERS_SHOWN: usize = 8;
 
 #[derive(Template)]
 #[template(path = "overview.html")]
 struct OverviewPage {
     layout: PageLayout,
     headline: Headline,
-    forecast: Option<BacklogForecast>,
-    states: Vec<(FindingState, i64)>,
-    shares: Vec<BarSegment>,
-    shares_label: String,
-    urgent: Vec<BacklogRow>,
-    met: usize,
-    unmet: Vec<(GoalSummary, String)>,
-    online: usize,
-    unavailable: Vec<FileserverSummary>,
+    /// `None` while the database is down, when only the health is known.
+    dashboard: Option<Dashboard>,
     status: FleetStatus,
+}
+
+/// The data below the health section that the status does not contain.
+struct Dashboard {
+    now: Timestamp,
+    charts: [Chart; 3],
+    events: Vec<(Timestamp, FleetEvent)>,
+    urgent: Vec<BacklogRow>,
 }
 
 /// The status banner at the top of the page.
@@ -46,10 +53,12 @@ struct Headline {
     subtitle: String,
 }
 
-/// One state's segment of the backlog bar, in thousandths of its width.
+/// One part of a total, with its segment of a bar in thousandths of the width.
 #[derive(Debug, PartialEq, Eq)]
-struct BarSegment {
-    state: FindingState,
+struct Share {
+    label: &'static str,
+    tone: &'static str,
+    count: i64,
     from: i64,
     width: i64,
 }
@@ -59,54 +68,68 @@ struct BarSegment {
 /// # Errors
 /// Fails on a database error.
 pub async fn show(State(admin): State<Admin>, user: UiUser) -> PageResult {
-    let status = status::read(&admin).await?;
-    let urgent = if status.backlog.total > 0 {
-        backlog::list(&admin, parse_query(serde_json::json!({ "limit": MAX_FINDINGS_SHOWN }))?)
-            .await?
-            .findings
+    let mut status = status::read(&admin).await?;
+    status.health.details.sort_by_key(|cause| !cause.is_error);
+    let dashboard = if status.health.codes.iter().any(|code| code == "DATABASE_DOWN") {
+        None
     } else {
-        Vec::new()
+        let trends = trends::read(&admin).await?;
+        let urgent = if status.backlog.total > 0 {
+            let query = parse_query(serde_json::json!({ "limit": MAX_FINDINGS_SHOWN }))?;
+            backlog::list(&admin, query).await?.findings
+        } else {
+            Vec::new()
+        };
+        let charts =
+            [Chart::requests(&trends), Chart::cache_hits(&trends), Chart::backlog(&trends)];
+        Some(Dashboard { now: trends.now, charts, events: trends.events, urgent })
     };
-    let by_state = state_counts(&status.backlog);
-    let count_in_state = |state| status.goals.iter().filter(|goal| goal.state == state).count();
-    let is_notable = |goal: &&GoalSummary| {
-        goal.state != GoalState::Met || goal.error.is_some() || needs_attention(goal)
-    };
-    page(&OverviewPage {
-        layout: PageLayout::new("/", &user),
-        headline: headline(&status),
-        forecast: BacklogForecast::of(&status.forecasts),
-        shares: bar_segments(&by_state),
-        shares_label: by_state
-            .iter()
-            .map(|(state, count)| format!("{count} {state}"))
-            .collect::<Vec<_>>()
-            .join(", "),
-        urgent,
-        met: count_in_state(GoalState::Met),
-        unmet: status
-            .goals
-            .iter()
-            .filter(is_notable)
-            .map(|goal| (goal.clone(), format_eta(goal, &status.forecasts)))
-            .collect(),
-        online: status.fileservers.iter().filter(|item| item.health == Health::Online).count(),
-        unavailable: status
-            .fileservers
-            .iter()
-            .filter(|item| item.health != Health::Online)
-            .cloned()
-            .collect(),
-        states: by_state,
-        status,
-    })
+    let layout = PageLayout::new("/", &user);
+    page(&OverviewPage { layout, headline: headline(&status), dashboard, status })
+}
+
+impl OverviewPage {
+    fn roles(&self) -> Vec<RoleSummary<'_>> {
+        roles(&self.status.roles)
+    }
+
+    fn forecast(&self) -> Option<BacklogForecast> {
+        BacklogForecast::of(&self.status.forecasts)
+    }
+
+    /// Returns the goals that are not met or need attention, each with its time remaining.
+    fn notable_goals(&self) -> Vec<(&GoalSummary, String)> {
+        let is_notable = |goal: &&GoalSummary| {
+            goal.state != GoalState::Met || goal.error.is_some() || needs_attention(goal)
+        };
+        let goals = self.status.goals.iter().filter(is_notable);
+        goals.map(|goal| (goal, format_eta(goal, &self.status.forecasts))).collect()
+    }
+
+    /// Returns some fileservers, unresponsive ones first and then the fullest. Each has its used
+    /// space as a percentage of used and free space.
+    fn notable_fileservers(&self) -> Vec<(&FileserverSummary, i64)> {
+        let used = |row: &FileserverSummary| {
+            percent(row.disk_used, row.disk_used.saturating_add(row.disk_free).max(1))
+        };
+        let mut all: Vec<_> = self.status.fileservers.iter().map(|row| (row, used(row))).collect();
+        all.sort_by_key(|(row, used)| (row.health == Health::Online, Reverse(*used)));
+        all.truncate(MAX_FILESERVERS_SHOWN);
+        all
+    }
 }
 
 fn headline(status: &FleetStatus) -> Headline {
-    let unmet = status.goals.iter().filter(|goal| goal.state != GoalState::Met).count();
+    let (routine, unmet): (Vec<_>, Vec<_>) = status
+        .goals
+        .iter()
+        .filter(|goal| goal.state != GoalState::Met)
+        .partition(|goal| goal.is_routine() && goal.state == GoalState::Unmet);
     let backlog = &status.backlog;
-    let mut subtitle = match (unmet, status.goals.len()) {
-        (0, 0) => "No goal has been evaluated yet.".to_owned(),
+    let mut subtitle = match (unmet.len(), status.goals.len()) {
+        // A met goal is no reassurance beside a problem, such as an outage in its grace period.
+        (0, all) if all == 0 || !status.health.codes.is_empty() => String::new(),
+        (0, _) if !routine.is_empty() => "Only routine work is due.".to_owned(),
         (0, all) => format!("All {} are met.", format_count(all, "goal")),
         (unmet, all) => {
             format!(
@@ -116,7 +139,7 @@ fn headline(status: &FleetStatus) -> Headline {
             )
         }
     };
-    if backlog.total > 0 {
+    if backlog.total > backlog.routine {
         let open = format_number(backlog.total);
         let running = format_number(backlog.running);
         let _ = match BacklogForecast::of(&status.forecasts).and_then(|forecast| forecast.likely) {
@@ -126,6 +149,11 @@ fn headline(status: &FleetStatus) -> Headline {
             }
             None => write!(subtitle, " {open} to repair, {running} running; no estimate yet."),
         };
+    } else if status.traffic.requests > 0 {
+        let rate = |total, noun| format_count(status.traffic.per_minute(total), noun);
+        let requests = rate(status.traffic.requests, "request");
+        let pushes = rate(status.traffic.pushes, "push");
+        let _ = write!(subtitle, " Serving {requests} and {pushes} a minute.");
     }
     if backlog.stuck > 0 {
         let need = if backlog.stuck == 1 { "needs" } else { "need" };
@@ -137,7 +165,7 @@ fn headline(status: &FleetStatus) -> Headline {
     }
     let (tone, sign, title) = match status.health.level.as_str() {
         "HEALTH_OK" => ("good", "✓", "Healthy"),
-        "HEALTH_ERR" => ("bad", "✕", "Data is at risk"),
+        "HEALTH_ERR" => ("bad", "✕", "Action required"),
         _ if !status.health.codes.is_empty() => ("warn", "!", "Attention needed"),
         _ => ("warn", "▸", "Repairs in progress"),
     };
@@ -149,6 +177,9 @@ fn format_eta(goal: &GoalSummary, forecasts: &[GoalForecast]) -> String {
     let Some(forecast) = forecasts.iter().find(|item| item.goal == goal.name) else {
         return String::new();
     };
+    if let Some(cause) = &forecast.blocked {
+        return format!("blocked: {cause}");
+    }
     let bottleneck = forecast
         .bottleneck
         .as_ref()
@@ -159,29 +190,44 @@ fn format_eta(goal: &GoalSummary, forecasts: &[GoalForecast]) -> String {
     }
 }
 
-/// Returns the non-zero count of each state, running first.
-fn state_counts(backlog: &BacklogSummary) -> Vec<(FindingState, i64)> {
-    let all = [
-        (FindingState::Running, backlog.running),
-        (FindingState::Ready, backlog.ready),
-        (FindingState::Waiting, backlog.waiting),
-        (FindingState::Blocked, backlog.held),
-        (FindingState::Stuck, backlog.stuck),
-    ];
-    all.into_iter().filter(|(_, count)| *count > 0).collect()
+fn backlog_shares(backlog: &BacklogSummary) -> Vec<Share> {
+    let mut all = shares(&[
+        (FindingState::Running.as_str(), "busy", backlog.running),
+        (FindingState::Ready.as_str(), "ready", backlog.ready),
+        (FindingState::Waiting.as_str(), "plain", backlog.waiting),
+        (FindingState::Blocked.as_str(), "warn", backlog.held),
+        (FindingState::Stuck.as_str(), "bad", backlog.stuck),
+    ]);
+    all.retain(|share| share.count > 0);
+    all
 }
 
-/// Computes proportional bar segments, with a minimum width so that each is visible.
-fn bar_segments(states: &[(FindingState, i64)]) -> Vec<BarSegment> {
-    let total: i64 = states.iter().map(|(_, count)| count).sum();
+fn repository_shares(counts: &RepositoryCounts) -> Vec<Share> {
+    let parts = [
+        (Availability::Healthy, "good"),
+        (Availability::Degraded, "warn"),
+        (Availability::ReadOnly, "severe"),
+        (Availability::Unavailable, "bad"),
+    ];
+    shares(
+        &parts.map(|(availability, tone)| (availability.as_str(), tone, counts.of(availability))),
+    )
+}
+
+/// Divides a bar among parts, given as label, CSS class and count. Every part that is not empty
+/// gets a visible width.
+fn shares(parts: &[(&'static str, &'static str, i64)]) -> Vec<Share> {
+    const MIN_WIDTH: i64 = 20;
+    let total: i64 = parts.iter().map(|part| part.2).sum();
+    let reserved: i64 = parts.iter().filter(|part| part.2 > 0).map(|_| MIN_WIDTH).sum();
     let mut from = 0;
-    let share = |(state, count): &(FindingState, i64)| {
-        let width = (count * 1_000 / total.max(1)).max(6);
-        let share = BarSegment { state: *state, from, width };
+    let share = |&(label, tone, count): &(&'static str, &'static str, i64)| {
+        let width = if count > 0 { MIN_WIDTH + count * (1_000 - reserved) / total } else { 0 };
+        let share = Share { label, tone, count, from, width };
         from += width;
         share
     };
-    states.iter().map(share).collect()
+    parts.iter().map(share).collect()
 }
 
 #[cfg(test)]
@@ -190,9 +236,10 @@ mod tests {
 
     #[test]
     fn single_stuck_finding_is_visible_in_bar() {
-        let shares = bar_segments(&[(FindingState::Running, 350_000), (FindingState::Stuck, 1)]);
-        assert_eq!((shares[0].width, shares[1].from, shares[1].width), (999, 999, 6));
-        assert!(super::bar_segments(&[]).is_empty());
+        let all = shares(&[("running", "", 350_000), ("held", "", 0), ("stuck", "", 1)]);
+        let segments: Vec<_> = all.iter().map(|share| (share.from, share.width)).collect();
+        assert_eq!(segments, [(0, 979), (979, 0), (979, 20)]);
+        assert_eq!(shares(&[("running", "", 0)])[0].width, 0);
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! The repository list, and the repository page with replicas, open findings and recent pushes.
+//! The repository list, and the repository page with replicas, open findings, mirror state,
+//! backups and the push log.
 
 use super::super::auth::UiUser;
 use super::super::error::ApiError;
@@ -15,7 +16,7 @@ use trued_api_types::{BacklogRow, PushList, RepositoryDetails, RepositorySummary
 
 /// Rows per page.
 const PAGE_SIZE: i64 = 50;
-/// Number of pushes shown.
+/// Pushes per page.
 const MAX_PUSHES_SHOWN: i64 = 20;
 
 /// Filter and pagination parameters of the repository list.
@@ -47,7 +48,10 @@ pub async fn list(
 ) -> Result<Response, ApiError> {
     let removed = params.which == "removed";
     let name = if removed { "" } else { params.name.trim() };
-    if !name.is_empty() && repositories::look_up(&admin, name).await?.is_some() {
+    if !name.is_empty()
+        && params.after.is_empty()
+        && repositories::look_up(&admin, name).await?.is_some()
+    {
         return Ok(Redirect::to(&format!("/repositories/{}", url_encode(name))).into_response());
     }
     // Names are sorted, so those with this prefix directly follow it.
@@ -73,12 +77,17 @@ pub async fn list(
     Ok(page?.into_response())
 }
 
+/// Pagination of the push log.
+#[derive(Debug, Deserialize)]
+pub struct PushLogParams {
+    before: Option<i64>,
+}
+
 #[derive(Template)]
 #[template(path = "repository.html")]
 struct RepositoryPage {
     layout: PageLayout,
     healthy: usize,
-    fully_replicated: bool,
     open: Vec<BacklogRow>,
     unknown: String,
     names: SubjectNames,
@@ -87,7 +96,7 @@ struct RepositoryPage {
     report: SubjectReport,
 }
 
-/// `GET /repositories/{name}`
+/// `GET /repositories/{name}?before=`
 ///
 /// # Errors
 /// Fails if the repository does not exist, or on a database error.
@@ -95,6 +104,7 @@ pub async fn show(
     State(admin): State<Admin>,
     user: UiUser,
     Path(name): Path<String>,
+    Query(params): Query<PushLogParams>,
 ) -> PageResult {
     let id = repositories::find(&admin, &name).await?.id;
     let query = parse_query(serde_json::json!({ "subject": format!("repository:{id}") }))?;
@@ -103,15 +113,13 @@ pub async fn show(
         .repository
         .take()
         .ok_or_else(|| ApiError::not_found("the repository was removed during the request"))?;
-    let query = parse_query(serde_json::json!({ "limit": MAX_PUSHES_SHOWN }))?;
-    let pushes = push_log::page(&admin, id, query).await?;
+    let query = serde_json::json!({ "before": params.before, "limit": MAX_PUSHES_SHOWN });
+    let pushes = push_log::page(&admin, id, parse_query(query)?).await?;
     let (open, unknown) = summarize_goals(&report);
     let healthy = repository.replicas.iter().filter(|replica| replica.is_healthy()).count();
     page(&RepositoryPage {
         layout: PageLayout::new("/repositories", &user),
         healthy,
-        fully_replicated: u32::try_from(healthy)
-            .is_ok_and(|healthy| healthy >= repository.replication_factor),
         open,
         unknown,
         names: SubjectNames::load(&admin, &report.attempts).await?,

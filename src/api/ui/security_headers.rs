@@ -94,12 +94,25 @@ fn title(problem: &ErrorBody) -> &'static str {
 
 /// `GET /assets/pages.css`
 pub async fn style() -> impl IntoResponse {
-    asset("text/css; charset=utf-8", include_str!("assets/pages.css"))
+    let text = concat!(
+        include_str!("assets/uplot-1.6.32/uPlot.min.css"),
+        include_str!("assets/pages.css"),
+    );
+    asset("text/css; charset=utf-8", text)
 }
 
 /// `GET /assets/pages.js`
 pub async fn script() -> impl IntoResponse {
-    asset("text/javascript; charset=utf-8", include_str!("assets/pages.js"))
+    // The uPlot files are unmodified copies from its npm package.
+    let text = concat!(
+        include_str!("assets/pages.js"),
+        "/*! uPlot 1.6.32\n",
+        include_str!("assets/uplot-1.6.32/LICENSE"),
+        "\n*/\n",
+        include_str!("assets/uplot-1.6.32/uPlot.iife.min.js"),
+        include_str!("assets/charts.js"),
+    );
+    asset("text/javascript; charset=utf-8", text)
 }
 
 /// `GET /assets/icon.svg`

@@ -83,7 +83,7 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "TIME", value_parser = parse_end_of_second)]
     pub at: Option<Timestamp>,
     /// Name of the restored repository. Defaults to NAME.
-    #[arg(long, value_name = "NEW_NAME")]
+    #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
     /// Also restore repositories that were removed.
     #[arg(long)]

@@ -50,7 +50,7 @@ pub struct AddDebugRuleArgs {
     #[arg(long, value_name = "NAME")]
     pub repository: Option<String>,
     /// Match only reads by this user. The user anonymous is all clients without credentials.
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "USER")]
     pub user: Option<String>,
     /// Match only requests to this fileserver. A failed read continues on another replica.
     #[arg(long, value_name = "NAME")]

@@ -8,15 +8,16 @@ use std::ffi::OsString;
 const EXAMPLES: &[(&str, &str)] = &[
     ("up", "trued up --data ./trued-data --fileservers 4"),
     ("serve", "trued serve --credentials /etc/trued/ctl-1.json --listen 127.0.0.1:7080"),
-    ("worker", "trued worker --credentials /etc/trued/worker-1.json"),
+    ("worker", "trued worker --credentials worker.json --join https://ctl-1:7081"),
     ("router", "trued router --credentials /etc/trued/router-1.json --listen 10.0.0.5:7070"),
     (
         "agent",
         "trued agent --credentials /etc/trued/fs-01.json --root /srv/git --listen 10.0.0.7:7100",
     ),
+    ("init", "trued init --credentials /var/lib/trued/controller/credentials.json"),
     ("migrate", "trued migrate --database-url postgres://trued@db.example/trued"),
     ("inventory verify", "trued inventory verify --fileserver fs-01"),
-    ("inventory import", "trued inventory import --key-from /etc/trued/fs-01.json --dry-run"),
+    ("inventory import", "trued inventory import --dry-run"),
     ("component add", "trued component add worker worker-2 > worker-2.json"),
     ("component list", "trued component list"),
     ("component rotate", "trued component rotate fs-01 --credentials /etc/trued/fs-01.json"),
@@ -28,6 +29,9 @@ const EXAMPLES: &[(&str, &str)] = &[
     ),
     ("token list", "trued token list"),
     ("token revoke", "trued token revoke grafana --reason 'leaked in a log'"),
+    ("join-token create", "trued join-token create rack-4 --role agent --uses 8 --for 2h"),
+    ("join-token list", "trued join-token list"),
+    ("join-token revoke", "trued join-token revoke rack-4 --reason 'all hosts have joined'"),
     ("git-token create", "trued git-token create ci --read '**' --write 'team/*' --for 90d"),
     ("git-token list", "trued git-token list"),
     ("git-token revoke", "trued git-token revoke ci --reason 'leaked in a log'"),
@@ -37,8 +41,8 @@ const EXAMPLES: &[(&str, &str)] = &[
         "ssh-key remove",
         "trued ssh-key remove SHA256:gJG4bxt93UoP7SFvaKKaMCxByU6nFByFIep/RXCe1jQ --reason lost",
     ),
-    ("repo import", "trued repo import /srv/old/*.git --prefix team/"),
-    ("mirror add", "trued mirror add team/site https://example.org/site.git --interval 10m"),
+    ("repo import", "trued repo import /srv/old --prefix team/"),
+    ("mirror add", "trued mirror add team/site https://example.org/site.git --pull-interval 10m"),
     ("mirror list", "trued mirror list"),
     ("mirror show", "trued mirror show team/site"),
     ("mirror set", "trued mirror set team/site --source-token-file new-token --reason rotation"),
@@ -46,12 +50,13 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("mirror remove", "trued mirror remove team/site --reason 'migration complete'"),
     ("repo create", "trued repo create team/site --replicas 3"),
     ("repo list", "trued repo list --under-replicated"),
+    ("repo list", "trued repo list --behind -o json"),
     ("repo show", "trued repo show team/site"),
     ("repo log", "trued repo log team/site --ref main"),
     ("repo undo", "trued repo undo team/site 4711 --reason 'mirror push from a stale clone'"),
     ("repo set-head", "trued repo set-head team/site main --reason 'master was deleted'"),
     ("repo remove", "trued repo remove team/site --reason 'moved to another fleet'"),
-    ("repo adopt", "trued repo adopt team/site --from fs-02 --reason 'confirmed by the pusher'"),
+    ("repo adopt", "trued repo adopt team/site --fileserver fs-02 --reason 'pusher confirmed it'"),
     ("repo undelete", "trued repo undelete team/site --reason 'removed by mistake'"),
     ("repo scrub", "trued repo scrub team/site --wait --timeout 1h"),
     (
@@ -70,11 +75,11 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("fileserver show", "trued fileserver show fs-07"),
     (
         "fileserver add",
-        "trued fileserver add fs-09 --rack r3 --url https://10.0.0.9:7100 > fs-09.json",
+        "trued fileserver add fs-09 --rack r3 --agent-url https://10.0.0.9:7100 > fs-09.json",
     ),
     (
         "fileserver set",
-        "trued fileserver set fs-09 --url https://10.0.1.9:7100 --reason 'new address'",
+        "trued fileserver set fs-09 --agent-url https://10.0.1.9:7100 --reason 'new address'",
     ),
     ("fileserver label", "trued fileserver label fs-07 fs-08 disk=hdd old-key-"),
     ("fileserver weight", "trued fileserver weight fs-07 50 --reason 'slow disk'"),
@@ -149,7 +154,7 @@ const EXAMPLES: &[(&str, &str)] = &[
 /// Returns the command tree with examples attached.
 #[must_use]
 pub fn command() -> Command {
-    with_examples(Arguments::command(), "")
+    super::groups::apply(with_examples(Arguments::command(), ""))
 }
 
 fn with_examples(command: Command, path: &str) -> Command {

@@ -72,9 +72,9 @@ pub enum GoalSubcommand {
     Evaluate {
         /// Goal names.
         names: Vec<String>,
-        /// Maximum time to wait.
+        /// Stop waiting after this time, with exit code 6.
         #[arg(long, default_value = "60s", value_parser = validate_duration, value_name = "DURATION")]
-        wait: String,
+        timeout: String,
     },
     /// Compare an edited file with the active version on current data. Read-only. Exit code 1 if
     /// the file is invalid.
@@ -154,7 +154,7 @@ pub enum GoalSubcommand {
 #[derive(Debug, Args)]
 pub struct NewGoalArgs {
     /// Subject of each row: repository, replica or fileserver.
-    #[arg(long, default_value = "repository", value_name = "SUBJECT")]
+    #[arg(long = "subject-kind", default_value = "repository", value_name = "KIND")]
     pub subject: SubjectKind,
     /// Print the files without writing them.
     #[arg(long)]
@@ -173,7 +173,7 @@ pub struct GoalOverrideArgs {
     pub schedule: Option<String>,
     /// Circuit breaker threshold: a count or percentage of findings above which new repairs are
     /// blocked, or none.
-    #[arg(long, value_name = "THRESHOLD")]
+    #[arg(long = "breaker-threshold", value_name = "THRESHOLD")]
     pub breaker: Option<String>,
     /// Override a parameter of the goal; may be repeated.
     #[arg(long = "param", value_name = "NAME=VALUE", value_parser = validate_param)]

@@ -75,10 +75,10 @@ pub enum MirrorSubcommand {
 #[derive(Debug, Args)]
 pub struct MirrorSettingsArgs {
     /// Time between pulls. A new mirror defaults to 5m.
-    #[arg(long, value_name = "DURATION", value_parser = validate_duration)]
+    #[arg(long = "pull-interval", value_name = "DURATION", value_parser = validate_duration)]
     pub interval: Option<String>,
     /// Full ref name with at most one *; repeatable. A new mirror defaults to branches and tags.
-    #[arg(long = "ref", value_name = "PATTERN")]
+    #[arg(long = "ref-pattern", value_name = "PATTERN")]
     pub refs: Vec<String>,
     /// HTTP user name. Defaults to git.
     #[arg(long, value_name = "NAME", requires = "source_token_file")]

@@ -15,7 +15,7 @@ pub struct PushLogArgs {
     #[arg(long = "ref", value_name = "REF")]
     pub ref_name: Option<String>,
     /// Show only pushes older than this ID.
-    #[arg(long, value_name = "PUSH")]
+    #[arg(long, value_name = "ID")]
     pub before: Option<i64>,
     /// Maximum number of pushes, newest first.
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u16).range(1..=10_000), value_name = "N")]

@@ -21,6 +21,8 @@ pub struct ComponentCommand {
 #[derive(Debug, Subcommand)]
 pub enum ComponentSubcommand {
     /// Add a component and print its credentials file. Keep the file secret.
+    ///
+    /// Only for a process that cannot use --join, for example because no controller is running.
     Add {
         /// Component role.
         role: ComponentRoleArg,
@@ -121,10 +123,14 @@ pub enum RepoSubcommand {
         /// healthy replica is left.
         #[arg(long)]
         under_replicated: bool,
+        /// List each replica that is out of sync, with its version and lag, even during the grace
+        /// period; exit code 3 if there are any.
+        #[arg(long, conflicts_with_all = ["under_replicated", "removed"])]
+        behind: bool,
         /// List removed repositories that can still be restored.
         #[arg(long, conflicts_with = "under_replicated")]
         removed: bool,
-        /// Maximum number of repositories.
+        /// Maximum number of rows.
         #[arg(long, default_value_t = 1_000, value_name = "N")]
         limit: usize,
     },
@@ -182,8 +188,8 @@ pub enum RepoSubcommand {
         /// Repository name or ID.
         name: String,
         /// Fileserver that stores the replica.
-        #[arg(long, value_name = "FILESERVER")]
-        from: String,
+        #[arg(long, value_name = "NAME")]
+        fileserver: String,
         /// Skip the confirmation prompt.
         #[arg(long)]
         yes: bool,
@@ -267,8 +273,8 @@ pub struct ImportArgs {
     /// inside directories are reported, and followed only if listed here.
     #[arg(required = true, value_name = "SOURCE")]
     pub paths: Vec<PathBuf>,
-    /// Name for a single repository. Defaults to the last path segment without .git. Two
-    /// repositories with the same name are both rejected.
+    /// Name for a single repository. Defaults to its path below the SOURCE directory, or to the
+    /// last segment of SOURCE, without .git. Two repositories with the same name are both rejected.
     #[arg(long)]
     pub name: Option<String>,
     /// Prefix for each name.
@@ -311,19 +317,17 @@ pub enum FileserverSubcommand {
         name: String,
     },
     /// Add a fileserver and print its agent's credentials file. Keep the file secret.
+    ///
+    /// Only for an agent that cannot use --join, for example because it cannot write the file.
     Add {
         /// Fileserver name.
         name: String,
         /// Rack that the fileserver is in.
         #[arg(long)]
         rack: String,
-        /// Agent URL, such as <https://10.0.0.7:7100>. Use --api for the API URL.
-        // Uses the same ID as the global flag, so that clap replaces the global flag with this one.
-        #[arg(id = "url", long = "url", value_name = "URL")]
+        /// Agent URL, such as <https://10.0.0.7:7100>.
+        #[arg(long, value_name = "URL")]
         agent_url: String,
-        /// API URL.
-        #[arg(long, env = "TRUED_URL", value_name = "URL")]
-        api: Option<String>,
         /// Write directly to this database, bypassing the API.
         #[arg(long, value_name = "URL")]
         database_url: Option<String>,
@@ -335,13 +339,9 @@ pub enum FileserverSubcommand {
     Set {
         /// Fileserver name or ID.
         name: String,
-        /// Agent URL, such as <https://10.0.0.7:7100>. Use --api for the API URL.
-        // Replaces the global flag, as in `add`.
-        #[arg(id = "url", long = "url", value_name = "URL")]
+        /// Agent URL, such as <https://10.0.0.7:7100>.
+        #[arg(long, value_name = "URL")]
         agent_url: String,
-        /// API URL.
-        #[arg(long, env = "TRUED_URL", value_name = "URL")]
-        api: Option<String>,
         /// Reason and dry-run flags.
         #[command(flatten)]
         change: ChangeArgs,

@@ -28,7 +28,7 @@ pub struct FindingFilterArgs {
     #[arg(long)]
     pub goal: Option<String>,
     /// Filter by fileserver.
-    #[arg(long)]
+    #[arg(long, value_name = "NAME")]
     pub fileserver: Option<String>,
     /// Filter by state: waiting, ready, running, held or stuck.
     #[arg(long)]

@@ -39,14 +39,9 @@ pub async fn run(
     let database_url = database_url
         .map(|url| super::super::settings::database_url(global, Some(&url)))
         .transpose()?;
-    let directory_files =
-        if files.is_empty() { files::list(&files::directory(global)?)? } else { Vec::new() };
-    let named = files
-        .iter()
-        .map(|file| files::resolve_argument(global, file))
-        .collect::<anyhow::Result<Vec<_>>>()?;
+    let (paths, _directory) = files::resolve_arguments(global, files)?;
     let mut outcomes = Vec::new();
-    for file in named.iter().chain(&directory_files) {
+    for file in &paths {
         let text = read(file).await?;
         let checked = if let Some(url) = &database_url {
             check_on_database(global, url, file, &text).await?

@@ -3,7 +3,9 @@
 use super::super::args::{GlobalArgs, GoalSubcommand};
 use super::super::failure::CliError;
 use super::super::settings;
+use anyhow::Context as _;
 use std::path::{Path, PathBuf};
+use tempfile::TempDir;
 use trued_goals::file::{is_valid_name, stem};
 use trued_goals::library;
 use trued_model::humanize;
@@ -11,20 +13,47 @@ use trued_model::humanize;
 /// Maximum number of goal names listed in a hint.
 const MAX_LISTED_GOALS: usize = 40;
 
-/// Returns the goals directory. The one in the data directory is used if it exists and
-/// `goals.directory` is not set.
+/// A directory of goal files to read.
+pub enum GoalDirectory {
+    /// The configured directory, or the one in the data directory.
+    Local(PathBuf),
+    /// A temporary copy of the built-in goals and their fixtures.
+    Builtin(TempDir),
+}
+
+impl std::ops::Deref for GoalDirectory {
+    type Target = Path;
+
+    fn deref(&self) -> &Path {
+        match self {
+            Self::Local(path) => path,
+            Self::Builtin(directory) => directory.path(),
+        }
+    }
+}
+
+/// Returns `goals.directory`, else the goals in the data directory, else the built-in goals.
+///
+/// # Errors
+/// Fails if the configuration cannot be read or the built-in goals cannot be copied.
+pub fn directory(global: &GlobalArgs) -> anyhow::Result<GoalDirectory> {
+    let (_, config) = settings::with_flags(global, &[])?;
+    let data_goals = Some(global.data.join("goals")).filter(|path| path.is_dir());
+    if let Some(path) = config.goals.directory.or(data_goals) {
+        return Ok(GoalDirectory::Local(path));
+    }
+    let copy = TempDir::with_prefix("built-in-goals-").context("creating a temporary directory")?;
+    library::write_builtin(copy.path()).context("copying the built-in goals")?;
+    Ok(GoalDirectory::Builtin(copy))
+}
+
+/// Returns the directory for new goals, which may not exist.
 ///
 /// # Errors
 /// Fails if the configuration cannot be read.
-pub fn directory(global: &GlobalArgs) -> anyhow::Result<PathBuf> {
-    let (layers, config) = settings::with_flags(global, &[])?;
-    let data_goals = global.data.join("goals");
-    let configured = trued_server::files::locate(&layers, &config).goals;
-    Ok(if layers.is_default("goals.directory") && data_goals.is_dir() {
-        data_goals
-    } else {
-        configured
-    })
+pub fn editable_directory(global: &GlobalArgs) -> anyhow::Result<PathBuf> {
+    let (_, config) = settings::with_flags(global, &[])?;
+    Ok(config.goals.directory.unwrap_or_else(|| global.data.join("goals")))
 }
 
 /// Returns the goal files in a directory, sorted by path.
@@ -119,15 +148,27 @@ pub fn resolve(directory: &Path, goal: &str) -> anyhow::Result<PathBuf> {
     })
 }
 
-/// Resolves an argument that may be either a file or a goal name.
+/// Resolves arguments that may each be a file or a goal name; no arguments mean all goals. The
+/// paths are valid for as long as the returned directory is.
 ///
 /// # Errors
-/// Fails if no goal has that name.
-pub fn resolve_argument(global: &GlobalArgs, file: &Path) -> anyhow::Result<PathBuf> {
-    match file.to_str().filter(|name| !name.contains(['/', '.']) && !file.exists()) {
-        Some(name) => resolve(&directory(global)?, name),
-        None => Ok(file.to_owned()),
+/// Fails if no goal has one of the names.
+pub fn resolve_arguments(
+    global: &GlobalArgs,
+    files: &[PathBuf],
+) -> anyhow::Result<(Vec<PathBuf>, Option<GoalDirectory>)> {
+    fn as_name(file: &Path) -> Option<&str> {
+        file.to_str().filter(|name| !name.contains(['/', '.']) && !file.exists())
     }
+    if !files.is_empty() && files.iter().all(|file| as_name(file).is_none()) {
+        return Ok((files.to_vec(), None));
+    }
+    let goals = directory(global)?;
+    let mut paths = if files.is_empty() { list(&goals)? } else { Vec::new() };
+    for file in files {
+        paths.push(as_name(file).map_or_else(|| Ok(file.clone()), |name| resolve(&goals, name))?);
+    }
+    Ok((paths, Some(goals)))
 }
 
 /// Checks that `path` is an existing goal file.

@@ -41,7 +41,8 @@ pub async fn run(
     goals: &[String],
     postgres: Option<&str>,
 ) -> anyhow::Result<Exit> {
-    let files = resolve_goal_files(global, goals)?;
+    let directory = files::directory(global)?;
+    let files = resolve_goal_files(&directory, goals)?;
     let mut outcomes = Vec::new();
     let sqlite = scratch::ScratchDatabase::sqlite().await?;
     run_fixtures(global, &sqlite, &files, &mut outcomes).await?;
@@ -107,12 +108,11 @@ fn format_outcome(entry: &FixtureCaseOutcome) -> String {
 }
 
 /// Resolves the arguments to goal files.
-fn resolve_goal_files(global: &GlobalArgs, goals: &[String]) -> anyhow::Result<Vec<PathBuf>> {
-    let directory = files::directory(global)?;
+fn resolve_goal_files(directory: &Path, goals: &[String]) -> anyhow::Result<Vec<PathBuf>> {
     if goals.is_empty() {
-        return files::list(&directory);
+        return files::list(directory);
     }
-    goals.iter().map(|goal| files::resolve(&directory, goal)).collect()
+    goals.iter().map(|goal| files::resolve(directory, goal)).collect()
 }
 
 async fn run_fixtures(

@@ -40,7 +40,7 @@ pub async fn run(global: &GlobalArgs, name: &str, args: &NewGoalArgs) -> anyhow:
         CliError::usage("there is no template for goals about keys; write the goal by hand")
             .hint("see the `subject: key` recipes in docs/how-to/write-a-goal.md")
     })?;
-    let (file, fixture) = files::paths_for_new_goal(&files::directory(global)?, name)?;
+    let (file, fixture) = files::paths_for_new_goal(&files::editable_directory(global)?, name)?;
     let request =
         CheckGoalRequest { path: file.display().to_string(), text: template.goal.clone() };
     let client = ApiClient::new(global)?;

@@ -1,9 +1,11 @@
 //! Tests for the output, layout and exit code of `trued status`.
 
 use trued_api_types::{
-    BacklogSummary, ComponentStatus, FileserverSummary, GoalPause, HealthReport,
+    BacklogSummary, CapacitySummary, FileserverSummary, GoalPause, HealthReport, RepositoryCounts,
+    RepositoryGroup, TrafficSummary,
 };
 use trued_model::fleet::{Health, Intent};
+use trued_model::goal::GoalHealthCode;
 use trued_model::grant::Role;
 use trued_model::labels::Labels;
 
@@ -41,6 +43,25 @@ fn status() -> FleetStatus {
     };
     FleetStatus {
         fleet_id: String::new(),
+        roles: vec![
+            RoleCount { role: Role::Router, up: 1, down: vec![] },
+            RoleCount { role: Role::Agent, up: 1, down: vec!["fs-2".into()] },
+        ],
+        repositories: Some(RepositoryCounts {
+            counted_at: 39_000,
+            healthy: 5,
+            degraded: RepositoryGroup { count: 1_200, examples: vec![] },
+            ..RepositoryCounts::default()
+        }),
+        capacity: CapacitySummary { total: 100, used: 25, free: 65, max_utilization: 25 },
+        traffic: TrafficSummary {
+            period_ms: 120_000,
+            requests: 400,
+            bytes: 600,
+            cache_hits: 100,
+            shed: 0,
+            pushes: 8,
+        },
         goals: vec![
             goal("racks-differ", GoalState::Met, 0, None),
             goal("replicas-match", GoalState::Unmet, 3, None),
@@ -87,10 +108,13 @@ fn output_fits_eighty_columns() {
     let text = render(&status(), 39_000);
     assert!(text.lines().all(|line| line.chars().count() <= WIDTH));
     insta::assert_snapshot!(text, @r"
-    HEALTH      HEALTH_WARN   evaluated 38s ago   FILESERVER_DOWN
+    HEALTH      HEALTH_WARN   evaluated 38s ago
+    UP          1/1 routers   1/2 fileservers
+    REPOS       5 healthy   1,200 degraded   0 read-only   0 unavailable
+    CAPACITY    25 B of 100 B used (25 %)   65 B free   fullest 25 %
+    TRAFFIC     200 requests, 4 pushes, 300 B per minute   25 % cached
     GOALS       1 met   1 unmet   1 UNKNOWN
     BACKLOG     3   oldest 1m10s   2 running   1 waiting
-    FILESERVERS 1 online   1 offline
       replicas-suffice is unknown: timeout 30s
       replicas-match is unmet, at least 3 findings
       → trued goal run replicas-match # show findings
@@ -118,7 +142,7 @@ fn output_fits_one_screen_and_keeps_each_kind_of_detail() {
         "{text}"
     );
     for expected in
-        ["HEALTH", "z.sql:7:12", "fs-2 is offline", "NOTE", "STUCK", "→ trued status --all # "]
+        ["HEALTH", "z.sql:7:12", "fs-2 is offline", "NOTE", "2 stuck", "→ trued status --all # "]
     {
         assert!(text.contains(expected), "{expected}: {text}");
     }
@@ -147,21 +171,23 @@ fn shows_backlog_rate_eta_and_bottleneck() {
         min_seconds: Some(4_000),
         max_seconds: Some(6_600),
         bottleneck: Some("per_fileserver on fs-07".into()),
+        blocked: None,
     };
     let mut report = FleetStatus { forecasts: vec![forecast.clone()], ..status() };
+    assert!(!render(&report, 39_000).contains("empty in"), "more findings may be uncounted");
+    report.goals[1].is_lower_bound = false;
     let text = render(&report, 39_000);
     assert!(
         text.lines().all(|line| line.chars().count() <= WIDTH) && text.lines().count() <= 24,
         "{text}"
     );
-    let lines: Vec<_> = text.lines().skip(2).take(6).collect();
+    let lines: Vec<_> = text.lines().skip(6).take(5).collect();
     insta::assert_snapshot!(lines.join("\n"), @r"
     BACKLOG     3   oldest 1m10s   2 running   1 waiting
                 done 41/min   empty in ~1h23m (1h06m to 1h50m)
-    FILESERVERS 1 online   1 offline
       replicas-suffice is unknown: timeout 30s
-      replicas-match is unmet, at least 3 findings, met in ~1h23m; limited by
-        per_fileserver on fs-07
+      replicas-match is unmet, 3 findings, met in ~1h23m; limited by per_fileserver
+        on fs-07
     ");
     let pause =
         GoalPause { by: "ann".into(), reason: "x".into(), until: None, since: 0, no_effect: false };
@@ -182,34 +208,47 @@ fn shows_backlog_rate_eta_and_bottleneck() {
 }
 
 #[test]
-fn shows_components_when_a_role_has_several() {
-    let component = |name: &str, role, seen_at: Option<Timestamp>| ComponentStatus {
-        name: name.into(),
-        role,
-        seen_at,
-        down: seen_at != Some(0),
-        is_self: name == "c-2",
+fn first_screen_says_what_is_wrong_who_is_affected_and_what_is_being_done() {
+    let cause = |code: &str, message: &str, impact: Option<&str>, action: &str| HealthCode {
+        code: code.into(),
+        is_error: true,
+        message: message.into(),
+        impact: impact.map(Into::into),
+        action: Some(action.into()),
+        hint: "trued why group/application".into(),
     };
-    let [controller, worker, router] =
-        [("c-2", Role::Controller), ("w-1", Role::Worker), ("r-1", Role::Router)]
-            .map(|(name, role)| component(name, role, Some(0)));
-    let mut report = FleetStatus { components: vec![controller, worker, router], ..status() };
-    assert!(
-        !render(&report, 0).contains("COMPONENTS"),
-        "a single-machine fleet has one component per role"
-    );
-    report.components.push(component("c-1", Role::Controller, Some(0)));
-    let expected = "\nCOMPONENTS  served by c-2   2 controllers   1 worker   1 router\n";
-    let text = render(&report, 0);
-    assert!(text.contains(expected) && !text.contains("unreachable"), "{text}");
-    report.components.extend([
-        component("w-2", Role::Worker, Some(1_000)),
-        component("r-2", Role::Router, None),
-    ]);
-    let text = render(&report, 721_000);
-    let expected = "2 workers   2 routers\n  unreachable: worker w-2 for 12m00s, router r-2 since it was \
-         added\n";
-    assert!(text.contains(expected), "{text}");
+    let restoring = "restoring replicas: 1,200 repairs queued, 2 running, done in ~1h23m";
+    let waiting = "waiting for fs-2 until fleet.grace ends, then re-replicating";
+    let pushes = "pushes fail for group/application";
+    let degraded = "degraded but still writable: group/first, group/last and 1,198 more";
+    let mut report = status();
+    report.health.details = vec![
+        cause("REPOSITORY_READ_ONLY", "1 repository has no write quorum", Some(pushes), restoring),
+        cause("LAST_REPLICA", "1 repository has only one healthy replica left", None, restoring),
+        cause("FILESERVER_DOWN", "no response from fs-2", Some(degraded), waiting),
+    ];
+    let unmet = report.goals[1].clone();
+    report.goals.extend((0..9).map(|n| GoalSummary { name: format!("g-{n}"), ..unmet.clone() }));
+    let text = render(&report, 99_000);
+    assert!(text.lines().count() <= HEIGHT && !text.contains("racks-differ"), "{text}");
+    let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
+    for expected in ["no response from fs-2", pushes, degraded, restoring, waiting, "counted 1m00s"]
+    {
+        assert_eq!(words.matches(expected).count(), 1, "{expected}: {text}");
+    }
+}
+
+#[test]
+fn routine_work_is_collapsed_and_exits_with_zero() {
+    let mut report = status();
+    report.goals.truncate(2);
+    report.goals[1].health = Some(GoalHealthCode::Routine);
+    report.backlog.routine = 3;
+    report.health.level = "HEALTH_OK".into();
+    let text = render(&report, 39_000);
+    assert!(text.contains("1 met   0 unmet   1 with routine work\n"), "{text}");
+    assert!(text.contains(" 3 (3 routine) ") && !text.contains("replicas-match"), "{text}");
+    assert_eq!(exit_code(&report), Exit::Done);
 }
 
 #[test]
@@ -247,7 +286,10 @@ fn shows_backpressure_and_database_outage() {
     );
     let code = |code: &str| HealthCode {
         code: code.into(),
+        is_error: true,
         message: "some message".into(),
+        impact: None,
+        action: None,
         hint: "some hint".into(),
     };
     let health = HealthReport {
@@ -260,7 +302,7 @@ fn shows_backpressure_and_database_outage() {
         FleetStatus { goals: vec![], backlog: BacklogSummary::default(), health, ..status() };
     let text = render(&down, 0);
     assert!(
-        text.contains("  DATABASE_DOWN: some message\n  → some hint\n  → some hint\n"),
+        text.contains("  DATABASE_DOWN: some message\n    → some hint\n  BREAKER_OPEN: some"),
         "{text}"
     );
     assert!(text.contains("GOALS       UNKNOWN   0 of 0 met at the last evaluation\n"), "{text}");
@@ -345,8 +387,10 @@ fn unknown_exit_code_takes_precedence_over_open() {
     report.goals.pop();
     assert_eq!(exit_code(&report), Exit::Open);
     report.goals.pop();
-    assert_eq!(exit_code(&report), Exit::Open);
     report.backlog = BacklogSummary::default();
+    report.health.level = "HEALTH_ERR".into();
+    assert_eq!(exit_code(&report), Exit::Open, "every goal is met, but the fleet is unhealthy");
+    report.health.level = "HEALTH_OK".into();
     assert_eq!(exit_code(&report), Exit::Done);
     report.health.codes = vec!["DATABASE_DOWN".into()];
     assert_eq!(exit_code(&report), Exit::Unknown, "no evaluation can be recorded");
@@ -355,7 +399,7 @@ fn unknown_exit_code_takes_precedence_over_open() {
 #[test]
 fn json_format_is_stable() {
     let json = serde_json::to_string(&status()).unwrap();
-    insta::assert_snapshot!(json, @r#"{"fleet_id":"","goals":[{"name":"racks-differ","state":"met","findings":0,"is_lower_bound":false,"evaluated_at":1000,"duration_ms":2,"error":null},{"name":"replicas-match","state":"unmet","findings":3,"is_lower_bound":true,"evaluated_at":1000,"duration_ms":2,"error":null},{"name":"replicas-suffice","state":"unknown","findings":0,"is_lower_bound":false,"evaluated_at":1000,"duration_ms":2,"error":"timeout 30s"}],"backlog":{"total":3,"waiting":1,"ready":0,"running":2,"held":0,"stuck":0,"oldest_seconds":70},"forecasts":[],"fileservers":[{"name":"fs-1","rack":"rack-1","intent":"serve","health":"online","counts_for_replication":true,"replicas":1200,"disk_used":1,"disk_free":2,"weight":100,"labels":{}},{"name":"fs-2","rack":"rack-1","intent":"serve","health":"offline","counts_for_replication":false,"replicas":1200,"disk_used":1,"disk_free":2,"weight":100,"labels":{}}],"components":[],"drains":[],"breakers":[],"backpressure":null,"health":{"level":"HEALTH_WARN","codes":["FILESERVER_DOWN"],"details":[]},"notes":[]}"#);
+    insta::assert_snapshot!(json, @r#"{"fleet_id":"","roles":[{"role":"router","up":1,"down":[]},{"role":"agent","up":1,"down":["fs-2"]}],"repositories":{"counted_at":39000,"healthy":5,"degraded":{"count":1200,"examples":[]},"read_only":{"count":0,"examples":[]},"unavailable":{"count":0,"examples":[]}},"capacity":{"total":100,"used":25,"free":65,"max_utilization":25},"traffic":{"period_ms":120000,"requests":400,"bytes":600,"cache_hits":100,"shed":0,"pushes":8},"goals":[{"name":"racks-differ","state":"met","findings":0,"is_lower_bound":false,"evaluated_at":1000,"duration_ms":2,"error":null},{"name":"replicas-match","state":"unmet","findings":3,"is_lower_bound":true,"evaluated_at":1000,"duration_ms":2,"error":null},{"name":"replicas-suffice","state":"unknown","findings":0,"is_lower_bound":false,"evaluated_at":1000,"duration_ms":2,"error":"timeout 30s"}],"backlog":{"total":3,"waiting":1,"ready":0,"running":2,"held":0,"stuck":0,"routine":0,"oldest_seconds":70},"forecasts":[],"fileservers":[{"name":"fs-1","rack":"rack-1","intent":"serve","health":"online","counts_for_replication":true,"replicas":1200,"disk_used":1,"disk_free":2,"weight":100,"labels":{}},{"name":"fs-2","rack":"rack-1","intent":"serve","health":"offline","counts_for_replication":false,"replicas":1200,"disk_used":1,"disk_free":2,"weight":100,"labels":{}}],"components":[],"drains":[],"breakers":[],"backpressure":null,"health":{"level":"HEALTH_WARN","codes":["FILESERVER_DOWN"],"details":[]},"notes":[]}"#);
 }
 
 #[test]
@@ -370,15 +414,9 @@ fn drain_shows_eta_with_range() {
         processes: 0,
         lost: false,
     };
-    assert_eq!(format_drain_progress(&drain), "61 %, ~40m00s)");
-    assert_eq!(
-        format_drain_eta(&drain).as_deref(),
-        Some("  fs-07 will be empty in ~40m00s (25m00s to 1h40m)")
-    );
-    assert_eq!(
-        format_drain_eta(&DrainSummary { seconds_left: None, ..drain.clone() }),
-        None,
-        "no replica has moved yet"
-    );
-    assert_eq!(format_drain_eta(&DrainSummary { left: 0, ..drain }), None);
+    let moving = "  fs-07 is evacuating: 61 %, empty in ~40m00s (25m00s to 1h40m)";
+    assert_eq!(format_drain(&drain), moving);
+    let stalled = DrainSummary { seconds_left: None, ..drain.clone() };
+    assert_eq!(format_drain(&stalled), "  fs-07 is evacuating: 61 %");
+    assert_eq!(format_drain(&DrainSummary { left: 0, ..drain }), "  fs-07 is evacuating: empty");
 }

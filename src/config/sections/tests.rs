@@ -84,7 +84,7 @@ fn unknown_key_error_has_location_and_valid_names() {
     let error = load_error("[fleet]\ngrace = \"20s\"\n\n[goals]\nschedul = \"x\"\n");
     insta::assert_snapshot!(error, @"trued.toml:5: unknown key goals.schedul; valid keys: goals.directory, goals.schedule, goals.poll_interval, goals.concurrency");
     let error = load_error("[nonsense]\nx = 1\n");
-    insta::assert_snapshot!(error, @"trued.toml:2: unknown key nonsense.x; valid sections: database, http, goals, repairs, fleet, heartbeat, dispatch, worker, queue, redis, backpressure, background_scan, retention, push, router, ssh, route_cache, agent, fetch_cache, admission, operation_log, backup, lfs, telemetry, outbound");
+    insta::assert_snapshot!(error, @"trued.toml:2: unknown key nonsense.x; valid sections: database, http, join, goals, repairs, fleet, heartbeat, dispatch, worker, queue, redis, backpressure, background_scan, retention, push, router, ssh, route_cache, agent, fetch_cache, admission, operation_log, backup, lfs, telemetry, outbound");
 }
 
 #[test]
@@ -203,6 +203,8 @@ fn unknown_variables_are_reported_unless_reserved() {
     let environment = [
         ("TRUED_URL", "http://127.0.0.1:7080"),
         ("TRUED_TOKEN", "x"),
+        ("TRUED_JOIN_TOKEN", "x"),
+        ("TRUED_LOG_LEVEL", "debug"),
         ("TRUED_TEST_SEED", "7"),
         ("TRUED_SERVICE_HOST", "10.0.0.7"),
         ("TRUED_PORT", "tcp://10.0.0.7:7080"),

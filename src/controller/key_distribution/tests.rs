@@ -137,6 +137,18 @@ async fn update_sends_list_read_after_status_and_only_once_per_version() {
 }
 
 #[tokio::test]
+async fn failed_update_is_recorded_until_one_succeeds() {
+    let fleet = Fleet::start(AGENT_SEED).await;
+    let (db, trusted) = (fleet.fixture.db(), fleet.distributor(CONTROLLER_SEED, None));
+    let status = trusted.poll(&fleet.endpoint, TIMEOUT).await.unwrap();
+    components::revoke(db, "w").await.unwrap();
+    fleet.distributor(OTHER_SEED, None).update(&fleet.endpoint, &status).await;
+    assert_eq!(components::key_errors(db, 0).await.unwrap()[0].0, "fs");
+    trusted.update(&fleet.endpoint, &status).await;
+    assert!(components::key_errors(db, 0).await.unwrap().is_empty());
+}
+
+#[tokio::test]
 async fn previous_key_updates_agent_that_missed_rotation() {
     let fleet = Fleet::start(AGENT_SEED).await;
     components::rotate(fleet.fixture.db(), "c", public_key(OTHER_SEED), false).await.unwrap();

@@ -2,6 +2,7 @@
 //! backlog throughput.
 
 use super::{ControllerFixture, MISSING_REPLICAS_GOAL, fast_settings, setup};
+use crate::ControllerSettings;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -58,6 +59,13 @@ async fn create_backlog(fixture: &mut ControllerFixture, open: i64, due: i64, ru
         (throttle.in_flight, throttle.per_fileserver, throttle.per_rack) = (running, 100, 100);
         throttle.starts_per_minute = 1_000_000;
     }
+}
+
+/// Fast settings, except that ten heartbeats per second from thirty agents would saturate a core.
+fn backlog_settings() -> ControllerSettings {
+    let mut settings = fast_settings();
+    settings.heartbeat.online = Duration::from_secs(2);
+    settings
 }
 
 /// The built-in repairs with short backoffs and low escalation thresholds.
@@ -308,7 +316,7 @@ on_each_engine! {
         let (open, due, running) =
             if is_full_size() { (350_000, 1_500, 1_000) } else { (3_000, 750, 200) };
         create_backlog(&mut fixture, open, due, running).await;
-        let stop = fixture.run(fast_settings()).await;
+        let stop = fixture.run(backlog_settings()).await;
         fixture
             .wait_until("the maximum number of attempts", async |fixture| {
                 attempts::live(fixture.db()).await.unwrap().len() == running as usize
@@ -372,7 +380,7 @@ on_each_engine! {
         let mut fixture = setup(scratch, 30).await;
         let due = if is_full_size() { 50_000 } else { 1_000 };
         create_backlog(&mut fixture, due, due, 400).await;
-        let stop = fixture.run(fast_settings()).await;
+        let stop = fixture.run(backlog_settings()).await;
         let claims = Arc::new(Mutex::new(Vec::new()));
         let (db, latencies) = (fixture.db().clone(), Arc::clone(&claims));
         let working = spawn_background(async move {

@@ -366,7 +366,7 @@ on_each_engine! {
             fixture.kill(&format!("fs-{number}"));
         }
         fixture
-            .wait_until("blind", async |fixture| {
+            .wait_until("partitioned", async |fixture| {
                 find_breaker(fixture, PARTITIONED).await.is_some_and(|row| row.tripped)
             })
             .await;

@@ -2,7 +2,7 @@
 //!
 //! Rows are collected in a temporary table without locking shared data, then merged atomically in
 //! one transaction. Unchanged findings are not written. A very large set of new findings is opened
-//! in two steps.
+//! in two steps. A goal that stays met needs no temporary table.
 //!
 //! After a fileserver is lost, inserting its findings takes longer than computing them. If a flood
 //! of findings could start immediately, the merge opens only the most urgent, and repairs begin
@@ -17,7 +17,7 @@ use trued_model::goal::SubjectKind;
 use trued_model::id::EvaluationId;
 use trued_model::{DurationMs, Timestamp};
 
-use crate::transaction::{Tx, within};
+use crate::transaction::{Tx, retrying, within};
 use crate::{Database, DatabaseError, Engine, Result, SqlContext, circuit_breakers, goals};
 
 mod apply;
@@ -193,6 +193,13 @@ impl FindingMerge {
     /// Returns [`DatabaseError::Rejected`] if a subject was returned twice or a later evaluation
     /// was already merged. Also fails on a database error. A failed merge changes nothing.
     pub async fn finish(mut self, duration_ms: DurationMs) -> Result<MergeSummary> {
+        if self.tx.is_none()
+            && !self.count.truncated
+            && let Some(merged) =
+                retrying!(apply::merge_empty(&self.db, &self.params, duration_ms).await)?
+        {
+            return Ok(merged);
+        }
         self.open().await?;
         let Self { params, count, tx, permit, .. } = self;
         let Some(mut tx) = tx else {

@@ -63,7 +63,8 @@ const PROBES: [(&str, &str); 14] = [
          AND c.relnamespace = current_schema()::regnamespace \
          AND (has_table_privilege(c.oid, 'INSERT, UPDATE, DELETE, TRUNCATE, REFERENCES, TRIGGER') \
          OR c.relname IN ('fleet', 'components', 'goals_role', 'sessions', 'tokens', \
-         'git_tokens', 'ssh_keys', 'mirror_credentials', 'secrets', '_sqlx_migrations') \
+         'git_tokens', 'join_tokens', 'ssh_keys', 'mirror_credentials', 'secrets', \
+         '_sqlx_migrations') \
          AND has_any_column_privilege(c.oid, 'SELECT')))",
     ),
 ];

@@ -175,29 +175,38 @@ pub async fn adopt(db: &Database, adoption: &Adoption<'_>) -> Result<bool> {
 }
 
 async fn try_adopt(db: &Database, adoption: &Adoption<'_>) -> Result<bool> {
-    let Adoption { repository, epoch, version, next_version_number, from, checksum, matching, by } =
-        adoption;
-    let context = "adopting a replica";
     let mut tx = Tx::begin(db).await?;
-    let row = lock(&mut tx, *repository).await?;
+    let row = lock(&mut tx, adoption.repository).await?;
     let is_unchanged = |row: &Repository| {
-        row.removed_at.is_none() && row.version == *version && row.push_epoch == *epoch
+        row.removed_at.is_none()
+            && row.version == adoption.version
+            && row.push_epoch == adoption.epoch
     };
     if !row.as_ref().is_some_and(is_unchanged) {
         return Ok(false);
     }
-    within!(&mut tx, c => sqlx::query(
+    make_authoritative(&mut tx, adoption).await?;
+    crate::push_events::add_adoption(&mut tx, adoption.repository).await?;
+    tx.commit().await?;
+    Ok(true)
+}
+
+/// Writes an adoption. The caller has locked the repository and checked that it is unchanged.
+pub(crate) async fn make_authoritative(tx: &mut Tx, adoption: &Adoption<'_>) -> Result<()> {
+    let Adoption { repository, next_version_number, from, checksum, matching, by, .. } = adoption;
+    let context = "adopting a replica";
+    within!(&mut *tx, c => sqlx::query(
         "/* pushes::adopt_over */ UPDATE pushes SET state = 'aborted', closed_at = (SELECT now \
          FROM clock), recovered_by = $2, undecided = NULL WHERE repository_id = $1 \
          AND state = 'open'",
     )
     .bind(repository).bind(by).execute(c).await.map(drop))
     .sql_context(context)?;
-    close_batched(&mut tx, *repository, "aborted", Some(by)).await?;
-    within!(&mut tx, c => sqlx::query("/* pushes::adopted */ DELETE FROM adoptions WHERE repository_id = $1")
+    close_batched(tx, *repository, "aborted", Some(by)).await?;
+    within!(&mut *tx, c => sqlx::query("/* pushes::adopted */ DELETE FROM adoptions WHERE repository_id = $1")
         .bind(repository).execute(c).await.map(drop))
     .sql_context(context)?;
-    within!(&mut tx, c => sqlx::query("/* pushes::found_again */ DELETE FROM replicas_ahead WHERE repository_id = $1")
+    within!(&mut *tx, c => sqlx::query("/* pushes::found_again */ DELETE FROM replicas_ahead WHERE repository_id = $1")
         .bind(repository).execute(c).await.map(drop))
     .sql_context(context)?;
     let matching = to_ids(matching);
@@ -211,7 +220,7 @@ async fn try_adopt(db: &Database, adoption: &Adoption<'_>) -> Result<bool> {
          AND state IN ('live', 'leaving') AND (corruption IS NULL OR fileserver_id = $3) \
          AND fileserver_id = ANY($2)",
     );
-    within!(&mut tx, c => sqlx::query(sql)
+    within!(&mut *tx, c => sqlx::query(sql)
         .bind(repository).bind(&matching).bind(from).execute(c).await.map(drop))
     .sql_context(context)?;
     let closing = PushHandle {
@@ -220,8 +229,5 @@ async fn try_adopt(db: &Database, adoption: &Adoption<'_>) -> Result<bool> {
         epoch: 0,
         base_version: next_version_number - 1,
     };
-    advance_version(&mut tx, closing, checksum, &matching, 0).await?;
-    crate::push_events::add_adoption(&mut tx, *repository).await?;
-    tx.commit().await?;
-    Ok(true)
+    advance_version(tx, closing, checksum, &matching, 0).await
 }

@@ -8,11 +8,31 @@ use trued_model::finding::{Deferral, FindingState};
 
 pub use trued_api_types::BacklogRow;
 
+/// A finding is failing once this many attempts have failed since it last made progress.
+pub const FAILING_AFTER: i32 = 3;
+
+/// The findings of one goal that are in one state.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct GoalBacklog {
+    /// Goal name.
+    pub goal: String,
+    /// Repair name.
+    pub repair: String,
+    /// State of the findings.
+    pub state: FindingState,
+    /// Number of findings.
+    pub count: i64,
+    /// Number of those that are failing; see [`FAILING_AFTER`].
+    pub failing: i64,
+}
+
 /// Backlog size by state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BacklogCounts {
     /// Findings by state.
     pub states: Vec<(FindingState, i64)>,
+    /// Findings by goal and state.
+    pub goals: Vec<GoalBacklog>,
     /// Time at which the oldest finding was opened.
     pub oldest: Option<Timestamp>,
     /// Ready findings per repair: the repair, the count, and the earliest time at which one became
@@ -76,25 +96,34 @@ pub async fn by_fileserver(db: &Database) -> Result<Vec<(i64, i64)>> {
 /// # Errors
 /// Fails on a database error, or on an unknown state written by a newer version.
 pub async fn counts(db: &Database) -> Result<BacklogCounts> {
-    let rows: Vec<(String, String, i64, i64, i64)> = on!(db, p => sqlx::query_as(
+    type Row = (String, String, String, i64, i64, Timestamp, Timestamp);
+    let rows: Vec<Row> = on!(db, p => sqlx::query_as(
         "/* report::backlog::counts */
-         SELECT state, repair, count(*), min(opened_at), min(next_at) FROM findings WHERE repair IS NOT NULL
-          GROUP BY state, repair ORDER BY state, repair",
+         SELECT state, repair, goal, count(*),
+                count(CASE WHEN tries >= $1 AND repaired_at IS NULL THEN 1 END),
+                min(opened_at), min(next_at)
+           FROM findings WHERE repair IS NOT NULL
+          GROUP BY state, repair, goal ORDER BY state, repair, goal",
     )
+    .bind(FAILING_AFTER)
     .fetch_all(p)
     .await)
     .map_err(|source| DatabaseError::Sql { context: "counting the backlog", source })?;
     let mut counts =
-        BacklogCounts { oldest: rows.iter().map(|row| row.3).min(), ..BacklogCounts::default() };
-    for (state, repair, n, _, since) in rows {
+        BacklogCounts { oldest: rows.iter().map(|row| row.5).min(), ..BacklogCounts::default() };
+    for (state, repair, goal, count, failing, _, since) in rows {
         let state: FindingState = parse_state(&state)?;
         match counts.states.iter_mut().find(|(entry, _)| *entry == state) {
-            Some((_, count)) => *count += n,
-            None => counts.states.push((state, n)),
+            Some((_, total)) => *total += count,
+            None => counts.states.push((state, count)),
         }
         if state == FindingState::Ready {
-            counts.ready.push((repair, n, since));
+            match counts.ready.iter_mut().find(|entry| entry.0 == repair) {
+                Some(entry) => (entry.1, entry.2) = (entry.1 + count, entry.2.min(since)),
+                None => counts.ready.push((repair.clone(), count, since)),
+            }
         }
+        counts.goals.push(GoalBacklog { goal, repair, state, count, failing });
     }
     Ok(counts)
 }
@@ -228,6 +257,39 @@ pub async fn list(
     .await)
     .map_err(|source| DatabaseError::Sql { context: "listing the backlog", source })?;
     rows.into_iter().map(RawBacklogRow::decode).collect()
+}
+
+/// Returns up to `limit` open findings of a goal in subject order, each with its evidence columns.
+/// Includes report-only findings.
+///
+/// # Errors
+/// Fails on a database error or if a row cannot be decoded.
+pub async fn of_goal(
+    db: &Database,
+    goal: &str,
+    limit: i64,
+) -> Result<Vec<(BacklogRow, serde_json::Value)>> {
+    let rows: Vec<RawBacklogRow> = on!(db, p => sqlx::query_as(
+        "/* report::backlog::of_goal */
+         SELECT n.id, n.goal, n.subject, n.repair, n.state, n.priority, n.reason,
+                (SELECT r.name FROM repositories r WHERE r.id = n.repository_id) AS repository,
+                (SELECT f.name FROM fileservers f WHERE f.id = n.fileserver_id) AS fileserver,
+                (SELECT a.progress FROM attempts a WHERE a.finding_id = n.id) AS progress,
+                CAST(n.evidence AS TEXT) AS evidence, CAST(n.deferral AS TEXT) AS deferral,
+                n.opened_at, n.tries, n.ineffective, n.next_at
+           FROM findings n WHERE n.goal = $1 ORDER BY n.subject LIMIT $2",
+    )
+    .bind(goal)
+    .bind(limit)
+    .fetch_all(p)
+    .await)
+    .map_err(|source| DatabaseError::Sql { context: "listing the findings of a goal", source })?;
+    rows.into_iter()
+        .map(|row| {
+            let evidence = serde_json::from_str(&row.evidence).unwrap_or_default();
+            Ok((row.decode()?, evidence))
+        })
+        .collect()
 }
 
 /// A [`BacklogRow`] whose state and deferral are not decoded yet.

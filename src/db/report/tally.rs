@@ -104,3 +104,17 @@ pub async fn finished_between(
     .await)
     .map_err(|source| DatabaseError::Sql { context: "counting finished attempts", source })
 }
+
+/// Counts the pushes that finished at or after `since`.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn pushes_since(db: &Database, since: Timestamp) -> Result<i64> {
+    on!(db, p => sqlx::query_scalar(
+        "/* report::tally::pushes_since */ SELECT count(*) FROM pushes WHERE closed_at >= $1",
+    )
+    .bind(since)
+    .fetch_one(p)
+    .await)
+    .map_err(|source| DatabaseError::Sql { context: "counting finished pushes", source })
+}

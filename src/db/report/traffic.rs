@@ -69,3 +69,28 @@ pub async fn heaviest(
     };
     Ok(rows.into_iter().map(entry).collect())
 }
+
+/// Returns the fleet's totals for each minute with traffic from `since` on, oldest first.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn by_minute(db: &Database, since: Timestamp) -> Result<Vec<(Timestamp, TrafficTotals)>> {
+    type Row = (Timestamp, i64, i64, i64, i64, i64, i64, i64);
+    let rows: Vec<Row> = on!(db, p => sqlx::query_as(
+        "/* report::traffic::by_minute */
+         SELECT t.minute, CAST(sum(t.requests) AS BIGINT), CAST(sum(t.cpu_ms) AS BIGINT),
+                CAST(sum(t.bytes) AS BIGINT), CAST(sum(t.wait_ms) AS BIGINT),
+                CAST(sum(t.cache_hits) AS BIGINT), CAST(sum(t.queued) AS BIGINT),
+                CAST(sum(t.shed) AS BIGINT)
+           FROM traffic t WHERE t.dimension = 'operation' AND t.minute >= $1
+          GROUP BY t.minute ORDER BY t.minute",
+    )
+    .bind(since)
+    .fetch_all(p)
+    .await)
+    .map_err(|source| DatabaseError::Sql { context: "summing traffic by minute", source })?;
+    let entry = |(minute, requests, cpu_ms, bytes, wait_ms, cache_hits, queued, shed): Row| {
+        (minute, TrafficTotals { requests, cpu_ms, bytes, wait_ms, cache_hits, queued, shed })
+    };
+    Ok(rows.into_iter().map(entry).collect())
+}

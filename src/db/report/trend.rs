@@ -1,9 +1,11 @@
-//! Inputs for backlog forecasts: each goal's recent evaluations and the deferral reasons of its
-//! ready findings.
+//! Inputs for backlog forecasts and charts: each goal's recent evaluations and the deferral reasons
+//! of its ready findings.
 
 use super::super::{Database, DatabaseError, Result, on};
+use super::backlog::FAILING_AFTER;
 use trued_model::finding::Deferral;
 use trued_model::forecast::BacklogSample;
+use trued_model::{DurationMs, Timestamp};
 
 /// Evaluations per goal used for a forecast. This is one hour at the default schedule.
 const FORECAST_EVALUATIONS: i64 = 30;
@@ -59,4 +61,84 @@ pub async fn top_deferral(db: &Database, goal: &str) -> Result<Option<Deferral>>
         source,
     })?;
     Ok(top.and_then(|(reason, _)| serde_json::from_str(&reason).ok()))
+}
+
+/// A goal's successful evaluations in one time step.
+#[derive(Debug, Clone, PartialEq, Eq, sqlx::FromRow)]
+pub struct GoalSample {
+    /// Goal name.
+    pub goal: String,
+    /// Start of the last evaluation.
+    pub at: Timestamp,
+    /// Rows that the last evaluation returned.
+    pub findings: i64,
+    /// Findings opened during the step.
+    pub opened: i64,
+    /// Findings closed during the step.
+    pub closed: i64,
+}
+
+/// Returns at most one sample per goal and `step` from `since` to `until`, oldest first.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn goal_samples(
+    db: &Database,
+    since: Timestamp,
+    until: Timestamp,
+    step: DurationMs,
+) -> Result<Vec<GoalSample>> {
+    // The step leads the grouping, so that the index by goal cannot replace the index by time.
+    on!(db, p => sqlx::query_as(
+        "/* report::trend::goal_samples */
+         SELECT s.goal, s.at, (SELECT l.findings FROM evaluations l WHERE l.id = s.id) AS findings,
+                s.opened, s.closed
+           FROM (SELECT goal, max(id) AS id, max(started_at) AS at,
+                        CAST(sum(opened) AS BIGINT) AS opened, CAST(sum(closed) AS BIGINT) AS closed
+                   FROM evaluations
+                  WHERE started_at >= $1 AND started_at <= $2 AND error IS NULL
+                  GROUP BY started_at / $3, goal) s
+          ORDER BY s.at",
+    )
+    .bind(since)
+    .bind(until)
+    .bind(step)
+    .fetch_all(p)
+    .await)
+    .map_err(|source| DatabaseError::Sql { context: "reading the backlog's history", source })
+}
+
+/// The repair state of a sampled finding.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FindingSample {
+    /// Why it is waiting.
+    pub deferral: Option<Deferral>,
+    /// Whether its attempts keep failing.
+    pub is_failing: bool,
+    /// Whether an attempt succeeded without resolving it.
+    pub is_ineffective: bool,
+}
+
+/// Returns the state of a goal's first `limit` findings.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn sample(db: &Database, goal: &str, limit: i64) -> Result<Vec<FindingSample>> {
+    let rows: Vec<(Option<String>, i32, i32, Option<i64>)> = on!(db, p => sqlx::query_as(
+        "/* report::trend::sample */
+         SELECT CASE WHEN state <> 'running' THEN CAST(deferral AS TEXT) END, tries, ineffective,
+                repaired_at
+           FROM findings WHERE goal = $1 ORDER BY goal, subject LIMIT $2",
+    )
+    .bind(goal)
+    .bind(limit)
+    .fetch_all(p)
+    .await)
+    .map_err(|source| DatabaseError::Sql { context: "sampling a goal's findings", source })?;
+    let samples = rows.into_iter().map(|(deferral, tries, ineffective, repaired)| FindingSample {
+        deferral: deferral.and_then(|text| serde_json::from_str(&text).ok()),
+        is_failing: tries >= FAILING_AFTER && repaired.is_none(),
+        is_ineffective: ineffective > 0,
+    });
+    Ok(samples.collect())
 }

@@ -47,6 +47,7 @@ fn status(root: &str) -> AgentStatus {
         locks_removed: 0,
         highest_repair_epoch: 0,
         highest_push_epoch: 0,
+        highest_repository: RepositoryId(0),
         saturation: None,
         traffic: trued_model::traffic::TrafficStatus::default(),
         self_test_error: None,
@@ -89,6 +90,22 @@ on_each_engine! {
         crate::fileservers::set_url(db, id, "https://c").await.unwrap();
         rejection(crate::fileservers::set_url(db, FileserverId(99), "https://c").await);
         rejection(crate::fileservers::set_intent(db, FileserverId(99), Intent::Quiesce).await);
+    }
+
+    async fn retired_fileserver_is_forgotten_until_it_serves_again(db) {
+        let on = fileservers(db, 2).await;
+        let untracked = vec![(RepositoryId(9), 1)];
+        let found = crate::inventory::InventoryDiff { untracked, ..Default::default() };
+        crate::inventory::record(db, on[1], &found).await.unwrap();
+        crate::fileservers::set_intent(db, on[1], Intent::Retire).await.unwrap();
+        assert!(crate::inventory::count_unknown(db).await.unwrap().is_empty());
+        let late = [crate::tests::online(on[1])];
+        assert_eq!(crate::fileservers::record_assessments(db, &late).await.unwrap(), 0);
+        for (intent, listed) in [(Intent::Retire, 1), (Intent::Serve, 2)] {
+            crate::fileservers::set_intent(db, on[1], intent).await.unwrap();
+            assert_eq!(crate::fileservers::active(db).await.unwrap().len(), listed);
+            assert_eq!(crate::components::list(db).await.unwrap().len(), listed);
+        }
     }
 
     async fn fileserver_with_replicas_cannot_retire(db) {

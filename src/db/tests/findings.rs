@@ -42,6 +42,20 @@ on_each_engine! {
         assert_eq!(open[0].state, FindingState::Ready);
     }
 
+    async fn goal_that_stays_met_is_recorded_without_a_temporary_table(db) {
+        evaluate(db, "a", &repository_rows(1..=2)).await;
+        assert_eq!(evaluate(db, "a", &[]).await.closed, 2);
+        // A temporary table requires one of these permits.
+        let permits = (0..crate::MAX_CONCURRENT_MERGES).map(|_| db.merge_permit());
+        let _permits = futures::future::join_all(permits).await;
+        let timeout = std::time::Duration::from_secs(30);
+        let merged = tokio::time::timeout(timeout, evaluate(db, "a", &[])).await.unwrap();
+        assert_eq!((merged.returned, merged.opened, merged.closed, merged.changed), (0, 0, 0, 0));
+        assert_eq!(query_i64(db, "SELECT count(*) FROM evaluations").await, 3);
+        let completed = "SELECT finished_count FROM goal_states WHERE state = 'met'";
+        assert_eq!(query_i64(db, completed).await, 3);
+    }
+
     async fn identical_merge_writes_nothing(db) {
         let rows = repository_rows(1..=2_500);
         evaluate(db, "a", &rows).await;

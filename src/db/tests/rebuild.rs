@@ -2,7 +2,7 @@
 
 use super::{execute, fileservers, on_each_engine, query_i64, repository, test_checksum};
 use crate::inventory::{InventoryDiff, record};
-use crate::rebuild::{RestoredReplica, RestoredRepository, restore};
+use crate::rebuild::{RestoredReplica, RestoredRepository, RollForward, restore, roll_forward};
 use crate::{removal_markers, repositories};
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::{FileserverId, RepositoryId};
@@ -49,6 +49,26 @@ on_each_engine! {
         );
         let removed = repositories::removed_by_name(db, "dup").await.unwrap();
         repositories::undelete(db, removed[0].id, "old").await.unwrap();
+    }
+
+    async fn rolls_forward_refs_placement_and_epochs_once(db) {
+        let on = fileservers(db, 3).await;
+        let id = repository(db, "a", 2, &on[..2]).await.id;
+        let ahead = InventoryDiff { ahead: vec![(id, 7)], ..InventoryDiff::default() };
+        record(db, on[1], &ahead).await.unwrap();
+        let found = restored(id.0, "a", &on[1..]);
+        let batch = [RollForward { base_version: 1, agreed: true, found }];
+        assert!(roll_forward(db, &batch, "test").await.unwrap().is_empty());
+        assert_eq!(roll_forward(db, &batch, "test").await.unwrap(), [id], "the row has changed");
+        let row = repositories::by_ids(db, &[id]).await.unwrap().remove(0);
+        assert_eq!((row.version, row.checksum), (7, Some(test_checksum(9))));
+        assert_eq!((row.push_epoch, row.repair_epoch), (4, 3));
+        let replicas = repositories::replicas_of(db, &[id]).await.unwrap();
+        assert!(replicas.iter().map(|replica| &replica.fileserver_id).eq(&on[1..]));
+        assert!(replicas.iter().all(|replica| replica.in_sync && replica.checksum == row.checksum));
+        assert_eq!(query_i64(db, "SELECT count(*) FROM replicas_ahead").await, 0);
+        let audited = "SELECT count(*) FROM audit_log WHERE action = 'repo.roll-forward'";
+        assert_eq!(query_i64(db, audited).await, 1);
     }
 
     async fn acknowledging_marker_keeps_later_undelete_queued(db) {

@@ -161,3 +161,16 @@ fn burst_does_not_change_rate() {
     assert!((100..=110).contains(&(estimate.likely / MINUTE)), "{estimate:?}");
     assert_eq!(estimate.per_hour, 600);
 }
+
+#[test]
+fn initial_burst_does_not_outrun_the_start_limit() {
+    let samples = [
+        BacklogSample { at: 0, left: 30, completed: 0, added: 30 },
+        BacklogSample { at: 4_000, left: 27, completed: 3, added: 0 },
+    ];
+    let burst = forecast(&samples, 4_000, 0).unwrap();
+    assert_eq!(burst.likely, 36_000);
+    let limited = burst.limited(27, 3);
+    assert_eq!((limited.earliest, limited.likely, limited.per_hour), (8 * MINUTE, 9 * MINUTE, 180));
+    assert_eq!(burst.limited(27, 6_000), burst, "a limit that is not reached changes nothing");
+}

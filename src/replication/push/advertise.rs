@@ -5,7 +5,7 @@
 
 use super::pktline::{encode, flush};
 use super::snapshot::PushSnapshot;
-use super::{DATABASE_DOWN_MESSAGE, PushCoordinator, PushError, write_queue};
+use super::{DATABASE_DOWN_MESSAGE, PushCoordinator, PushError, waiting};
 use bytes::{Bytes, BytesMut};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,7 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(40);
 
 /// Error for a database that is behind the replicas. A push cannot resolve this.
 const DATABASE_BEHIND_MESSAGE: &str = "the replicas of this repository are ahead of the database: pushes are blocked until an \
-     operator chooses the replica to adopt (DATABASE_BEHIND)";
+     operator rolls the database forward (DATABASE_BEHIND)";
 
 /// Builds the advertisement. `version` is the protocol version that the client requested; v2 has
 /// no push, so git uses version 0.
@@ -96,7 +96,7 @@ async fn build_advertisement(
             return Err(PushError::Unavailable(DATABASE_BEHIND_MESSAGE.to_owned()));
         }
         let (blocking_push, recovery_time) =
-            write_queue::pending_push(coordinator, repository).await.unwrap_or_default().unzip();
+            waiting::pending_push(coordinator, repository).await.unwrap_or_default().unzip();
         let timeout = if blocking_push.is_some() {
             coordinator.settings.queue_timeout
         } else {

@@ -10,7 +10,7 @@ use super::queue::QueuedPush;
 use super::report::{StatusReport, keepalive, side_band_message};
 use super::snapshot::PushSnapshot;
 use super::upload::{PackUpload, StagedReplicas, UploadError, discard_staged};
-use super::write_queue;
+use super::waiting;
 use super::{DATABASE_DOWN_MESSAGE, PushContext, PushCoordinator, PushError, PushResult, policy};
 use bytes::Bytes;
 use futures::StreamExt as _;
@@ -501,8 +501,7 @@ impl PushTask {
                             alone: false,
                         };
                         let (id, hook_context) = (repository.id, hook_context.as_ref());
-                        let outcome =
-                            write_queue::commit(&coordinator, id, push, hook_context).await;
+                        let outcome = waiting::commit(&coordinator, id, push, hook_context).await;
                         queue_result(&coordinator, &repository.name, &request, outcome)
                     }
                     HookResult::Unavailable(reason) => {

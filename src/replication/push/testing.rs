@@ -265,7 +265,7 @@ impl TestFleet {
 
     /// Recovers the open push if its router is gone, as a waiting push does.
     pub async fn recover_pending_push(&self) {
-        super::write_queue::pending_push(&self.coordinator, self.repository.id).await.unwrap();
+        super::waiting::pending_push(&self.coordinator, self.repository.id).await.unwrap();
     }
 
     pub fn inject_fault(&self, call: &str) {

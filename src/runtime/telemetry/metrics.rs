@@ -4,6 +4,7 @@
 //! Push metrics are separate from read metrics so that read volume cannot hide a failing write
 //! path.
 
+pub mod agent;
 pub mod classic;
 pub mod loops;
 pub mod router;
@@ -21,8 +22,9 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Metric, Registry};
 use trued_model::finding::FindingState;
-use trued_model::fleet::Health;
+use trued_model::fleet::{Availability, Health};
 use trued_model::goal::{GoalState, Severity};
+use trued_model::grant::Role;
 
 /// Labels of a per-goal metric. In each label set, the field names are the label names.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -61,6 +63,17 @@ struct HealthLabels {
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct StateLabels {
+    state: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct AvailabilityLabels {
+    availability: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct RoleStateLabels {
+    role: String,
     state: String,
 }
 
@@ -187,6 +200,8 @@ struct RepairMetrics {
     attempts: Family<RepairOutcomeLabels, Counter>,
     backlog: Family<StateLabels, Gauge>,
     backlog_age: Gauge,
+    repositories: Family<AvailabilityLabels, Gauge>,
+    components: Family<RoleStateLabels, Gauge>,
     fileservers: Family<HealthLabels, Gauge>,
     disk_used: Family<FileserverRackLabels, Gauge>,
     disk_capacity: Family<FileserverRackLabels, Gauge>,
@@ -212,6 +227,18 @@ impl RepairMetrics {
             backlog_age: register(
                 "backlog_oldest_seconds",
                 "Age of the oldest finding that needs a repair",
+                registry,
+                <_>::default(),
+            ),
+            repositories: register(
+                "repositories",
+                "Repositories by availability; absent while unknown",
+                registry,
+                <_>::default(),
+            ),
+            components: register(
+                "components",
+                "Components that are up or down, by role",
                 registry,
                 <_>::default(),
             ),
@@ -379,6 +406,24 @@ impl Metrics {
         self.repairs.attempts.get_or_create(&labels).inc_by(count);
     }
 
+    /// Sets the number of repositories with one availability, or removes it if it is unknown.
+    pub fn set_repository_count(&self, availability: Availability, count: Option<i64>) {
+        let labels = AvailabilityLabels { availability: availability.to_string() };
+        if let Some(count) = count {
+            self.repairs.repositories.get_or_create(&labels).set(count);
+        } else {
+            self.repairs.repositories.remove(&labels);
+        }
+    }
+
+    /// Sets the numbers of a role's components that are up and down.
+    pub fn set_component_counts(&self, role: Role, up: i64, down: i64) {
+        for (state, count) in [("up", up), ("down", down)] {
+            let labels = RoleStateLabels { role: role.to_string(), state: state.to_owned() };
+            self.repairs.components.get_or_create(&labels).set(count);
+        }
+    }
+
     /// Sets the number of fileservers in one health state.
     pub fn set_fileserver_count(&self, health: Health, count: i64) {
         self.repairs
@@ -392,6 +437,14 @@ impl Metrics {
         let label = FileserverRackLabels { fileserver: fileserver.into(), rack: rack.into() };
         self.repairs.disk_used.get_or_create(&label).set(used);
         self.repairs.disk_capacity.get_or_create(&label).set(capacity);
+    }
+
+    /// Removes the disk and lock series of a retired fileserver.
+    pub fn remove_fileserver(&self, fileserver: &str, rack: &str) {
+        let label = FileserverRackLabels { fileserver: fileserver.into(), rack: rack.into() };
+        self.repairs.disk_used.remove(&label);
+        self.repairs.disk_capacity.remove(&label);
+        self.repairs.locks_removed.remove(&FileserverLabels { fileserver: fileserver.to_owned() });
     }
 
     /// Replaces the estimated times until goals are met. Omitted goals are met or have no estimate.

@@ -3,6 +3,7 @@
 //! Each child exits when its stdin pipe closes, so it never outlives the parent. Each has its own
 //! process group, so Ctrl-C reaches only the parent, which then stops the children in order.
 
+use super::LocalFleetOptions;
 use super::fleet::LocalFileserver;
 use anyhow::Context as _;
 use parking_lot::Mutex;
@@ -47,6 +48,7 @@ pub struct AgentSupervisor {
     capacity: i64,
     unknown_variables: Vec<String>,
     variables: Vec<(String, String)>,
+    log_flags: Vec<String>,
     pids: Arc<Mutex<BTreeMap<String, u32>>>,
 }
 
@@ -58,13 +60,21 @@ impl AgentSupervisor {
     /// Fails if the path of the executable is unavailable.
     pub fn new(
         members: Vec<LocalFileserver>,
-        respawn: bool,
+        options: &LocalFleetOptions,
         capacity: i64,
         unknown_variables: Vec<String>,
     ) -> anyhow::Result<Self> {
         let executable = std::env::current_exe().context("locating the trued executable")?;
-        let (variables, pids) = (Vec::new(), Arc::default());
-        Ok(Self { executable, members, respawn, capacity, unknown_variables, variables, pids })
+        Ok(Self {
+            executable,
+            members,
+            respawn: options.respawn,
+            capacity,
+            unknown_variables,
+            variables: Vec::new(),
+            log_flags: options.log_flags.clone(),
+            pids: Arc::default(),
+        })
     }
 
     /// Passes the parent's agent and telemetry settings to the children. They do not read the
@@ -114,7 +124,7 @@ impl AgentSupervisor {
         let mut child = command
             .args(self.arguments(member))
             .arg("--until-stdin-closes")
-            .env("RUST_LOG", std::env::var("RUST_LOG").unwrap_or_else(|_| "warn".to_owned()))
+            .args(&self.log_flags)
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(Stdio::inherit())

@@ -134,6 +134,12 @@ impl DataDirectory {
         Ok(directory)
     }
 
+    /// Whether `trued up` has run in the directory and is not running now.
+    #[must_use]
+    pub fn is_stopped(path: &Path) -> bool {
+        File::open(path.join("lock")).is_ok_and(|lock| lock.try_lock().is_ok())
+    }
+
     /// Absolute path of the directory.
     #[must_use]
     pub fn path(&self) -> &Path {

@@ -10,6 +10,8 @@ use trued_db::fleet::FleetIdentity;
 use trued_db::{Database, components, fileservers};
 use trued_model::grant::{Component, Credentials, Role};
 
+/// Name of the fileserver that every local fleet has.
+pub const FIRST_AGENT: &str = "fs-1";
 /// Name of the router, and its key in the ports file.
 const ROUTER: &str = "router";
 /// Key of the router's SSH server in the ports file.
@@ -41,7 +43,7 @@ pub struct LocalFleet {
     pub router_port: u16,
     /// The router's loopback port for SSH.
     pub ssh_port: u16,
-    /// The fileservers.
+    /// The fileservers that are not retired.
     pub agents: Vec<LocalFileserver>,
 }
 
@@ -91,7 +93,9 @@ pub async fn prepare(
     components::add(db, &controller.component).await?;
     components::add(db, &worker.component).await?;
     components::add(db, &router.component).await?;
-    let (members, router_port, ssh_port) = assign_ports(db, data, &agents, bound_port).await?;
+    let (mut members, router_port, ssh_port) = assign_ports(db, data, &agents, bound_port).await?;
+    let active = fileservers::active(db).await?;
+    members.retain(|member| active.iter().any(|fileserver| fileserver.name == member.name));
     // All components now exist, so give each the full list of trusted keys.
     let known = components::list(db).await?;
     for component in agents.iter_mut().chain([&mut controller, &mut worker, &mut router]) {

@@ -97,7 +97,7 @@ impl Pull<'_> {
         // Refs may have moved since the listing, so the fetched ones decide.
         let fetched = cache.fetch(&upstream, format, &patterns).await?;
         let all_tips = object_ids(fetched.iter().map(|(_, target)| target));
-        let updates = plan_pull(&current, &mirror.refs, head.as_deref(), fetched)?;
+        let commands = plan_pull(&current, &mirror.refs, head.as_deref(), fetched)?;
         let known = cache.existing(&object_ids(current.refs.values())).await?;
         let pointers = cache.lfs_pointers(&all_tips, if rescan { &[] } else { &known }).await?;
         let warning = self.copy_lfs(&upstream, &pointers).await?;
@@ -105,11 +105,11 @@ impl Pull<'_> {
             mirrors::set_lfs_warning(db, id, warning.as_deref()).await?;
         }
 
-        let (count, mut bytes) = (updates.iter().map(Vec::len).sum::<usize>(), 0);
-        for commands in updates {
+        let (count, mut bytes) = (commands.len(), 0);
+        if count > 0 {
             let tips = object_ids(commands.iter().filter_map(|command| command.new.as_ref()));
             let (size, pack) = cache.pack(&tips, &known).await?.unzip();
-            bytes += size.unwrap_or(0);
+            bytes = size.unwrap_or(0);
             let latest = mirrors::by_id(db, id).await?;
             let is_same = latest.is_some_and(|latest| latest.created_at == mirror.created_at);
             ensure!(is_same, "the mirror was removed during the pull");

@@ -47,7 +47,8 @@ for (const element of all("main *")) {
 }
 const page = document.documentElement;
 if (page.scrollWidth > page.clientWidth) violations.push(`the page is ${page.scrollWidth} wide in a window of ${page.clientWidth}`);
-if (all("[style], style, script:not([src])").length) violations.push("inline style or script violates the CSP");
+// uPlot sets styles through the CSS object model, which the policy allows.
+if (all("[style]:not(.uplot *), style, script:not([src])").length) violations.push("inline style or script violates the CSP");
 
 // WCAG contrast: at least 4.5:1, or 3:1 for large text.
 const rgb = (text) => text.match(/[\d.]+/g).map(Number);

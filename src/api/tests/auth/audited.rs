@@ -304,6 +304,12 @@ async fn change_components_and_tokens(checker: &mut AuditChecker) {
     let payload = json!({ "name": "ci", "read": ["**"], "reason": REASON });
     checker.change("POST", "/git-tokens", "", payload).await;
     checker.change("POST", "/git-tokens/{name}/revoke", "ci", json!({ "reason": REASON })).await;
+    let controller = component("c-join", Role::Controller, 78);
+    components::add(&checker.fixture.api.admin.db, &controller).await.unwrap();
+    let payload =
+        json!({ "name": "r4", "role": "agent", "max_uses": 1, "ttl_ms": 60_000, "reason": REASON });
+    checker.change("POST", "/join-tokens", "", payload).await;
+    checker.change("POST", "/join-tokens/{name}/revoke", "r4", json!({ "reason": REASON })).await;
     let key = super::SSH_KEY;
     let payload = json!({ "user": "ann", "public_key": key, "read": ["**"], "reason": REASON });
     checker.change("POST", "/ssh-keys", "", payload).await;

@@ -3,7 +3,7 @@ use super::{MergeParams, MergeSummary, RowCounts, breakers, incoming};
 use super::{OpenContext, count_open};
 use crate::findings::merge;
 use crate::transaction::{Tx, within};
-use crate::{DatabaseError, Result, SqlContext, goals};
+use crate::{Database, DatabaseError, Result, SqlContext, goals};
 use sqlx::types::Json;
 use trued_model::finding::Deferral;
 use trued_model::goal::GoalState;
@@ -36,6 +36,29 @@ pub(super) async fn merge_with_retries(
             result => return result,
         }
     }
+}
+
+/// Records an evaluation without rows if the goal has no open findings. Otherwise changes nothing
+/// and returns `None`. Most evaluations are of this kind, and a temporary table costs several times
+/// as much as the rest of the merge.
+pub(super) async fn merge_empty(
+    db: &Database,
+    params: &MergeParams,
+    duration_ms: DurationMs,
+) -> Result<Option<MergeSummary>> {
+    let mut tx = Tx::begin(db).await?;
+    tx.start_writing().await?;
+    let (now, _) = lock_goal(&mut tx, params).await?;
+    if count_open(&mut tx, params).await? > 0 {
+        return Ok(None);
+    }
+    let evaluation = begin_evaluation(&mut tx, params, RowCounts::default(), duration_ms).await?;
+    // Breakers count this evaluation towards their reset. Without rows, they read no `incoming`.
+    breakers::check(&mut tx, params, 0, now).await?;
+    let merged = MergeSummary { evaluation, ..MergeSummary::default() };
+    end_evaluation(&mut tx, params, &merged, duration_ms).await?;
+    tx.commit().await?;
+    Ok(Some(merged))
 }
 
 async fn merge(
@@ -186,15 +209,15 @@ async fn update_changed(tx: &mut Tx, params: &MergeParams) -> Result<i64> {
 /// it.
 async fn credit_progress(tx: &mut Tx, params: &MergeParams, now: Timestamp) -> Result<()> {
     let sql = tx.engine().sql(
-        "/* findings::credit_progress, sqlite */ UPDATE findings \
-         SET state = 'ready', deferral = NULL, repaired_at = NULL, next_at = $3 WHERE goal = $1 \
+        "/* findings::credit_progress, sqlite */ UPDATE findings SET tries = 0, \
+         state = 'ready', deferral = NULL, repaired_at = NULL, next_at = $3 WHERE goal = $1 \
          AND repaired_at IS NOT NULL AND repaired_at < $2 AND repair = $4 AND EXISTS (SELECT 1 \
          FROM incoming i WHERE i.subject = findings.subject \
          AND (i.evidence->>'countable' > findings.evidence->>'countable' OR i.evidence->>'racks' \
          > findings.evidence->>'racks' \
          OR i.evidence->>'progress' > findings.evidence->>'progress'))",
-        "/* findings::credit_progress, postgres */ UPDATE findings \
-         SET state = 'ready', deferral = NULL, repaired_at = NULL, next_at = $3 WHERE goal = $1 \
+        "/* findings::credit_progress, postgres */ UPDATE findings SET tries = 0, \
+         state = 'ready', deferral = NULL, repaired_at = NULL, next_at = $3 WHERE goal = $1 \
          AND repaired_at IS NOT NULL AND repaired_at < $2 AND repair = $4 AND EXISTS (SELECT 1 \
          FROM incoming i WHERE i.subject = findings.subject \
          AND (i.evidence->'countable' > findings.evidence->'countable' OR i.evidence->'racks' > \

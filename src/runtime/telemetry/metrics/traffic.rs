@@ -1,5 +1,5 @@
-//! Metrics of the agents' traffic. Agents have no metrics endpoint, so each controller exports the
-//! values from its latest heartbeat responses.
+//! Metrics of the agents' traffic. Each agent exports its own values, and each controller exports
+//! those from its latest heartbeat responses.
 //!
 //! Counters are passed through unchanged. They reset when an agent restarts, which `rate()`
 //! handles, and do not depend on which controller exports them or for how long it has run.

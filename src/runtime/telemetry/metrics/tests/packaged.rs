@@ -31,6 +31,8 @@ fn exposed() -> String {
     metrics.set_forecasts([("a", 60)].into_iter());
     metrics.count_attempts("resync", "succeeded", 1);
     metrics.set_fileserver_count(Health::Online, 4);
+    metrics.set_repository_count(Availability::Healthy, Some(9));
+    metrics.set_component_counts(Role::Router, 1, 0);
     metrics.set_disk_usage("fs-1", "r-1", 1, 2);
     metrics.set_locks_removed("fs-1", 0);
     metrics.set_backlog_size(FindingState::Stuck, 0);
@@ -220,5 +222,5 @@ fn every_alert_has_runbook_and_test() {
             "{name} must fire and clear in each test"
         );
     }
-    assert!((1..=13).contains(&alert_count), "{alert_count} alerts: the limit is thirteen");
+    assert!((1..=14).contains(&alert_count), "{alert_count} alerts: the limit is fourteen");
 }

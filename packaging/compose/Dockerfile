@@ -1,5 +1,5 @@
-# Minimal image with trued and git. Build it from the repository root:
-#   docker build -f packaging/Containerfile -t trued .
+# An image with trued, git and ssh. Build it from the repository root:
+#   docker build -f packaging/compose/Dockerfile -t trued .
 FROM docker.io/library/rust:1.95.0-slim-bookworm AS build
 # Use the image's toolchain; rust-toolchain.toml would also install development tools.
 ENV RUSTUP_TOOLCHAIN=1.95.0
@@ -8,14 +8,14 @@ COPY . .
 RUN cargo build --release --locked --bin trued
 
 FROM docker.io/library/debian:bookworm-slim
+# Mirrors need ssh. compose.yaml needs curl and socat.
 RUN apt-get update \
-    && apt-get install --yes --no-install-recommends ca-certificates git \
+    && apt-get install --yes --no-install-recommends ca-certificates curl git openssh-client socat \
     && rm -rf /var/lib/apt/lists/* \
     && groupadd --system --gid 990 trued \
-    && useradd --system --uid 990 --gid trued --home-dir /var/lib/trued --create-home trued
+    && useradd --system --uid 990 --gid trued --home-dir /var/lib/trued --create-home trued \
+    && install -d -o trued -g trued /srv/trued/backup /srv/trued/lfs
 COPY --from=build /src/target/release/trued /usr/bin/trued
-COPY goals /usr/share/trued/goals
-COPY repairs /usr/share/trued/repairs
 
 # A numeric ID lets the container runtime verify that the user is not root.
 USER 990:990

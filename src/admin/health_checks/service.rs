@@ -1,0 +1,199 @@
+//! Health checks for the service that Git clients receive, and each code's impact and remedy.
+
+use super::{CheckResult, HealthInputs, offline, summarize_names};
+use trued_api_types::{RepositoryGroup, RoleCount};
+use trued_model::finding::FindingState;
+use trued_model::grant::Role;
+use trued_model::humanize::{format_count, format_duration, format_list, format_number, pluralize};
+
+const RESTART_HINT: &str = "restart it, or remove it with trued component revoke NAME";
+
+fn outage<'a>(inputs: &HealthInputs<'a>, role: Role) -> Option<&'a RoleCount> {
+    inputs.roles.iter().find(|count| count.role == role && count.is_outage())
+}
+
+pub(super) fn routers_down(inputs: &HealthInputs<'_>) -> CheckResult {
+    let names = summarize_names(outage(inputs, Role::Router)?.down.iter().map(String::as_str))?;
+    Some((
+        format!("no router is running: no heartbeat from {names}"),
+        "start a router and check its log".to_owned(),
+    ))
+}
+
+/// Reports the components that neither `FILESERVER_DOWN` nor `ROUTERS_DOWN` covers.
+pub(super) fn component_down(inputs: &HealthInputs<'_>) -> CheckResult {
+    let is_covered = |count: &RoleCount| {
+        count.role == Role::Agent || (count.role == Role::Router && count.is_outage())
+    };
+    let down: Vec<String> = inputs
+        .roles
+        .iter()
+        .filter(|count| !is_covered(count))
+        .flat_map(|count| count.down.iter().map(move |name| format!("{} {name}", count.role)))
+        .collect();
+    let names = summarize_names(down.iter().map(String::as_str))?;
+    Some((format!("no heartbeat from {names}"), RESTART_HINT.to_owned()))
+}
+
+pub(super) fn unavailable(inputs: &HealthInputs<'_>) -> CheckResult {
+    check_group(&inputs.repositories?.unavailable, "no reachable, in-sync replica")
+}
+
+pub(super) fn read_only(inputs: &HealthInputs<'_>) -> CheckResult {
+    check_group(&inputs.repositories?.read_only, "no write quorum")
+}
+
+fn check_group(group: &RepositoryGroup, condition: &str) -> CheckResult {
+    let example = group.examples.first()?;
+    let have = if group.count == 1 { "has" } else { "have" };
+    Some((
+        format!("{} {have} {condition}", format_repositories(group.count)),
+        format!("trued why {example}"),
+    ))
+}
+
+fn format_repositories(count: i64) -> String {
+    format!("{} {}", format_number(count), pluralize(count == 1, "repository"))
+}
+
+/// Formats `a, b and 1,200 more`.
+fn format_examples(group: &RepositoryGroup) -> String {
+    let names = format_list(&group.examples, group.examples.len());
+    match group.count - i64::try_from(group.examples.len()).unwrap_or(0) {
+        ..=0 => names,
+        more => format!("{names} and {} more", format_number(more)),
+    }
+}
+
+/// Describes who is affected by a raised code.
+pub(super) fn impact(code: &str, inputs: &HealthInputs<'_>) -> Option<String> {
+    Some(match code {
+        "ROUTERS_DOWN" => "every clone, fetch and push fails".to_owned(),
+        "COMPONENT_DOWN" => outage(inputs, Role::Worker).map(|_| "no repair can run".to_owned())?,
+        "KEYS_OUTDATED" => "the agent rejects new components and trusts revoked ones".to_owned(),
+        "REPOSITORY_UNAVAILABLE" => {
+            let names = format_examples(&inputs.repositories?.unavailable);
+            format!("reads and pushes fail for {names}")
+        }
+        "REPOSITORY_READ_ONLY" => {
+            format!("pushes fail for {}", format_examples(&inputs.repositories?.read_only))
+        }
+        "FILESERVER_DOWN" | "FILESERVER_EMPTY" => {
+            let degraded = Some(&inputs.repositories?.degraded).filter(|group| group.count > 0)?;
+            format!("degraded but still writable: {}", format_examples(degraded))
+        }
+        _ => return None,
+    })
+}
+
+/// Describes what trued is doing about a raised code.
+pub(super) fn action(code: &str, inputs: &HealthInputs<'_>) -> Option<String> {
+    match code {
+        "FILESERVER_DOWN" => grace_period(inputs).or_else(|| restoration(inputs)),
+        "REPOSITORY_READ_ONLY" | "LAST_REPLICA" => {
+            restoration(inputs).or_else(|| Some("no repair is queued yet".to_owned()))
+        }
+        "REPOSITORY_UNAVAILABLE" => Some("no repair can start until a replica returns".to_owned()),
+        "REPAIR_FAILING" | "KEYS_OUTDATED" => Some("retrying".to_owned()),
+        _ => None,
+    }
+}
+
+/// Describes the wait for offline fileservers whose replicas still count.
+fn grace_period(inputs: &HealthInputs<'_>) -> Option<String> {
+    let counted = offline(inputs).into_iter().filter(|server| server.counts_for_replication);
+    let names = summarize_names(counted.map(|server| server.name.as_str()))?;
+    Some(format!("waiting for {names} until fleet.grace ends, then re-replicating"))
+}
+
+/// Describes the repairs that restore redundancy, if any are in the backlog.
+fn restoration(inputs: &HealthInputs<'_>) -> Option<String> {
+    let backlog = inputs.backlog.goals.iter();
+    let entries: Vec<_> =
+        backlog.filter(|entry| inputs.restoring_repairs.contains(&entry.repair)).collect();
+    if entries.is_empty() {
+        return None;
+    }
+    let total: i64 = entries.iter().map(|entry| entry.count).sum();
+    let running = entries.iter().filter(|entry| entry.state == FindingState::Running);
+    let running: i64 = running.map(|entry| entry.count).sum();
+    let forecasts: Vec<_> = entries
+        .iter()
+        .map(|entry| inputs.forecasts.iter().find(|forecast| forecast.goal == entry.goal))
+        .collect();
+    let blocked = forecasts.iter().flatten().find_map(|forecast| forecast.blocked.as_deref());
+    let times: Option<Vec<i64>> = forecasts.iter().map(|forecast| (*forecast)?.seconds).collect();
+    let outlook = match (blocked, times.and_then(|all| all.into_iter().max())) {
+        (Some(cause), _) => format!("; blocked: {cause}"),
+        (None, Some(seconds)) => format!(", done in ~{}", format_duration(seconds * 1_000)),
+        (None, None) => String::new(),
+    };
+    let queued = format_count(total - running, "repair");
+    Some(format!("restoring replicas: {queued} queued, {running} running{outlook}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::facts;
+    use super::super::{BacklogCounts, report};
+    use super::*;
+    use trued_api_types::{GoalForecast, RepositoryCounts};
+    use trued_db::report::GoalBacklog;
+
+    #[test]
+    fn losing_every_router_is_an_error() {
+        let none = BacklogCounts::default();
+        let health = |role, up| {
+            let roles = [RoleCount { role, up, down: vec!["a".into()] }];
+            report(&HealthInputs { roles: &roles, ..facts(&[], &none, &[]) })
+        };
+        let (all, one) = (health(Role::Router, 0), health(Role::Router, 1));
+        assert_eq!((all.level.as_str(), all.codes), ("HEALTH_ERR", vec!["ROUTERS_DOWN".into()]));
+        assert_eq!((one.level.as_str(), one.codes), ("HEALTH_WARN", vec!["COMPONENT_DOWN".into()]));
+        assert_eq!(one.details[0].message, "no heartbeat from router a");
+        assert_eq!(health(Role::Worker, 0).details[0].impact.as_deref(), Some("no repair can run"));
+    }
+
+    #[test]
+    fn unknown_counts_are_not_healthy() {
+        let none = BacklogCounts::default();
+        let unknown = HealthInputs { repositories: None, ..facts(&[], &none, &[]) };
+        assert_eq!(report(&unknown).level, "HEALTH_WARN");
+    }
+
+    #[test]
+    fn read_only_repositories_are_reported_with_their_repairs() {
+        let read_only = RepositoryGroup { count: 11, examples: vec!["a".into(), "k".into()] };
+        let counts = RepositoryCounts { read_only, ..RepositoryCounts::default() };
+        let entry = |repair: &str, state, count| GoalBacklog {
+            goal: "g".into(),
+            repair: repair.into(),
+            state,
+            count,
+            failing: 0,
+        };
+        let goals = vec![
+            entry("copy", FindingState::Running, 2),
+            entry("copy", FindingState::Ready, 9),
+            entry("scrub", FindingState::Ready, 500),
+        ];
+        let backlog = BacklogCounts { goals, ..BacklogCounts::default() };
+        let cause = |forecast: GoalForecast| {
+            let mut health = report(&HealthInputs {
+                repositories: Some(&counts),
+                restoring_repairs: &["copy".to_owned()],
+                forecasts: &[GoalForecast { goal: "g".into(), ..forecast }],
+                ..facts(&[], &backlog, &[])
+            });
+            assert_eq!(health.level, "HEALTH_ERR");
+            health.details.remove(0)
+        };
+        let moving = cause(GoalForecast { seconds: Some(90), ..GoalForecast::default() });
+        assert_eq!(moving.message, "11 repositories have no write quorum");
+        assert_eq!(moving.impact.unwrap(), "pushes fail for a, k and 9 more");
+        let progress = "restoring replicas: 9 repairs queued, 2 running";
+        assert_eq!(moving.action.unwrap(), format!("{progress}, done in ~1m30s"));
+        let full = GoalForecast { blocked: Some("no space".into()), ..GoalForecast::default() };
+        assert_eq!(cause(full).action.unwrap(), format!("{progress}; blocked: no space"));
+    }
+}

@@ -1,0 +1,249 @@
+//! Join tokens, and the registration of the components that present them.
+//!
+//! A token is `trued_join_` and, in URL-safe base64, a 32-byte secret followed by the public keys
+//! of the fleet's controllers. See `docs/decisions/0016-join-tokens.md`.
+
+use super::components::{check_key, check_name, fleet_membership};
+use super::error::{AdminError, reason};
+use super::fileservers::{audited, normalize_url, with_audit};
+use super::secret;
+use super::state::Admin;
+use super::tokens::TokenQuery;
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use sha2::{Digest as _, Sha256};
+use trued_api_types::{
+    ChangeResponse, CreateJoinTokenRequest, CreateJoinTokenResponse, FleetMembership, JoinRequest,
+    JoinTokenDetails, JoinTokenList, JoiningFileserver, RevokeTokenRequest,
+};
+use trued_db::audit::AuditEvent;
+use trued_db::join_tokens::{self, JoinTokenRow, NewJoinToken};
+use trued_db::{Database, components};
+use trued_model::DurationMs;
+use trued_model::grant::{Component, Role};
+use trued_model::key::PublicKey;
+use trued_model::operator::Operator;
+
+/// Prefix that makes a leaked token recognizable in a log or repository.
+const PREFIX: &str = "trued_join_";
+/// Length in bytes of a token's secret, and of each key that follows it.
+const FIELD_BYTES: usize = 32;
+/// Maximum lifetime of a join token: one year.
+const MAX_LIFETIME: DurationMs = 366 * 86_400_000;
+/// Maximum length in bytes of an agent's URL.
+const MAX_URL_BYTES: usize = 300;
+
+/// Returns the controller keys that a token pins, or `None` if the token is malformed.
+#[must_use]
+pub fn pinned_keys(token: &str) -> Option<Vec<PublicKey>> {
+    let bytes = URL_SAFE_NO_PAD.decode(token.strip_prefix(PREFIX)?).ok()?;
+    let keys = bytes.get(FIELD_BYTES..).filter(|keys| !keys.is_empty())?;
+    keys.chunks(FIELD_BYTES).map(|key| PublicKey::try_from(key).ok()).collect()
+}
+
+fn hash(token: &str) -> [u8; 32] {
+    Sha256::digest(token).into()
+}
+
+/// Creates a join token that pins the current and next key of every controller. The token is
+/// returned only once.
+///
+/// # Errors
+/// Fails if the request is invalid, if the name was used before, if the fleet has no controller, or
+/// on a database error.
+pub async fn create_token(
+    db: &Database,
+    operator: &Operator,
+    request: &CreateJoinTokenRequest,
+) -> Result<CreateJoinTokenResponse, AdminError> {
+    let CreateJoinTokenRequest { role, max_uses, ttl_ms, .. } = *request;
+    let name = &request.name;
+    check_name("a join token", name)?;
+    if max_uses == 0 || !(1_000..=MAX_LIFETIME).contains(&ttl_ms) {
+        return Err(AdminError::bad_request(
+            "a join token needs at least one use, and a lifetime between one second and one year",
+        ));
+    }
+    let response = |token, expires_at| CreateJoinTokenResponse {
+        name: name.clone(),
+        max_uses,
+        token,
+        expires_at,
+    };
+    if request.dry_run {
+        return Ok(response(None, None));
+    }
+    let mut controllers = components::list(db).await?;
+    controllers.retain(|component| component.role == Role::Controller);
+    if controllers.is_empty() {
+        return Err(AdminError::refused("the fleet has no controller").hint("run `trued init`"));
+    }
+    let mut bytes = secret::random_bytes()?.to_vec();
+    bytes.extend(controllers.iter().flat_map(Component::keys).flat_map(|key| key.0));
+    let token = format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes));
+    let new = NewJoinToken {
+        name,
+        hash: &hash(&token),
+        role,
+        max_uses: max_uses.into(),
+        created_by: &operator.name,
+        ttl: ttl_ms,
+    };
+    let detail = serde_json::json!({ "role": role, "max_uses": max_uses, "ttl_ms": ttl_ms });
+    let db = audited(db, operator, "join-token.create", name, request.reason.as_deref(), detail);
+    let expires_at = join_tokens::create(&db, &new).await?;
+    Ok(response(Some(token), Some(expires_at)))
+}
+
+/// Lists join tokens without their secrets.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn list_tokens(admin: &Admin, query: TokenQuery) -> Result<JoinTokenList, AdminError> {
+    let mut rows = join_tokens::page(&admin.db, &query.after, query.limit() + 1).await?;
+    let next = query.end_page(&mut rows, |row| &row.name);
+    let details = |row: JoinTokenRow| JoinTokenDetails {
+        name: row.name,
+        role: row.role,
+        uses: row.uses,
+        max_uses: row.max_uses,
+        created_at: row.created_at,
+        created_by: row.created_by,
+        expires_at: row.expires_at,
+        revoked_at: row.revoked_at,
+    };
+    let join_tokens = rows.into_iter().map(details).collect();
+    Ok(JoinTokenList { now: admin.db.now().await?, join_tokens, next })
+}
+
+/// Revokes a join token. Components that have joined with it stay. Idempotent.
+///
+/// # Errors
+/// Fails if the token does not exist, if the reason is missing, or on a database error.
+pub async fn revoke_token(
+    admin: &Admin,
+    operator: Operator,
+    name: String,
+    request: RevokeTokenRequest,
+) -> Result<ChangeResponse, AdminError> {
+    let reason = reason(&request.reason)?;
+    let found = join_tokens::by_name(&admin.db, &name).await?.ok_or_else(|| {
+        AdminError::not_found(format!("join token {name:?} not found"))
+            .hint("list join tokens with `trued join-token list`")
+    })?;
+    if found.revoked_at.is_some() || request.dry_run {
+        let state = if found.revoked_at.is_some() { "is already" } else { "would be" };
+        let message = format!("join token {name} {state} revoked");
+        return Ok(ChangeResponse { message, changed: false });
+    }
+    let detail = serde_json::json!({ "role": found.role });
+    let db = with_audit(admin, &operator, "join-token.revoke", &name, Some(reason), detail);
+    let changed = join_tokens::revoke(&db, &name).await?;
+    Ok(ChangeResponse { message: format!("join token {name} is revoked"), changed })
+}
+
+/// Registers the component that has proven possession of `public_key`, and returns the rest of its
+/// credentials. A repeated request succeeds without taking another use, even if the token has
+/// expired or has no uses left.
+///
+/// # Errors
+/// Fails if the token is not valid for this component, if the request is invalid, if the name or
+/// key is in use, or on a database error.
+pub async fn join(
+    admin: &Admin,
+    public_key: PublicKey,
+    request: JoinRequest,
+) -> Result<FleetMembership, AdminError> {
+    let JoinRequest { token, name, role, fileserver } = request;
+    // The client is not authenticated yet, so it gets no details of a failure.
+    let token = join_tokens::by_hash(&admin.db, &hash(&token))
+        .await
+        .map_err(|_| AdminError::unavailable("the controller cannot reach its database"))?
+        .ok_or_else(|| token_error("the join token is not known to this fleet", role))?;
+    if token.revoked_at.is_some() {
+        return Err(token_error(&format!("join token {} was revoked", token.name), role));
+    }
+    if token.role != role.as_str() {
+        let message = format!("join token {} is for role {}, not {role}", token.name, token.role);
+        return Err(token_error(&message, role));
+    }
+    let component = Component { id: name.clone(), name, role, public_key, next_public_key: None };
+    let registered = register(&admin.db, &token, &component, fileserver.as_ref()).await;
+    let checksum_key = (role == Role::Agent).then(|| admin.checksum_key.clone());
+    let membership = fleet_membership(admin, checksum_key).await?;
+    // An earlier or concurrent request may have registered this same component.
+    if !membership.components.contains(&component) {
+        registered?;
+    }
+    Ok(membership)
+}
+
+/// Adds a new component and takes one use of the token.
+async fn register(
+    db: &Database,
+    token: &JoinTokenRow,
+    component: &Component,
+    fileserver: Option<&JoiningFileserver>,
+) -> Result<(), AdminError> {
+    let Component { role, public_key, .. } = *component;
+    if token.expires_at <= db.now().await? {
+        return Err(token_error(&format!("join token {} has expired", token.name), role));
+    }
+    if token.uses >= token.max_uses {
+        return Err(token_error(&format!("join token {} has no uses left", token.name), role));
+    }
+    check_name("a component", &component.name)?;
+    check_key(component)?;
+    if fileserver.is_some() != (role == Role::Agent) {
+        return Err(AdminError::bad_request("an agent, and no other role, needs a rack and a URL"));
+    }
+    let location = fileserver.map(check_location).transpose()?;
+    let all = components::list(db).await?;
+    if let Some(other) = all.iter().find(|other| other.keys().contains(&public_key)) {
+        return Err(AdminError::refused(format!("this key has already joined as {}", other.id))
+            .hint(format!("use --name {}", other.id)));
+    }
+    let event = AuditEvent {
+        actor: &format!("join-token:{}", token.name),
+        action: "component.join",
+        subject: &component.id,
+        reason: None,
+        detail: serde_json::json!({
+            "role": role, "public_key": public_key, "fileserver": fileserver,
+        }),
+    };
+    join_tokens::redeem(&db.with_audit(&event), &token.name, component, location).await?;
+    tracing::info!(component = component.id, %role, token = token.name, "component joined");
+    Ok(())
+}
+
+/// Validates an agent's rack and URL, and returns them in normal form.
+fn check_location(fileserver: &JoiningFileserver) -> Result<(&str, &str), AdminError> {
+    check_name("a rack", &fileserver.rack)?;
+    let url = normalize_url(&fileserver.url)?;
+    let is_printable = url.len() <= MAX_URL_BYTES && url.chars().all(|c| c.is_ascii_graphic());
+    if !is_printable || !reqwest::Url::parse(url).is_ok_and(|url| url.port() != Some(0)) {
+        return Err(AdminError::bad_request(format!("invalid agent URL {url:?}"))
+            .hint("set a URL such as https://10.0.0.7:7090 with --agent-url"));
+    }
+    Ok((&fileserver.rack, url))
+}
+
+fn token_error(message: &str, role: Role) -> AdminError {
+    AdminError::refused(message)
+        .hint(format!("create a token with `trued join-token create NAME --role {role}`"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn token_needs_a_secret_and_whole_keys() {
+        let token = |bytes: usize| format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(vec![7; bytes]));
+        assert_eq!(pinned_keys(&token(96)), Some(vec![PublicKey([7; 32]); 2]));
+        for malformed in [token(0), token(32), token(65), secret::generate().unwrap()] {
+            assert_eq!(pinned_keys(&malformed), None, "{malformed}");
+        }
+    }
+}

@@ -1,0 +1,137 @@
+//! `trued init`: creates the schema, the first controller and the first tokens of a fleet.
+//!
+//! The credentials file is written last, so an interrupted run can be repeated.
+
+use super::args::{GlobalArgs, InitArgs, OutputFormat};
+use super::failure::{CliError, Exit};
+use super::{migrate, output, settings};
+use std::collections::BTreeMap;
+use std::path::Path;
+use trued_admin::components::check_name;
+use trued_api_types::{CreateJoinTokenRequest, CreateTokenRequest, FleetMembership};
+use trued_db::audit::AuditEvent;
+use trued_db::{Database, components};
+use trued_model::DurationMs;
+use trued_model::grant::Role;
+use trued_model::operator::{Operator, OperatorRole};
+use trued_server::credentials::{self, PendingKey};
+use trued_server::{database, join};
+
+/// Number of components that each initial join token admits.
+const JOIN_TOKEN_USES: u16 = 10;
+/// Lifetime of the initial join tokens.
+const JOIN_TOKEN_HOURS: DurationMs = 24;
+
+/// Tokens by role: `admin` or a component's role.
+type Tokens = BTreeMap<&'static str, String>;
+
+/// Runs `trued init`.
+///
+/// # Errors
+/// Fails if the database already has a controller or cannot be opened, or if a file cannot be
+/// written.
+pub async fn run(global: &GlobalArgs, args: InitArgs) -> anyhow::Result<Exit> {
+    let flags = [("--database-url", "database.url", args.database_url)];
+    let (_, config) = settings::with_flags(global, &flags)?;
+    let url = database::require_url(config.database_url.clone())?;
+    let path = &args.credentials;
+    if path.exists() {
+        let existing = credentials::read(path, Role::Controller)?;
+        let (_, fleet) = database::open_current(&url).await?;
+        credentials::check_fleet(path, &existing, &fleet)?;
+        eprintln!("fleet {} is already initialized; nothing was changed", fleet.fleet_id);
+        return print(global, &fleet.fleet_id, &Tokens::new());
+    }
+    let name = args.name.unwrap_or_else(|| join::default_name(Role::Controller));
+    check_name("a controller", &name)?;
+    let key = PendingKey::open(path)?;
+    let controller = key.component(&name, Role::Controller);
+    let db = database::open(&url).await?;
+    // An empty database has no such table. A running fleet must not be migrated by accident.
+    let existing = components::list(&db).await.unwrap_or_default();
+    if existing.iter().any(|other| other.role == Role::Controller && *other != controller) {
+        return Err(CliError::usage("the database already contains a fleet with a controller")
+            .hint("to add a controller, run `trued serve --join URL` with a join token")
+            .into());
+    }
+    key.save()?;
+    let migration = migrate::apply(&db, &config).await?;
+    eprintln!("{}", migration.message);
+    let event = AuditEvent {
+        actor: Operator::LOCAL,
+        action: "component.add",
+        subject: &name,
+        reason: None,
+        detail: serde_json::json!({ "role": Role::Controller }),
+    };
+    components::add(&db.with_audit(&event), &controller).await?;
+    let mut tokens = create_tokens(&db).await?;
+    if let Some(directory) = &args.token_directory {
+        write_tokens(directory, &std::mem::take(&mut tokens))?;
+    }
+    let membership = FleetMembership {
+        fleet: migration.fleet.clone(),
+        components: components::list(&db).await?,
+        checksum_key: None,
+    };
+    key.finish(controller, membership)?;
+    db.close().await;
+    eprintln!(
+        "wrote the credentials of controller {name} to {}\nkeep the tokens secret; each join token \
+         admits {JOIN_TOKEN_USES} components within {JOIN_TOKEN_HOURS} hours",
+        path.display()
+    );
+    if config.join.listen.is_none() {
+        eprintln!("note: set join.listen on the controller, so that components can join");
+    }
+    print(global, &migration.fleet, &tokens)
+}
+
+/// Creates an admin token, and a join token for each role.
+async fn create_tokens(db: &Database) -> anyhow::Result<Tokens> {
+    // Names cannot be reused, and an interrupted run may have taken some.
+    let suffix = credentials::random_seed()? % 1_000_000;
+    let name = |role: &str| format!("init-{role}-{suffix:06}");
+    let (operator, mut tokens) = (Operator::local(), Tokens::new());
+    let request = CreateTokenRequest {
+        name: name("admin"),
+        role: OperatorRole::Admin,
+        ttl_ms: None,
+        reason: None,
+        dry_run: false,
+    };
+    let created = trued_admin::tokens::create(db, &operator, &request).await?;
+    tokens.extend(created.token.map(|token| ("admin", token)));
+    for role in [Role::Controller, Role::Worker, Role::Router, Role::Agent] {
+        let request = CreateJoinTokenRequest {
+            name: name(role.as_str()),
+            role,
+            max_uses: JOIN_TOKEN_USES,
+            ttl_ms: JOIN_TOKEN_HOURS * 3_600_000,
+            reason: None,
+            dry_run: false,
+        };
+        let created = trued_admin::join::create_token(db, &operator, &request).await?;
+        tokens.extend(created.token.map(|token| (role.as_str(), token)));
+    }
+    Ok(tokens)
+}
+
+fn write_tokens(directory: &Path, tokens: &Tokens) -> anyhow::Result<()> {
+    tokens.iter().try_for_each(|(role, token)| {
+        credentials::write_secret(&directory.join(format!("{role}.token")), &format!("{token}\n"))
+    })
+}
+
+/// Prints the tokens as shell variables, or in the requested format.
+fn print(global: &GlobalArgs, fleet: &str, tokens: &Tokens) -> anyhow::Result<Exit> {
+    if global.output != OutputFormat::Table || !tokens.is_empty() {
+        let json = serde_json::json!({ "fleet": fleet, "tokens": tokens });
+        output::print_value(global.output, &json, || {
+            let lines =
+                tokens.iter().map(|(role, token)| format!("{}_TOKEN={token}", role.to_uppercase()));
+            lines.collect::<Vec<_>>().join("\n")
+        })?;
+    }
+    Ok(Exit::Done)
+}

@@ -1,0 +1,99 @@
+//! Reads the availability of repositories from the views `repository_health` and
+//! `impaired_repositories`.
+
+use std::collections::BTreeMap;
+
+use super::super::values::{Ids, parse_enum};
+use super::super::{Database, Result, SqlContext, on};
+use trued_api_types::{RepositoryCounts, RepositoryGroup};
+use trued_model::fleet::Availability;
+use trued_model::id::RepositoryId;
+
+/// Returns whether [`count`] reads fewer than `limit` index entries. Reads at most `limit` entries
+/// of each index itself.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn is_cheap_to_count(db: &Database, limit: i64) -> Result<bool> {
+    // One term for each source of `live_candidates`.
+    let entries: i64 = on!(db, p => sqlx::query_scalar(
+        "/* report::availability::is_cheap_to_count */
+         SELECT (SELECT count(*) FROM (SELECT id FROM repositories WHERE miscounted LIMIT $1) AS s)
+              + (SELECT count(*) FROM (SELECT id FROM repositories WHERE shares_rack LIMIT $1) AS s)
+              + (SELECT count(*) FROM (SELECT 1 AS n FROM replicas WHERE NOT in_sync LIMIT $1) AS s)
+              + (SELECT count(*)
+                   FROM (SELECT 1 AS n FROM replicas WHERE state <> 'live' LIMIT $1) AS s)
+              + (SELECT CAST(COALESCE(sum(c.value), 0) AS BIGINT)
+                   FROM fileservers f JOIN counters c ON c.name = 'replicas@' || f.id
+                  WHERE NOT f.counts_for_replication OR f.health <> 'online')",
+    )
+    .bind(limit)
+    .fetch_one(p)
+    .await)
+    .sql_context("estimating the number of impaired repositories")?;
+    Ok(entries < limit)
+}
+
+/// Counts repositories by availability. The cost grows with the number of unhealthy replicas, and
+/// is about a second for each dead fileserver in a large fleet.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn count(db: &Database) -> Result<RepositoryCounts> {
+    let context = "counting repositories by availability";
+    let (counted_at, total): (i64, i64) = on!(db, p => sqlx::query_as(
+        "/* report::availability::total */
+         SELECT (SELECT now FROM clock),
+                value - (SELECT count(*) FROM repositories WHERE removed_at IS NOT NULL)
+           FROM counters WHERE name = 'repositories'",
+    )
+    .fetch_one(p)
+    .await)
+    .sql_context(context)?;
+    let rows: Vec<(String, i64, String, String)> = on!(db, p => sqlx::query_as(
+        "/* report::availability::count */
+         SELECT g.availability, g.total,
+                (SELECT name FROM repositories WHERE id = g.first_id),
+                (SELECT name FROM repositories WHERE id = g.last_id)
+           FROM (SELECT availability, count(*) AS total, min(repository_id) AS first_id,
+                        max(repository_id) AS last_id
+                   FROM impaired_repositories GROUP BY availability) AS g",
+    )
+    .fetch_all(p)
+    .await)
+    .sql_context(context)?;
+    let mut counts = RepositoryCounts { counted_at, ..RepositoryCounts::default() };
+    for (availability, count, first, last) in rows {
+        let mut examples = vec![first, last];
+        examples.dedup();
+        let group = RepositoryGroup { count, examples };
+        match parse_enum::<Availability>(&availability)? {
+            Availability::Healthy => {}
+            Availability::Degraded => counts.degraded = group,
+            Availability::ReadOnly => counts.read_only = group,
+            Availability::Unavailable => counts.unavailable = group,
+        }
+    }
+    counts.healthy = (total - counts.total()).max(0);
+    Ok(counts)
+}
+
+/// Returns the availability of these repositories. Omits removed ones.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn of(
+    db: &Database,
+    ids: &[RepositoryId],
+) -> Result<BTreeMap<RepositoryId, Availability>> {
+    let ids = Ids(ids.iter().map(|id| id.0).collect());
+    let sql = db.engine().sql(
+        "/* report::availability::of, sqlite */ SELECT repository_id, availability \
+         FROM repository_health WHERE repository_id IN (SELECT value FROM json_each($1))",
+        "/* report::availability::of, postgres */ SELECT repository_id, availability \
+         FROM repository_health WHERE repository_id = ANY($1)",
+    );
+    let rows: Vec<(i64, String)> = on!(db, p => sqlx::query_as(sql).bind(&ids).fetch_all(p).await)
+        .sql_context("reading the availability of repositories")?;
+    rows.into_iter().map(|(id, word)| Ok((RepositoryId(id), parse_enum(&word)?))).collect()
+}

@@ -1,0 +1,122 @@
+//! The validation that `trued config check` and every starting process share.
+//!
+//! Parsing checks each value on its own. This module checks combinations of values, and the files
+//! and directories that they name. It connects to no server and binds no address.
+//!
+//! A process checks only the settings of its roles, because hosts may share a configuration file
+//! without sharing certificates or mounts.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use trued_api::listen;
+use trued_config::Config;
+use trued_model::grant::Role;
+use trued_model::rng::Rng;
+use trued_runtime::shutdown::Shutdown;
+
+use crate::error::format_chain;
+use crate::process::load_certificate;
+use crate::{ProcessConfig, ServerError, route, ssh, stores, wiring};
+
+impl ProcessConfig {
+    /// Checks the settings that components with these roles use.
+    ///
+    /// # Errors
+    /// Returns the first problem, as [`ErrorKind::Invalid`](crate::ErrorKind::Invalid).
+    pub async fn validate(&self, roles: &[Role]) -> Result<(), ServerError> {
+        let config = &self.config;
+        for role in roles {
+            match role {
+                Role::Controller => self.validate_controller()?,
+                Role::Worker => self.validate_worker()?,
+                Role::Router => self.validate_router()?,
+                Role::Agent => Box::pin(trued_agent::check_fsck(&config.agent.fsck))
+                    .await
+                    .context("checking agent.fsck")
+                    .map_err(|error| ServerError::invalid(format_chain(&error)))?,
+            }
+        }
+        Ok(())
+    }
+
+    fn validate_controller(&self) -> anyhow::Result<()> {
+        let http = &self.config.http;
+        let files = (http.certificate.as_ref(), http.certificate_key.as_ref());
+        let has_tls = load_certificate("http", files)?.is_some();
+        let source = self.layers.describe_source("http.listen", Some("--listen"));
+        listen::check_api(http.listen, &source, has_tls)?;
+        check_distinct(&[
+            ("http.listen", Some(http.listen)),
+            ("http.metrics_listen", http.metrics_listen),
+            ("join.listen", self.config.join.listen),
+        ])?;
+        self.check_directories()?;
+        check_shared_services(&self.config)
+    }
+
+    fn validate_worker(&self) -> anyhow::Result<()> {
+        stores::check(&self.config, "backup.url", self.config.backup.url.as_ref())?;
+        self.check_directories()?;
+        check_shared_services(&self.config)
+    }
+
+    fn validate_router(&self) -> anyhow::Result<()> {
+        let (config, router) = (&self.config, &self.config.router);
+        if config.redis.routing_map && config.redis.url.is_empty() {
+            let error = ServerError::invalid("redis.routing_map is set, but redis.url is empty");
+            return Err(error.hint("set redis.url, or turn the routing map off").into());
+        }
+        check_distinct(&[
+            ("router.listen", Some(router.listen)),
+            ("router.metrics_listen", router.metrics_listen),
+            ("ssh.listen", config.ssh.listen),
+        ])?;
+        load_certificate("router", (router.certificate.as_ref(), router.certificate_key.as_ref()))?;
+        ssh::configured_host_keys(config)?;
+        route::authorizer(config, None)?;
+        route::pre_receive_hook(config, &Shutdown::new())?;
+        check_shared_services(config)
+    }
+
+    /// Checks that the goal and repair directories exist, if they are set. Invalid files do not
+    /// prevent startup.
+    fn check_directories(&self) -> Result<(), ServerError> {
+        let goals = &self.config.goals;
+        for (key, path) in
+            [("goals.directory", &goals.directory), ("repairs.directory", &goals.repairs)]
+        {
+            if let Some(path) = path.as_ref().filter(|path| !path.is_dir()) {
+                let (source, path) = (self.layers.describe_source(key, None), path.display());
+                return Err(ServerError::invalid(format!("{source}: {path} is not a directory")));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Checks the settings of Redis and the LFS store, which all components except agents use.
+fn check_shared_services(config: &Config) -> anyhow::Result<()> {
+    wiring::redis_transport(config, "", &Arc::new(Rng::new(1)))?;
+    Ok(stores::check(config, "lfs.url", config.lfs.url.as_ref())?)
+}
+
+/// Checks that one process can bind all of these addresses.
+fn check_distinct(listeners: &[(&str, Option<SocketAddr>)]) -> Result<(), ServerError> {
+    let mut earlier: Vec<(&str, SocketAddr)> = Vec::new();
+    for &(key, address) in listeners {
+        let Some(address) = address.filter(|address| address.port() != 0) else { continue };
+        let overlaps = |other: SocketAddr| {
+            let has_wildcard = other.ip().is_unspecified() || address.ip().is_unspecified();
+            let covers = has_wildcard && other.is_ipv4() == address.is_ipv4();
+            other.port() == address.port() && (covers || other.ip() == address.ip())
+        };
+        if let Some((other, _)) = earlier.iter().find(|(_, other)| overlaps(*other)) {
+            let port = address.port();
+            return Err(ServerError::invalid(format!("{other} and {key} both use port {port}")));
+        }
+        earlier.push((key, address));
+    }
+    Ok(())
+}
