@@ -1,8 +1,8 @@
 -- goal:       unreachable-purged
 -- summary:    Unreachable objects are deleted from every fileserver after an operator's request.
 -- subject:    replica
--- repair:     prune
--- triggers:   prune-requested, fileserver-changed, replica-added, repair-finished
+-- repair:     purge-unreachable
+-- triggers:   purge-unreachable-requested, fileserver-changed, replica-added, repair-finished
 -- population: replicas
 -- breaker:    none
 --

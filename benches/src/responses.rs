@@ -1,5 +1,5 @@
 //! Measures the latency and size of API responses, web UI pages, metric scrapes and CLI commands
-//! with a large backlog.
+//! with a large backlog, an evacuation and an hour of traffic.
 //!
 //! The real routes run in-process over synthetic findings, without a network or browser. Commands
 //! run as separate processes over HTTP. Metrics are prefetched, as they are in a controller
@@ -39,6 +39,10 @@ use trued_runtime::shutdown::Shutdown;
 /// Number of fileservers in the fleet.
 const FILESERVERS: i64 = 300;
 
+/// Scales the traffic with the backlog, so that a small run is quick. From 300,000 findings on,
+/// every fileserver is busy.
+const FINDINGS_PER_BUSY_FILESERVER: i64 = 1_000;
+
 /// All web UI pages.
 pub(super) const PAGES: &[&str] = &[
     "/",
@@ -76,10 +80,13 @@ const BACKLOG_FILTERS: &[&str] = &[
     "state=held",
 ];
 
-/// Page variants to measure: the fileserver with most findings, searches and later pages.
+/// Page variants to measure: the fileserver with most findings, the evacuating one, searches,
+/// filters and later pages.
 const PAGE_VARIANTS: &[&str] = &[
     "/fileservers/fs-2",
     "/fileservers/fs-2?after=100000",
+    "/fileservers/fs-4",
+    "/traffic?minutes=60",
     "/search?q=crowd",
     "/search?q=fs-1",
     "/repositories?name=crowd%2F",
@@ -161,10 +168,13 @@ pub async fn measure(
     // Declaring goals closes the findings of all other goals, so seed the findings afterwards.
     let declared: Vec<_> = (api.admin.hooks.goals)().iter().map(goal_registration).collect();
     goals::register(db, &declared).await?;
-    SyntheticBacklog { fileservers: FILESERVERS, open, due: open }.fill(db).await?;
+    let backlog = SyntheticBacklog { fileservers: FILESERVERS, open, due: open };
+    backlog.fill(db).await?;
+    backlog.add_evacuation(db).await?;
     SyntheticBacklog::skew(db).await?;
     SyntheticBacklog::add_rare_findings(db).await?;
     add_mirror_and_purge(db).await?;
+    SyntheticBacklog::add_traffic(db, (open / FINDINGS_PER_BUSY_FILESERVER).max(1)).await?;
     synthetic_fleet::vacuum_and_checkpoint(db).await?;
     let first = report::backlog::ids(db, &BacklogFilter::default(), 0, 1).await?;
     let finding = first.first().copied().unwrap_or_default();

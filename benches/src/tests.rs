@@ -12,7 +12,6 @@ mod quarantine_retention;
 mod rechecks;
 mod sessions;
 mod single_fault;
-mod under_replicated;
 
 async fn engines() -> impl Iterator<Item = ScratchDatabase> {
     [ScratchDatabase::sqlite().await.unwrap()].into_iter().chain(postgres().await)

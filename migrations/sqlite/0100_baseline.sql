@@ -148,7 +148,10 @@ CREATE TABLE traffic_minutes (
     PRIMARY KEY (minute, fileserver_id, dimension, name, bucket)
 ) WITHOUT ROWID;
 -- Fleet-wide totals skip the far more numerous rows of repositories, users and addresses.
-CREATE INDEX traffic_operations ON traffic_minutes (minute) WHERE dimension = 'operation';
+-- The index includes the measures, because a lookup of each row would be several times slower.
+CREATE INDEX traffic_operations
+    ON traffic_minutes (minute, requests, cpu_ms, bytes, wait_ms, cache_hits, queued, shed)
+    WHERE dimension = 'operation';
 CREATE INDEX traffic_by_repository ON traffic_minutes (repository_id, minute)
     WHERE repository_id IS NOT NULL;
 

@@ -1,6 +1,7 @@
 //! Operation that lists the backlog.
 
 use super::error::AdminError;
+use super::pagination::truncate_page;
 use super::state::Admin;
 use super::{fileservers, goals, overrides};
 use serde::Deserialize;
@@ -140,15 +141,14 @@ fn report_only_note(states: &[GoalStatus], entries: &[GoalEntry]) -> Option<Stri
 pub async fn list(admin: &Admin, query: BacklogQuery) -> Result<BacklogList, AdminError> {
     let filter = query.filter(admin).await?;
     let limit = query.limit.unwrap_or(DEFAULT_PAGE_SIZE).clamp(1, MAX_PAGE_SIZE);
-    let mut findings = report::backlog::list(&admin.db, &filter, query.after()?, limit + 1).await?;
+    let rows = report::backlog::list(&admin.db, &filter, query.after()?, limit + 1).await?;
+    let (findings, more) = truncate_page(rows, limit);
     let is_empty = findings.is_empty() && query.after.is_none();
     let note = match (is_empty, filter == BacklogFilter::default()) {
         (false, _) => None,
         (true, false) => query.explain_empty(admin).await?,
         (true, true) => report_only_note(&states(&admin.db).await?, &goals::entries(admin).await?),
     };
-    let more = i64::try_from(findings.len()).is_ok_and(|count| count > limit);
-    findings.truncate(usize::try_from(limit).unwrap_or(usize::MAX));
     let next = findings
         .last()
         .filter(|_| more)

@@ -5,9 +5,10 @@ use super::error::AdminError;
 use super::goals::{
     checked_goal, entry, evaluator, goal_not_found, other_version_of, running, running_version,
 };
-use super::history::{HistoryQuery, truncate_page};
+use super::history::HistoryQuery;
 use super::names;
 use super::overrides;
+use super::pagination::truncate_page;
 use super::state::Admin;
 use std::collections::BTreeMap;
 use trued_api_types::{CheckGoalResponse, DiffGoalRequest, GoalDiff, GoalHistory, GoalPlan};

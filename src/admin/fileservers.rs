@@ -2,7 +2,7 @@
 //! contains the audit log helpers.
 
 use super::error::{AdminError, MAX_REASON_BYTES, did_you_mean};
-use super::history::truncate_page;
+use super::pagination::truncate_page;
 use super::repositories::exclusion_reason;
 use super::state::Admin;
 use super::{components, drains, status};

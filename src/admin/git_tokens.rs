@@ -3,9 +3,10 @@
 use super::components::check_name;
 use super::error::{AdminError, reason};
 use super::fileservers::with_audit;
+use super::pagination::PageQuery;
 use super::secret;
 use super::state::Admin;
-use super::tokens::{TokenQuery, check_lifetime};
+use super::tokens::check_lifetime;
 use trued_api_types::{
     ChangeResponse, CreateGitTokenRequest, CreateGitTokenResponse, GitTokenDetails, GitTokenList,
     RevokeTokenRequest,
@@ -20,7 +21,7 @@ use trued_model::permissions::Permissions;
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn list(admin: &Admin, query: TokenQuery) -> Result<GitTokenList, AdminError> {
+pub async fn list(admin: &Admin, query: PageQuery) -> Result<GitTokenList, AdminError> {
     let limit = query.limit();
     let mut rows = git_tokens::page(&admin.db, &query.after, limit + 1).await?;
     let next = query.end_page(&mut rows, |row| &row.name);

@@ -35,15 +35,6 @@ impl HistoryQuery {
     }
 }
 
-/// Truncates rows fetched with `limit + 1` to `limit`, and returns whether there are more.
-#[must_use]
-pub fn truncate_page<T>(mut rows: Vec<T>, limit: i64) -> (Vec<T>, bool) {
-    let limit = usize::try_from(limit).unwrap_or(usize::MAX);
-    let more = rows.len() > limit;
-    rows.truncate(limit);
-    (rows, more)
-}
-
 /// Filter and pagination parameters of the audit log.
 #[derive(Debug, Clone, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]

@@ -6,9 +6,9 @@
 use super::components::{check_key, check_name, fleet_membership};
 use super::error::{AdminError, reason};
 use super::fileservers::{audited, normalize_url, with_audit};
+use super::pagination::PageQuery;
 use super::secret;
 use super::state::Admin;
-use super::tokens::TokenQuery;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use sha2::{Digest as _, Sha256};
@@ -99,7 +99,7 @@ pub async fn create_token(
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn list_tokens(admin: &Admin, query: TokenQuery) -> Result<JoinTokenList, AdminError> {
+pub async fn list_tokens(admin: &Admin, query: PageQuery) -> Result<JoinTokenList, AdminError> {
     let mut rows = join_tokens::page(&admin.db, &query.after, query.limit() + 1).await?;
     let next = query.end_page(&mut rows, |row| &row.name);
     let details = |row: JoinTokenRow| JoinTokenDetails {

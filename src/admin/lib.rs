@@ -36,6 +36,7 @@ pub mod mirrors;
 pub mod mutes;
 pub mod names;
 pub mod overrides;
+pub mod pagination;
 pub mod populate;
 pub mod prunes;
 pub mod push_log;

@@ -3,9 +3,9 @@
 use super::error::AdminError;
 use super::fileservers::with_audit;
 use super::imports::check_repository_name;
+use super::pagination::PageQuery;
 use super::refs::find_active;
 use super::state::Admin;
-use super::tokens::TokenQuery;
 use trued_api_types::{
     AddMirrorRequest, AddMirrorResponse, ChangeResponse, MirrorDetails, MirrorList,
     RemoveMirrorRequest, SetMirrorRequest,
@@ -28,7 +28,7 @@ const MAX_PATTERN_BYTES: usize = 4_000;
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn list(admin: &Admin, query: TokenQuery) -> Result<MirrorList, AdminError> {
+pub async fn list(admin: &Admin, query: PageQuery) -> Result<MirrorList, AdminError> {
     let (after, limit) = (RepositoryId(query.after.parse().unwrap_or(0)), query.limit());
     let rows = mirrors::page(&admin.db, after, limit).await?;
     let is_full = i64::try_from(rows.len()) == Ok(limit);

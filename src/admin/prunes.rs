@@ -32,10 +32,10 @@ pub async fn request(
         return Err(AdminError::refused(format!("cannot purge repository {id}: it was removed"))
             .hint(format!("`trued repo undelete {id}` restores it")));
     }
-    let goals = goals_with_step(admin, Step::Prune);
+    let goals = goals_with_step(admin, Step::PurgeUnreachable);
     if goals.is_empty() {
-        return Err(AdminError::refused(format!("cannot purge {name}: no goal prunes replicas"))
-            .hint("install a goal whose repair has the step `prune`"));
+        return Err(AdminError::refused(format!("cannot purge {name}: no goal runs the purge"))
+            .hint("install a goal whose repair has the step `purge-unreachable`"));
     }
     if request.dry_run {
         let replicas = repositories::replicas_of(&admin.db, &[id]).await?.len();
@@ -55,7 +55,7 @@ pub async fn request(
     let reason = Some(request.reason.as_str());
     let db = with_audit(admin, &operator, "repo.purge-unreachable", name, reason, detail);
     prunes::request(&db, id, &goals).await?;
-    (admin.hooks.raise)(GoalEvent::PruneRequested);
+    (admin.hooks.raise)(GoalEvent::PurgeUnreachableRequested);
     let message = format!("purge of the unreachable objects of {name} requested");
     Ok(ChangeResponse { message, changed: true })
 }

@@ -2,7 +2,8 @@
 
 use super::error::AdminError;
 use super::fileservers::record_audit;
-use super::history::{HistoryQuery, truncate_page};
+use super::history::HistoryQuery;
+use super::pagination::truncate_page;
 use super::refs::find_active;
 use super::repositories::find;
 use super::state::Admin;

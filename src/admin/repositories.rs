@@ -2,6 +2,7 @@
 
 use super::error::{AdminError, did_you_mean};
 use super::fileservers::with_audit;
+use super::pagination::{DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE, PageQuery, truncate_page};
 use super::removals::{quarantined, removed_by_id};
 use super::state::Admin;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
@@ -26,11 +27,8 @@ use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::operator::Operator;
 use utoipa::ToSchema;
 
-/// Default page size.
-const DEFAULT_PAGE_SIZE: i64 = 100;
-
-/// Maximum page size.
-const MAX_PAGE_SIZE: i64 = 1_000;
+/// Number of candidates that one page of under-replicated repositories examines.
+const CANDIDATES_PER_PAGE: u16 = 1_000;
 
 /// Characters that are percent-encoded in clone URLs.
 const URL_ESCAPE_SET: &AsciiSet =
@@ -49,22 +47,31 @@ pub struct RepositoryQuery {
     removed: bool,
 }
 
-/// Lists repositories. Removed repositories are paginated by ID, others by name.
+/// Lists repositories. Removed and under-replicated repositories are paginated by ID, others by
+/// name.
 ///
 /// # Errors
 /// Fails on a database error.
 pub async fn list(admin: &Admin, query: RepositoryQuery) -> Result<RepositoryList, AdminError> {
     let limit = query.limit.unwrap_or(DEFAULT_PAGE_SIZE).clamp(1, MAX_PAGE_SIZE);
-    let page = if query.removed {
-        let after = query.after.parse().unwrap_or(0);
-        repositories::removed_page(&admin.db, RepositoryId(after), limit).await?
+    let after_id = RepositoryId(query.after.parse().unwrap_or(0));
+    let size = usize::try_from(limit).unwrap_or(usize::MAX);
+    let (page, next) = if query.removed {
+        let page = repositories::removed_page(&admin.db, after_id, limit).await?;
+        let next = page.get(size - 1).map(|last| last.id.to_string());
+        (page, next)
+    } else if query.under_replicated {
+        let (mut ids, window_end) =
+            availability::impaired_after(&admin.db, after_id, CANDIDATES_PER_PAGE).await?;
+        ids.truncate(size);
+        let mut page = repositories::by_ids(&admin.db, &ids).await?;
+        page.sort_by_key(|repository| repository.id);
+        (page, ids.get(size - 1).copied().or(window_end).map(|id| id.to_string()))
     } else {
-        repositories::page(&admin.db, &query.after, limit, query.under_replicated).await?
+        let page = repositories::page(&admin.db, &query.after, limit).await?;
+        let next = page.get(size - 1).map(|last| last.name.clone());
+        (page, next)
     };
-    let full = i64::try_from(page.len()).is_ok_and(|count| count >= limit);
-    let key =
-        |last: &Repository| if query.removed { last.id.to_string() } else { last.name.clone() };
-    let next = page.last().filter(|_| full).map(key);
     let ids: Vec<_> = page.iter().map(|repository| repository.id).collect();
     let replicas = repositories::replicas_of(&admin.db, &ids).await?;
     let fleet = fileservers_by_id(admin).await?;
@@ -77,29 +84,19 @@ pub async fn list(admin: &Admin, query: RepositoryQuery) -> Result<RepositoryLis
     Ok(RepositoryList { repositories: repositories.collect(), next })
 }
 
-/// Pagination parameters of the list of lagging replicas.
-#[derive(Debug, Clone, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct LagQuery {
-    #[serde(default)]
-    after: String,
-    limit: Option<i64>,
-}
-
 /// Lists the replicas that are out of sync, whether or not they have a finding.
 ///
 /// # Errors
 /// Fails if `after` is not from a previous page, or on a database error.
-pub async fn lagging(admin: &Admin, query: LagQuery) -> Result<LaggingReplicaList, AdminError> {
-    let limit = query.limit.unwrap_or(DEFAULT_PAGE_SIZE).clamp(1, MAX_PAGE_SIZE);
+pub async fn lagging(admin: &Admin, query: PageQuery) -> Result<LaggingReplicaList, AdminError> {
+    let limit = query.limit();
     let cursor = if query.after.is_empty() { "0:0" } else { &query.after };
     let after = cursor
         .split_once(':')
         .and_then(|(repository, fileserver)| repository.parse().ok().zip(fileserver.parse().ok()))
         .ok_or_else(|| AdminError::bad_request("after must be the `next` value of a page"))?;
-    let mut replicas = trued_db::report::lag::page(&admin.db, after, limit + 1).await?;
-    let more = i64::try_from(replicas.len()).is_ok_and(|count| count > limit);
-    replicas.truncate(replicas.len() - usize::from(more));
+    let rows = trued_db::report::lag::page(&admin.db, after, limit + 1).await?;
+    let (replicas, more) = truncate_page(rows, limit);
     let last = replicas.last().filter(|_| more);
     let next = last.map(|row| format!("{}:{}", row.repository_id, row.fileserver_id));
     Ok(LaggingReplicaList { replicas, next })
@@ -141,8 +138,7 @@ fn repository_summary<'a>(
         version: repository.version,
         bytes: repository.bytes,
         availability,
-        under_replicated: healthy < repository.replication_factor
-            && repository.removed_at.is_none(),
+        under_replicated: availability.is_some_and(|found| found != Availability::Healthy),
         removed_at: repository.removed_at,
     }
 }
@@ -262,7 +258,7 @@ pub async fn set_replication_factor(
     if repository.replication_factor == request.replication_factor {
         let message = format!(
             "{} of {} {} already configured",
-            format_replica_count(repository.replication_factor),
+            format_count(repository.replication_factor, "replica"),
             repository.name,
             is_or_are(repository.replication_factor)
         );
@@ -272,7 +268,7 @@ pub async fn set_replication_factor(
         let message = format!(
             "{}: {} would be configured instead of {}",
             repository.name,
-            format_replica_count(request.replication_factor),
+            format_count(request.replication_factor, "replica"),
             repository.replication_factor
         );
         return Ok(ChangeResponse { message, changed: false });
@@ -293,7 +289,7 @@ pub async fn set_replication_factor(
     let message = format!(
         "{}: {} {} configured instead of {}; with {}, pushes succeed while {} of them {} down",
         repository.name,
-        format_replica_count(after.replication_factor),
+        format_count(after.replication_factor, "replica"),
         is_or_are(after.replication_factor),
         repository.replication_factor,
         format_count(after.voter_count, "voter"),
@@ -417,10 +413,6 @@ pub(super) fn goals_with_step(admin: &Admin, step: Step) -> Vec<String> {
         .collect()
 }
 
-fn format_replica_count(count: u32) -> String {
-    format_count(count, "replica")
-}
-
 const fn is_or_are(count: u32) -> &'static str {
     if count == 1 { "is" } else { "are" }
 }
@@ -435,7 +427,7 @@ pub fn check_replication_factor(replication_factor: u32) -> Result<(), AdminErro
     }
     Err(AdminError::bad_request(format!(
         "cannot configure {}: the replication factor must be 1 to {MAX_REPLICATION_FACTOR}",
-        format_replica_count(replication_factor)
+        format_count(replication_factor, "replica")
     )))
 }
 
@@ -456,7 +448,7 @@ pub async fn find(admin: &Admin, name: &str) -> Result<Repository, AdminError> {
     // Names are sorted, so one page from the same first character finds likely matches without a
     // full scan.
     let start: String = name.chars().take(1).collect();
-    let candidates = repositories::page(&admin.db, &start, DEFAULT_PAGE_SIZE, false).await?;
+    let candidates = repositories::page(&admin.db, &start, DEFAULT_PAGE_SIZE).await?;
     Err(match did_you_mean(name, candidates.iter().map(|repository| repository.name.as_str())) {
         Some(hint) => problem.hint(hint),
         None => problem.hint("list repositories with `trued repo list`"),

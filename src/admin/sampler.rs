@@ -6,6 +6,7 @@
 
 use super::availability::AvailabilityCounter;
 use super::state::Admin;
+use super::top::RankingCache;
 use super::{health_checks, status};
 use crate::drains::DrainHistory;
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,9 +44,11 @@ const LARGE_BACKLOG: i64 = 20_000;
 /// Cache lifetime of a large fileserver's byte total, which requires reading all its replica rows.
 const USAGE_CACHE_TTL: DurationMs = 60_000;
 
-/// Finding drain blockers scans all open findings. If the scan takes longer than this, the result
-/// is cached for [`BLOCKER_CACHE_FACTOR`] times the scan's duration, up to
-/// [`MAX_BLOCKER_CACHE_TTL`].
+/// Number of a draining fileserver's repositories that are examined for blockers.
+const BLOCKER_WINDOW: i64 = 2_000;
+
+/// If the scan for drain blockers takes longer than this, the result is cached for
+/// [`BLOCKER_CACHE_FACTOR`] times the scan's duration, up to [`MAX_BLOCKER_CACHE_TTL`].
 const SLOW_SCAN_THRESHOLD: Duration = Duration::from_millis(50);
 const BLOCKER_CACHE_FACTOR: u32 = 20;
 const MAX_BLOCKER_CACHE_TTL: Duration = Duration::from_mins(1);
@@ -82,6 +85,8 @@ pub struct MetricsSampler {
     pub(super) default_schedule: Option<cron::Schedule>,
     /// Counts repositories by availability.
     pub(super) availability: AvailabilityCounter,
+    /// Traffic rankings of a busy fleet.
+    pub(super) rankings: RankingCache,
     /// Drain progress history, used for forecasts.
     pub(super) drain_history: DrainHistory,
 }
@@ -272,7 +277,7 @@ impl MetricsSampler {
         {
             return Ok(found);
         }
-        let found = drains::blockers(db, id, ignored_repairs, limit).await?;
+        let found = drains::blockers(db, id, ignored_repairs, BLOCKER_WINDOW, limit).await?;
         self.blocker_cache
             .lock()
             .insert(id, (Instant::now() + blocker_cache_ttl(started.elapsed()), found.clone()));

@@ -3,8 +3,8 @@
 use super::error::{AdminError, reason};
 use super::fileservers::with_audit;
 use super::git_tokens::check_credential;
+use super::pagination::PageQuery;
 use super::state::Admin;
-use super::tokens::TokenQuery;
 use trued_api_types::{
     AddSshKeyRequest, ChangeResponse, RemoveSshKeyRequest, SshKeyDetails, SshKeyList,
 };
@@ -17,7 +17,7 @@ use trued_model::ssh_key::SshPublicKey;
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn list(admin: &Admin, query: TokenQuery) -> Result<SshKeyList, AdminError> {
+pub async fn list(admin: &Admin, query: PageQuery) -> Result<SshKeyList, AdminError> {
     let limit = query.limit();
     let mut rows = ssh_keys::page(&admin.db, &query.after, limit + 1).await?;
     let next = query.end_page(&mut rows, |row| &row.fingerprint);

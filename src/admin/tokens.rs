@@ -3,9 +3,9 @@
 use super::components::check_name;
 use super::error::{AdminError, reason};
 use super::fileservers::{audited, with_audit};
+use super::pagination::PageQuery;
 use super::secret;
 use super::state::Admin;
-use serde::Deserialize;
 use trued_api_types::{
     ChangeResponse, CreateTokenRequest, CreateTokenResponse, RevokeTokenRequest, TokenDetails,
     TokenList,
@@ -13,38 +13,9 @@ use trued_api_types::{
 use trued_db::tokens::{self, NewToken, TokenRow};
 use trued_model::DurationMs;
 use trued_model::operator::Operator;
-use utoipa::ToSchema;
-
-/// Default page size.
-const DEFAULT_PAGE_SIZE: i64 = 100;
-const MAX_PAGE_SIZE: i64 = 1_000;
 
 /// Maximum lifetime of an expiring token: ten years.
 const MAX_TOKEN_LIFETIME: DurationMs = 3_653 * 86_400_000;
-
-/// Pagination parameters of the token list.
-#[derive(Debug, Clone, Default, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct TokenQuery {
-    #[serde(default)]
-    pub(crate) after: String,
-    limit: Option<i64>,
-}
-
-impl TokenQuery {
-    /// Returns the page size.
-    pub(crate) fn limit(&self) -> i64 {
-        self.limit.unwrap_or(DEFAULT_PAGE_SIZE).clamp(1, MAX_PAGE_SIZE)
-    }
-
-    /// Truncates `rows` to the page size. Returns the cursor of the next page if any were removed.
-    pub(crate) fn end_page<T>(&self, rows: &mut Vec<T>, key: fn(&T) -> &String) -> Option<String> {
-        let limit = usize::try_from(self.limit()).unwrap_or(usize::MAX);
-        let more = rows.len() > limit;
-        rows.truncate(limit);
-        rows.last().filter(|_| more).map(|row| key(row).clone())
-    }
-}
 
 /// Validates the lifetime of a new token or SSH key.
 pub(crate) fn check_lifetime(ttl_ms: Option<DurationMs>) -> Result<(), AdminError> {
@@ -60,7 +31,7 @@ pub(crate) fn check_lifetime(ttl_ms: Option<DurationMs>) -> Result<(), AdminErro
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn list(admin: &Admin, query: TokenQuery) -> Result<TokenList, AdminError> {
+pub async fn list(admin: &Admin, query: PageQuery) -> Result<TokenList, AdminError> {
     let limit = query.limit();
     let mut rows = tokens::page(&admin.db, &query.after, limit + 1).await?;
     let next = query.end_page(&mut rows, |row| &row.name);

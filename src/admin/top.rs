@@ -3,13 +3,15 @@
 use super::error::AdminError;
 use super::fileservers;
 use super::state::Admin;
+use parking_lot::Mutex;
 use serde::Deserialize;
+use tokio::task::JoinSet;
 use trued_api_types::{TrafficEntry, TrafficGroup, TrafficReport, TrafficSort};
 use trued_db::report::traffic::{self, TrafficFilter};
 use trued_db::repositories;
-use trued_model::DurationMs;
 use trued_model::id::RepositoryId;
 use trued_model::traffic::TrafficTotals;
+use trued_model::{DurationMs, Timestamp};
 use utoipa::ToSchema;
 
 const MINUTE: DurationMs = 60_000;
@@ -19,8 +21,14 @@ const MAX_LIMIT: i64 = 1_000;
 const DEFAULT_DIMENSIONS: &[TrafficGroup] =
     &[TrafficGroup::Repository, TrafficGroup::User, TrafficGroup::Address];
 
+/// [`report_without_waiting`] ranks within the request only below this number of rows.
+const MAX_INLINE_ROWS: i64 = 20_000;
+/// Age at which a cached report is recomputed, and age at which it is no longer returned.
+const REFRESH_AGE: DurationMs = 30_000;
+const MAX_AGE: DurationMs = 2 * MINUTE;
+
 /// Parameters of the traffic report.
-#[derive(Debug, Clone, Default, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TopQuery {
     /// List only this dimension. Defaults to repositories, users and addresses.
@@ -72,6 +80,60 @@ pub async fn report(admin: &Admin, query: TopQuery) -> Result<TrafficReport, Adm
     Ok(TrafficReport { now, since, total: sum(&operations), top })
 }
 
+/// Like [`report`], but a period with much traffic is ranked in the background. Returns the latest
+/// result, or `None` if there is none yet.
+///
+/// # Errors
+/// As [`report`]. An error in the background is returned by the next call.
+pub async fn report_without_waiting(
+    admin: &Admin,
+    query: TopQuery,
+) -> Result<Option<TrafficReport>, AdminError> {
+    let now = admin.db.now().await?;
+    let since = now.saturating_sub(query.window_ms.unwrap_or(DEFAULT_WINDOW)) / MINUTE * MINUTE;
+    if traffic::is_cheap_to_rank(&admin.db, since, MAX_INLINE_ROWS).await? {
+        return report(admin, query).await.map(Some);
+    }
+    let (owner, ranked) = (admin.clone(), query.clone());
+    admin.sampler.rankings.latest(query, now, async move { report(&owner, ranked).await })
+}
+
+/// Reports that were computed in the background.
+#[derive(Debug, Default)]
+pub(super) struct RankingCache(Mutex<Rankings>);
+
+#[derive(Debug, Default)]
+struct Rankings {
+    reports: Vec<(TopQuery, TrafficReport)>,
+    /// At most one task, which bounds the load on the database.
+    running: JoinSet<Result<(TopQuery, TrafficReport), AdminError>>,
+}
+
+impl RankingCache {
+    /// Returns the cached report, and starts `compute` if the report is missing or due.
+    fn latest(
+        &self,
+        query: TopQuery,
+        now: Timestamp,
+        compute: impl Future<Output = Result<TrafficReport, AdminError>> + Send + 'static,
+    ) -> Result<Option<TrafficReport>, AdminError> {
+        let mut state = self.0.lock();
+        if let Some(Ok(finished)) = state.running.try_join_next() {
+            let finished = finished?;
+            state.reports.retain(|(key, _)| *key != finished.0);
+            state.reports.push(finished);
+        }
+        state.reports.retain(|(_, cached)| (now - cached.now).abs() < MAX_AGE);
+        let found = state.reports.iter().find(|(key, _)| *key == query);
+        let found = found.map(|(_, cached)| cached.clone());
+        let is_due = found.as_ref().is_none_or(|cached| now - cached.now >= REFRESH_AGE);
+        if is_due && state.running.is_empty() {
+            state.running.spawn(async move { compute.await.map(|computed| (query, computed)) });
+        }
+        Ok(found)
+    }
+}
+
 /// Replaces repository IDs with names. A purged repository is `@ID`, like a removed one.
 async fn name_repositories(admin: &Admin, entries: &mut [TrafficEntry]) -> Result<(), AdminError> {
     let id_of = |entry: &TrafficEntry| entry.name.parse().ok().map(RepositoryId);
@@ -97,5 +159,30 @@ fn sum(entries: &[TrafficEntry]) -> TrafficTotals {
         cache_hits: total(|totals| totals.cache_hits),
         queued: total(|totals| totals.queued),
         shed: total(|totals| totals.shed),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn cached_report_is_refreshed_and_expires() {
+        let cache = RankingCache::default();
+        // Returns the time of the cached report, then lets the background task finish.
+        let request = async |now: Timestamp, limit: i64| {
+            let query = TopQuery { limit: Some(limit), ..TopQuery::default() };
+            let computed =
+                TrafficReport { now, since: 0, total: TrafficTotals::default(), top: Vec::new() };
+            let found = cache.latest(query, now, std::future::ready(Ok(computed))).unwrap();
+            tokio::task::yield_now().await;
+            found.map(|cached| cached.now)
+        };
+        assert_eq!(request(0, 1).await, None);
+        assert_eq!(request(1, 1).await, Some(0));
+        assert_eq!(request(REFRESH_AGE, 1).await, Some(0));
+        assert_eq!(request(REFRESH_AGE + 1, 1).await, Some(REFRESH_AGE));
+        assert_eq!(request(REFRESH_AGE + 2, 2).await, None, "a different query");
+        assert_eq!(request(REFRESH_AGE + MAX_AGE, 1).await, None);
     }
 }

@@ -1,6 +1,7 @@
 //! Operation that explains one subject: each goal's result, pending repairs and past attempts.
 
 use super::error::{AdminError, did_you_mean};
+use super::pagination::truncate_page;
 use super::state::Admin;
 use super::{drains, fileservers, overrides, repositories};
 use serde::Deserialize;
@@ -50,9 +51,8 @@ pub async fn show(admin: &Admin, query: SubjectQuery) -> Result<SubjectReport, A
     }
     let resolved = resolve(admin, &query.subject).await?;
     let timeline_subject = resolved.timeline_subject();
-    let mut open = timeline::open(&admin.db, timeline_subject, MAX_OPEN_ITEMS + 1).await?;
-    let more = i64::try_from(open.len()).is_ok_and(|count| count > MAX_OPEN_ITEMS);
-    open.truncate(usize::try_from(MAX_OPEN_ITEMS).unwrap_or(usize::MAX));
+    let open = timeline::open(&admin.db, timeline_subject, MAX_OPEN_ITEMS + 1).await?;
+    let (open, more) = truncate_page(open, MAX_OPEN_ITEMS);
     let states = goals::states(&admin.db).await?;
     let entries = super::goals::entries(admin).await?;
     let mut attempts = timeline::live(&admin.db, timeline_subject, MAX_OPEN_ITEMS).await?;

@@ -2,8 +2,9 @@
 
 use super::backlog::BacklogQuery;
 use super::error::{AdminError, did_you_mean, reason};
-use super::history::{HistoryQuery, truncate_page};
+use super::history::HistoryQuery;
 use super::limits;
+use super::pagination::truncate_page;
 use super::state::Admin;
 use serde::Deserialize;
 use trued_api_types::{

@@ -72,7 +72,7 @@ pub struct DrainDetails {
     pub moved_at: Timestamp,
     /// Whether no replicas remain and a later status reported no running processes.
     pub done: bool,
-    /// Current blockers. Up to a minute old if the backlog is large.
+    /// Current blockers. Up to a minute old, and a sample while over 2,000 replicas are left.
     pub blockers: Vec<DrainBlocker>,
 }
 

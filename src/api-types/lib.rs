@@ -265,7 +265,8 @@ pub struct BacklogList {
 /// A page of repositories.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct RepositoryList {
-    /// Repositories, sorted by name.
+    /// Repositories, sorted by name, or by ID if filtered. A page of under-replicated repositories
+    /// can be short or empty although more follow.
     pub repositories: Vec<RepositorySummary>,
     /// Value of `after` for the next page; null on the last page.
     pub next: Option<String>,
@@ -304,7 +305,7 @@ pub struct RepositorySummary {
     /// The requests that it can serve; null if it was removed.
     #[serde(default)]
     pub availability: Option<Availability>,
-    /// Whether there are fewer healthy replicas than the replication factor.
+    /// Whether `availability` is degraded or worse. An evacuation alone does not cause this.
     pub under_replicated: bool,
     /// When the repository was removed. Only in the list of removed repositories.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -298,6 +298,12 @@ async fn import_uses_distinct_racks_and_needs_quorum() {
     let (_, list) = fixture.send("GET", "/api/v1/repositories", None).await;
     let row = &list["repositories"][0];
     assert_eq!((&row["healthy"], &row["under_replicated"]), (&json!(2), &json!(true)));
+    let filtered = "/api/v1/repositories?under_replicated=true&limit=1";
+    let (_, first) = fixture.send("GET", filtered, None).await;
+    assert_eq!(first["repositories"], list["repositories"]);
+    let next = format!("{filtered}&after={}", first["next"].as_str().unwrap());
+    let (_, next_page) = fixture.send("GET", &next, None).await;
+    assert_eq!(next_page, json!({ "repositories": [], "next": null }));
     fixture.scratch.close().await;
 }
 

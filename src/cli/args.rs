@@ -202,7 +202,7 @@ pub enum Command {
     Top(TopArgs),
     /// Mute or unmute health codes. `trued status` shows the active codes.
     Health(HealthCommand),
-    /// Check or show the configuration.
+    /// Check or show the configuration, or export the built-in goals and repairs.
     Config(ConfigCommand),
     /// Print a shell completion script.
     Completions {
@@ -391,6 +391,12 @@ pub enum ConfigSubcommand {
         /// Show the source of each value.
         #[arg(long)]
         origin: bool,
+    },
+    /// Write the built-in goals and repairs to a directory for editing. Existing files are kept.
+    ExportBuiltins {
+        /// Directory in which to create `goals` and `repairs`.
+        #[arg(value_name = "DIR")]
+        directory: PathBuf,
     },
 }
 

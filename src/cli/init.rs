@@ -12,7 +12,7 @@ use trued_api_types::{CreateJoinTokenRequest, CreateTokenRequest, FleetMembershi
 use trued_db::audit::AuditEvent;
 use trued_db::{Database, components};
 use trued_model::DurationMs;
-use trued_model::grant::Role;
+use trued_model::grant::{Component, Role};
 use trued_model::operator::{Operator, OperatorRole};
 use trued_server::credentials::{self, PendingKey};
 use trued_server::{database, join};
@@ -47,9 +47,8 @@ pub async fn run(global: &GlobalArgs, args: InitArgs) -> anyhow::Result<Exit> {
     let key = PendingKey::open(path)?;
     let controller = key.component(&name, Role::Controller);
     let db = database::open(&url).await?;
-    // An empty database has no such table. A running fleet must not be migrated by accident.
-    let existing = components::list(&db).await.unwrap_or_default();
-    if existing.iter().any(|other| other.role == Role::Controller && *other != controller) {
+    // A running fleet must not be migrated by accident.
+    if controllers(&db).await?.iter().any(|other| *other != controller) {
         return Err(CliError::usage("the database already contains a fleet with a controller")
             .hint("to add a controller, run `trued serve --join URL` with a join token")
             .into());
@@ -85,6 +84,13 @@ pub async fn run(global: &GlobalArgs, args: InitArgs) -> anyhow::Result<Exit> {
         eprintln!("note: set join.listen on the controller, so that components can join");
     }
     print(global, &migration.fleet, &tokens)
+}
+
+/// Returns the registered controllers. An empty database has none.
+async fn controllers(db: &Database) -> anyhow::Result<Vec<Component>> {
+    let mut found = if db.has_schema().await? { components::list(db).await? } else { Vec::new() };
+    found.retain(|component| component.role == Role::Controller);
+    Ok(found)
 }
 
 /// Creates an admin token, and a join token for each role.
@@ -134,4 +140,19 @@ fn print(global: &GlobalArgs, fleet: &str, tokens: &Tokens) -> anyhow::Result<Ex
         })?;
     }
     Ok(Exit::Done)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn database_error_is_not_taken_for_an_empty_database() {
+        let directory = tempfile::tempdir().unwrap();
+        let url = format!("sqlite:{}", directory.path().join("fleet.db").display());
+        let db = database::open(&url).await.unwrap();
+        assert_eq!(controllers(&db).await.unwrap(), []);
+        db.close().await;
+        assert!(controllers(&db).await.is_err());
+    }
 }

@@ -105,9 +105,8 @@ fn render(row: &RepairDetails) -> String {
 
 /// Validates each file separately, so that all errors are reported in one run.
 fn check(global: &GlobalArgs, files: Vec<PathBuf>) -> anyhow::Result<Exit> {
-    let files = if files.is_empty() { repair_files(global)? } else { files };
-    let results: Vec<_> =
-        files.iter().map(|file| (file.display().to_string(), parse_file(file))).collect();
+    let files = if files.is_empty() { repair_files(global)? } else { Some(files) };
+    let results = parse_all(files.as_deref());
     let json: Vec<_> = results
         .iter()
         .map(|(file, result)| serde_json::json!({ "file": file, "valid": result.is_ok(), "problem": result.as_ref().err() }))
@@ -123,6 +122,19 @@ fn check(global: &GlobalArgs, files: Vec<PathBuf>) -> anyhow::Result<Exit> {
     Ok(if valid { Exit::Done } else { Exit::Failed })
 }
 
+/// Parses the files, or the built-in repairs for `None`. Returns each file's name and result.
+fn parse_all(files: Option<&[PathBuf]>) -> Vec<(String, Result<Repair, String>)> {
+    if let Some(files) = files {
+        return files.iter().map(|file| (file.display().to_string(), parse_file(file))).collect();
+    }
+    let builtin = library::SHIPPED.iter().map(|&(name, text)| {
+        let file = format!("built-in/{name}.toml");
+        let result = Repair::parse(name, &file, text).map_err(|error| error.to_string());
+        (file, result)
+    });
+    builtin.collect()
+}
+
 fn parse_file(file: &Path) -> Result<Repair, String> {
     let name = file.file_stem().unwrap_or_default().to_string_lossy();
     let text = library::read(file).map_err(|error| format!("{}: {error}", file.display()))?;
@@ -132,6 +144,13 @@ fn parse_file(file: &Path) -> Result<Repair, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn check_defaults_to_the_builtin_repairs() {
+        let results = parse_all(None);
+        assert_eq!(results.len(), library::SHIPPED.len());
+        assert!(results.iter().all(|(_, result)| result.is_ok()), "{results:?}");
+    }
 
     #[test]
     fn check_reports_location_and_suggestion() {

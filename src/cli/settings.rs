@@ -5,16 +5,19 @@
 //! writes and deletes one object in each store, because only a write shows that writes succeed.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Once};
 
+use anyhow::Context as _;
 use trued_config::{Config, ConfigLayers};
 use trued_db::address;
 use trued_goals::Goal;
+use trued_goals::builtin::write_builtin;
 use trued_goals::file::stem;
 use trued_goals::overrides::{invalid_override_errors, unknown_goal_errors};
 use trued_goals::session::GoalEvaluator;
 use trued_model::grant::Role;
+use trued_model::humanize::format_count;
 use trued_model::rng::Rng;
 use trued_planner::{RepairSet, library};
 use trued_runtime::http::TrustedRoots;
@@ -98,14 +101,16 @@ pub fn repairs(global: &GlobalArgs) -> anyhow::Result<RepairSet> {
     trued_server::files::locate(&config).repairs()
 }
 
-/// Lists the configured repair files. The list is empty if the built-in repairs are used.
+/// Lists the files in `repairs.directory`, else the repairs in the data directory. Returns `None`
+/// if the built-in repairs are used.
 ///
 /// # Errors
 /// Fails if the configuration is invalid or the directory cannot be read.
-pub fn repair_files(global: &GlobalArgs) -> anyhow::Result<Vec<PathBuf>> {
+pub fn repair_files(global: &GlobalArgs) -> anyhow::Result<Option<Vec<PathBuf>>> {
     let (_, config) = with_flags(global, &[])?;
-    let files = config.goals.repairs.map(|path| library::list_files(&path));
-    Ok(files.transpose()?.unwrap_or_default())
+    let data_repairs = Some(global.data.join("repairs")).filter(|path| path.is_dir());
+    let files = config.goals.repairs.or(data_repairs).map(|path| library::list_files(&path));
+    Ok(files.transpose()?)
 }
 
 /// Returns the database URL from the flag or the configuration.
@@ -118,10 +123,10 @@ pub fn database_url(global: &GlobalArgs, flag: Option<&str>) -> anyhow::Result<S
     database::require_url(config.database_url)
 }
 
-/// Runs `trued config check` or `trued config show`.
+/// Runs `trued config`.
 ///
 /// # Errors
-/// Fails if the configuration is invalid.
+/// Fails if the configuration is invalid or a file cannot be written.
 pub async fn run(global: &GlobalArgs, args: &ConfigCommand) -> anyhow::Result<Exit> {
     let process = for_process(global, &[])?;
     let ProcessConfig { config, layers, .. } = &process;
@@ -143,8 +148,26 @@ pub async fn run(global: &GlobalArgs, args: &ConfigCommand) -> anyhow::Result<Ex
             output::print_message(global.output, &message)?;
         }
         ConfigSubcommand::Show { origin } => show(global, layers, *origin)?,
+        ConfigSubcommand::ExportBuiltins { directory } => {
+            output::print_message(global.output, &export_builtins(directory)?)?;
+        }
     }
     Ok(Exit::Done)
+}
+
+/// Writes the built-in files that are missing from `goals` and `repairs` in `directory`. Returns a
+/// message for the operator.
+fn export_builtins(directory: &Path) -> anyhow::Result<String> {
+    let (goals, repairs) = (directory.join("goals"), directory.join("repairs"));
+    let context = |path: &Path| format!("writing to {}", path.display());
+    let count = write_builtin(&goals).with_context(|| context(&goals))?.len()
+        + library::write_shipped(&repairs).with_context(|| context(&repairs))?.len();
+    Ok(format!(
+        "wrote {}; set goals.directory to {} and repairs.directory to {}",
+        format_count(count, "new file"),
+        goals.display(),
+        repairs.display()
+    ))
 }
 
 fn show(global: &GlobalArgs, layers: &ConfigLayers, origins: bool) -> anyhow::Result<()> {
@@ -259,6 +282,21 @@ fn parse_goals(files: &[PathBuf], source: &GoalEvaluator) -> BTreeMap<String, Go
 mod tests {
     use super::*;
     use trued_goals::overrides::GoalOverride;
+
+    #[test]
+    fn export_writes_builtins_and_keeps_edits() {
+        let directory = tempfile::tempdir().unwrap();
+        export_builtins(directory.path()).unwrap();
+        let goals = files::list(&directory.path().join("goals")).unwrap();
+        assert_eq!(goals.len(), trued_goals::builtin::FILES.len());
+        let repairs = library::load(&directory.path().join("repairs")).unwrap();
+        assert_eq!(repairs.by_name.len(), library::SHIPPED.len());
+        std::fs::write(&goals[0], "edited").unwrap();
+        std::fs::remove_file(&goals[1]).unwrap();
+        let message = export_builtins(directory.path()).unwrap();
+        assert!(message.starts_with("wrote 1 new file;"), "{message}");
+        assert_eq!(std::fs::read_to_string(&goals[0]).unwrap(), "edited");
+    }
 
     #[test]
     fn invalid_override_reports_line_and_allowed_values() {

@@ -9,6 +9,7 @@ use serde::de::{Deserialize as _, Deserializer, Error as _};
 use trued_model::DurationMs;
 use trued_model::hidden_refs::HiddenRefs;
 use trued_model::traffic::AdmissionMode;
+use trued_model::units::to_duration;
 use trued_model::wire::read::CloneFilter;
 use trued_object_store::StoreUrl;
 use trued_runtime::listener::TrustedProxies;
@@ -34,10 +35,6 @@ fn checked<'de, D: Deserializer<'de>>(
     check: fn(&str) -> Result<(), String>,
 ) -> Result<String, D::Error> {
     parse(input, expected, |text| check(text).map(|()| text.to_owned()))
-}
-
-fn to_duration(millis: DurationMs) -> Duration {
-    Duration::from_millis(u64::try_from(millis).unwrap_or_default())
 }
 
 pub fn text<'de, D: Deserializer<'de>, T: From<String>>(input: D) -> Result<T, D::Error> {

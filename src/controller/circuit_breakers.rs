@@ -195,11 +195,17 @@ fn reset_delay(name: &str, input: &BreakerInput<'_>, breakers: &[CircuitBreaker]
     }
 }
 
+/// Returns the fileservers that have ever responded. A new fileserver is recorded as offline until
+/// its first heartbeat, which is not an outage.
+fn reported(fileservers: &[Fileserver]) -> impl Iterator<Item = &Fileserver> {
+    fileservers.iter().filter(|server| server.seen_at.is_some())
+}
+
 /// Returns a cause for each rack of at least two fileservers that is completely offline and still
 /// within the rack grace period.
 fn rack_outage_causes(input: &BreakerInput<'_>) -> BTreeMap<String, String> {
     let mut racks: BTreeMap<&str, Vec<&Fileserver>> = BTreeMap::new();
-    for server in input.fileservers.iter().filter(|server| server.intent != Intent::Retire) {
+    for server in reported(input.fileservers).filter(|server| server.intent != Intent::Retire) {
         racks.entry(&server.rack).or_default().push(server);
     }
     let cause_if_down = |(rack, all): (&str, Vec<&Fileserver>)| {
@@ -219,7 +225,7 @@ fn rack_outage_causes(input: &BreakerInput<'_>) -> BTreeMap<String, String> {
 
 /// Returns a cause if unusually many fileservers are past their grace period or empty.
 fn mass_offline_cause(fileservers: &[Fileserver]) -> Option<String> {
-    let count = fileservers.iter().filter(|server| is_past_grace_period(server)).count();
+    let count = reported(fileservers).filter(|server| is_past_grace_period(server)).count();
     let total = fileservers.len();
     let threshold = circuit_breaker::max_past_grace(i64::try_from(total).unwrap_or(i64::MAX));
     (i64::try_from(count).unwrap_or(i64::MAX) > threshold)

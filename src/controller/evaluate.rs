@@ -25,6 +25,7 @@ use tokio_util::task::TaskTracker;
 use trued_goals::Goal;
 use trued_goals::schedule::{NextRun, Timetable};
 use trued_model::goal::{GoalState, GoalStatus};
+use trued_model::units::to_duration;
 use trued_model::{DurationMs, Timestamp};
 use trued_runtime::shutdown::wait_for_reload;
 
@@ -175,7 +176,7 @@ impl Evaluator {
             let due = self.next_scheduled_run(&version.goal, now);
             let early_at = edits::early_run_at(&version, status.as_ref(), last_run.as_ref(), now);
             let at = next_run_at(previous, status.as_ref(), early_at, due, now);
-            let wait = Duration::from_millis(u64::try_from(at - now).unwrap_or(0));
+            let wait = to_duration(at - now);
             let requested = tokio::select! {
                 () = stop.cancelled() => break,
                 () = wake.notified() => true,
@@ -395,10 +396,6 @@ fn already_evaluated(
 fn is_overdue(status: Option<&GoalStatus>, due: NextRun, now: Timestamp) -> bool {
     let status = status.filter(|status| status.state != GoalState::Unknown);
     status.and_then(|status| status.finished_at).is_none_or(|at| now - at > due.period)
-}
-
-fn to_duration(millis: DurationMs) -> Duration {
-    Duration::from_millis(u64::try_from(millis).unwrap_or(0))
 }
 
 #[cfg(test)]

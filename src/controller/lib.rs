@@ -19,8 +19,9 @@ use trued_goals::library::GoalLibrary;
 use trued_goals::overrides::GoalOverride;
 use trued_goals::schedule;
 use trued_goals::session::GoalEvaluator;
+use trued_model::Timestamp;
 use trued_model::rng::Rng;
-use trued_model::{DurationMs, Timestamp};
+use trued_model::units::millis;
 use trued_planner::RepairRegistry;
 use trued_queue::{AttemptNotifier, ReconcileTrigger};
 use trued_rpc::AgentClient;
@@ -361,9 +362,4 @@ impl ControllerContext {
             ..Default::default()
         }));
     }
-}
-
-/// Converts a duration to milliseconds, saturating.
-fn millis(duration: Duration) -> DurationMs {
-    DurationMs::try_from(duration.as_millis()).unwrap_or(DurationMs::MAX)
 }

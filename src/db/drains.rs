@@ -386,42 +386,56 @@ type DrainBlockerRow = (String, String, String, Option<Json<Deferral>>, Option<S
 /// Returns deferred or failing findings for the repositories on a fileserver. Findings that need an
 /// operator come first. Findings of `ignored_repairs` are omitted.
 ///
+/// Examines the fileserver's first `window` repositories, and those of the fleet's first `window`
+/// stuck findings. Other replicas leave, so a blocked one eventually enters the window.
+///
 /// # Errors
 /// Fails on a database error.
 pub async fn blockers(
     db: &Database,
     id: FileserverId,
     ignored_repairs: &[&str],
+    window: i64,
     limit: i64,
 ) -> Result<Vec<DrainBlocker>> {
     let ignored = Strings(ignored_repairs.iter().map(|&name| name.to_owned()).collect());
     let sql = db.engine().sql(
-        "/* drains::blockers, sqlite */ SELECT p.name, f.goal, f.state, f.deferral, \
-         CASE WHEN f.tries > 0 AND f.repaired_at IS NULL THEN COALESCE((SELECT h.message \
-         FROM attempt_history h WHERE h.finding_id = f.id AND h.outcome = 'failed' \
+        "/* drains::blockers, sqlite */ \
+         SELECT (SELECT p.name FROM repositories p WHERE p.id = f.repository_id), f.goal, f.state, \
+         f.deferral, CASE WHEN f.tries > 0 AND f.repaired_at IS NULL THEN COALESCE((SELECT \
+         h.message FROM attempt_history h WHERE h.finding_id = f.id AND h.outcome = 'failed' \
          ORDER BY h.id DESC LIMIT 1), '') END AS failure FROM findings f \
-         JOIN repositories p ON p.id = f.repository_id WHERE f.repair IS NOT NULL \
-         AND f.repair NOT IN (SELECT value FROM json_each($3)) \
+         WHERE f.repair IS NOT NULL AND f.repair NOT IN (SELECT value FROM json_each($3)) \
          AND (f.state IN ('stuck', 'held') OR f.deferral IS NOT NULL OR f.tries > 0 \
-         AND f.repaired_at IS NULL) AND EXISTS (SELECT 1 FROM replicas r \
-         WHERE r.repository_id = f.repository_id AND r.fileserver_id = $1) \
+         AND f.repaired_at IS NULL) AND f.repository_id \
+         IN (SELECT repository_id FROM (SELECT repository_id FROM replicas \
+         WHERE fileserver_id = $1 ORDER BY repository_id LIMIT $4) a \
+         UNION SELECT repository_id FROM (SELECT repository_id FROM findings \
+         WHERE state = 'stuck' ORDER BY id LIMIT $4) b \
+         WHERE (SELECT TRUE FROM replicas r \
+         WHERE r.repository_id = b.repository_id AND r.fileserver_id = $1)) \
          ORDER BY CASE WHEN f.state = 'stuck' THEN 0 WHEN f.state = 'held' THEN 1 WHEN f.tries > \
          0 THEN 2 ELSE 3 END, f.id LIMIT $2",
-        "/* drains::blockers, postgres */ SELECT p.name, f.goal, f.state, f.deferral, \
-         CASE WHEN f.tries > 0 AND f.repaired_at IS NULL THEN COALESCE((SELECT h.message \
-         FROM attempt_history h WHERE h.finding_id = f.id AND h.outcome = 'failed' \
+        "/* drains::blockers, postgres */ \
+         SELECT (SELECT p.name FROM repositories p WHERE p.id = f.repository_id), f.goal, f.state, \
+         f.deferral, CASE WHEN f.tries > 0 AND f.repaired_at IS NULL THEN COALESCE((SELECT \
+         h.message FROM attempt_history h WHERE h.finding_id = f.id AND h.outcome = 'failed' \
          ORDER BY h.id DESC LIMIT 1), '') END AS failure FROM findings f \
-         JOIN repositories p ON p.id = f.repository_id WHERE f.repair IS NOT NULL \
-         AND f.repair <> ALL($3) \
+         WHERE f.repair IS NOT NULL AND f.repair <> ALL($3) \
          AND (f.state IN ('stuck', 'held') OR f.deferral IS NOT NULL OR f.tries > 0 \
-         AND f.repaired_at IS NULL) AND EXISTS (SELECT 1 FROM replicas r \
-         WHERE r.repository_id = f.repository_id AND r.fileserver_id = $1) \
+         AND f.repaired_at IS NULL) AND f.repository_id \
+         = ANY(ARRAY(SELECT repository_id FROM (SELECT repository_id FROM replicas \
+         WHERE fileserver_id = $1 ORDER BY repository_id LIMIT $4) a \
+         UNION SELECT repository_id FROM (SELECT repository_id FROM findings \
+         WHERE state = 'stuck' ORDER BY id LIMIT $4) b \
+         WHERE (SELECT TRUE FROM replicas r \
+         WHERE r.repository_id = b.repository_id AND r.fileserver_id = $1))) \
          ORDER BY CASE WHEN f.state = 'stuck' THEN 0 WHEN f.state = 'held' THEN 1 WHEN f.tries > \
          0 THEN 2 ELSE 3 END, f.id LIMIT $2",
     );
-    let rows: Vec<DrainBlockerRow> =
-        on!(db, p => sqlx::query_as(sql).bind(id).bind(limit).bind(&ignored).fetch_all(p).await)
-            .sql_context("reading evacuation blockers")?;
+    let rows: Vec<DrainBlockerRow> = on!(db, p => sqlx::query_as(sql)
+        .bind(id).bind(limit).bind(&ignored).bind(window).fetch_all(p).await)
+    .sql_context("reading evacuation blockers")?;
     let to_blocker = |(repository, goal, state, deferral, failure): DrainBlockerRow| {
         let deferral = deferral.map(|json| json.0);
         DrainBlocker { repository, goal, state, deferral, failure }

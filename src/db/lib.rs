@@ -353,6 +353,14 @@ impl Database {
         schema::state(self).await
     }
 
+    /// Returns whether any migration was applied.
+    ///
+    /// # Errors
+    /// Fails on a database error.
+    pub async fn has_schema(&self) -> Result<bool> {
+        schema::exists(self).await
+    }
+
     /// Applies pending migrations and returns their number. Concurrent callers are serialized.
     ///
     /// # Errors

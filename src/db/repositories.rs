@@ -139,87 +139,26 @@ pub async fn created_at(db: &Database, id: RepositoryId) -> Result<Option<Timest
 }
 
 /// Returns a page of repositories with names after `after`. Sorts by bytes, so that common prefixes
-/// stay together under any collation. `under_replicated_only` selects under-replicated repositories
-/// with an open finding, which reads nothing in a healthy fleet.
+/// stay together under any collation.
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn page(
-    db: &Database,
-    after: &str,
-    limit: i64,
-    under_replicated_only: bool,
-) -> Result<Vec<Repository>> {
-    if under_replicated_only && let Some(page) = under_replicated_nearby(db, after, limit).await? {
-        return Ok(page);
-    }
-    let sql = if under_replicated_only {
-        // The unary plus stops SQLite from probing every fileserver for each repository.
-        db.engine().sql(
-            "/* repositories::page_under_replicated, sqlite */ \
-             SELECT p.id, p.name, p.object_format, p.bytes, p.replication_factor, p.voter_count, \
-             p.version, p.checksum, p.checksum_key, p.push_epoch, p.repair_epoch, \
-             p.write_lock_until, p.removed_at FROM repositories p WHERE p.name > $1 \
-             AND p.removed_at IS NULL AND p.id IN (SELECT repository_id FROM findings) \
-             AND p.replication_factor > (SELECT count(*) FROM replicas r \
-             WHERE r.repository_id = p.id AND r.state = 'live' AND r.in_sync \
-             AND +r.fileserver_id IN (SELECT id FROM fileservers WHERE counts_for_replication \
-             AND health <> 'offline' AND empty_since IS NULL)) ORDER BY p.name LIMIT $2",
-            "/* repositories::page_under_replicated, postgres */ \
-             SELECT p.id, p.name, p.object_format, p.bytes, p.replication_factor, p.voter_count, \
-             p.version, p.checksum, p.checksum_key, p.push_epoch, p.repair_epoch, \
-             p.write_lock_until, p.removed_at FROM repositories p WHERE p.name COLLATE \"C\" > $1 \
-             AND p.removed_at IS NULL AND p.id IN (SELECT repository_id FROM findings) \
-             AND p.replication_factor > (SELECT count(*) FROM replicas r \
-             WHERE r.repository_id = p.id AND r.state = 'live' AND r.in_sync \
-             AND r.fileserver_id IN (SELECT id FROM fileservers WHERE counts_for_replication \
-             AND health <> 'offline' AND empty_since IS NULL)) \
-             ORDER BY p.name COLLATE \"C\" LIMIT $2",
-        )
-    } else {
-        db.engine().sql(
-            "/* repositories::page, sqlite */ \
-             SELECT id, name, object_format, bytes, replication_factor, voter_count, version, \
-             checksum, checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at \
-             FROM repositories WHERE name > $1 AND removed_at IS NULL ORDER BY name LIMIT $2",
-            "/* repositories::page, postgres */ \
-             SELECT id, name, object_format, bytes, replication_factor, voter_count, version, \
-             checksum, checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at \
-             FROM repositories WHERE name COLLATE \"C\" > $1 AND removed_at IS NULL \
-             ORDER BY name COLLATE \"C\" LIMIT $2",
-        )
-    };
+pub async fn page(db: &Database, after: &str, limit: i64) -> Result<Vec<Repository>> {
+    let sql = db.engine().sql(
+        "/* repositories::page, sqlite */ \
+         SELECT id, name, object_format, bytes, replication_factor, voter_count, version, \
+         checksum, checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at \
+         FROM repositories WHERE name > $1 AND removed_at IS NULL ORDER BY name LIMIT $2",
+        "/* repositories::page, postgres */ \
+         SELECT id, name, object_format, bytes, replication_factor, voter_count, version, \
+         checksum, checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at \
+         FROM repositories WHERE name COLLATE \"C\" > $1 AND removed_at IS NULL \
+         ORDER BY name COLLATE \"C\" LIMIT $2",
+    );
     let rows: Vec<RepositoryRow> =
         on!(db, p => sqlx::query_as(sql).bind(after).bind(limit).fetch_all(p).await)
             .sql_context("listing repositories")?;
     rows::convert_all(rows)
-}
-
-/// SQLite fast path: returns a full page of under-replicated repositories if the next few names
-/// contain one. This avoids counting the replicas of all of them when there are many. PostgreSQL
-/// chooses such a plan by itself.
-async fn under_replicated_nearby(
-    db: &Database,
-    after: &str,
-    limit: i64,
-) -> Result<Option<Vec<Repository>>> {
-    if db.engine() != super::Engine::Sqlite {
-        return Ok(None);
-    }
-    let rows: Vec<RepositoryRow> = on!(db, p => sqlx::query_as(
-        "/* repositories::under_replicated_nearby */ \
-         SELECT n.id, n.name, n.object_format, n.bytes, n.replication_factor, n.voter_count, \
-         n.version, n.checksum, n.checksum_key, n.push_epoch, n.repair_epoch, n.write_lock_until, \
-         n.removed_at FROM (SELECT * FROM repositories WHERE name > $1 AND removed_at IS NULL \
-         ORDER BY name LIMIT 10 * $2) n WHERE EXISTS (SELECT 1 FROM findings f \
-         WHERE f.repository_id = n.id) AND n.replication_factor > (SELECT count(*) \
-         FROM replicas r WHERE r.repository_id = n.id AND r.state = 'live' AND r.in_sync \
-         AND +r.fileserver_id IN (SELECT id FROM fileservers WHERE counts_for_replication \
-         AND health <> 'offline' AND empty_since IS NULL)) ORDER BY n.name LIMIT $2",
-    )
-    .bind(after).bind(limit).fetch_all(p).await)
-    .sql_context("listing repositories")?;
-    (i64::try_from(rows.len()) == Ok(limit)).then(|| rows::convert_all(rows)).transpose()
 }
 
 /// Returns all replicas of these repositories.

@@ -29,6 +29,11 @@ pub(super) async fn state(db: &Database) -> Result<SchemaState> {
     Ok(compare(migrator(db.engine()), &applied_migrations(db).await?))
 }
 
+/// Returns whether any migration was applied.
+pub(super) async fn exists(db: &Database) -> Result<bool> {
+    Ok(!applied_migrations(db).await?.is_empty())
+}
+
 /// Applies pending migrations and returns their number.
 pub(super) async fn migrate(db: &Database) -> Result<usize> {
     migrate_with(db, migrator(db.engine())).await

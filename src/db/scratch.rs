@@ -18,7 +18,7 @@ use trued_model::key::PublicKey;
 use trued_runtime::clock;
 
 use super::{Database, Result};
-use crate::{SqlContext, fileservers, on_writer};
+use crate::{Pools, SqlContext, fileservers, on_writer};
 
 /// A private, migrated database.
 #[derive(Debug)]
@@ -345,6 +345,60 @@ impl SyntheticBacklog {
         )
         .execute(p).await.map(drop))
         .sql_context("populating a test database")
+    }
+
+    /// Gives `fs-4` a replica of the first half of the repositories, and starts its evacuation.
+    ///
+    /// # Errors
+    /// Fails on a database error.
+    pub async fn add_evacuation(self, db: &Database) -> Result<()> {
+        let context = "populating a test database";
+        on_writer!(db, p => sqlx::query(
+            "/* backlog::evacuated_replicas */ INSERT INTO replicas (repository_id, \
+             fileserver_id, state, version, checksum, checksum_key, in_sync, bytes, verified_at, \
+             state_since) SELECT p.id, f.id, 'live', 1, p.checksum, 1, TRUE, 1000, 0, 0 \
+             FROM repositories p, fileservers f WHERE p.id <= $1 AND f.name = 'fs-4' \
+             ON CONFLICT DO NOTHING",
+        )
+        .bind(self.due / 2).execute(p).await.map(drop))
+        .sql_context(context)?;
+        on_writer!(db, p => sqlx::query(
+            "/* backlog::evacuate */ UPDATE fileservers SET intent = 'evacuate', \
+             counts_for_replication = FALSE, drain_since = (SELECT now FROM clock), \
+             drain_moved_at = (SELECT now FROM clock), drain_replicas = $1, drain_left = $1 \
+             WHERE name = 'fs-4'",
+        )
+        .bind(self.due / 2).execute(p).await.map(drop))
+        .sql_context(context)
+    }
+
+    /// Adds an hour of traffic for the first `busy` fileservers. Each reports 20 repositories, 20
+    /// users, 20 addresses and 7 operations per minute.
+    ///
+    /// # Errors
+    /// Fails on a database error.
+    pub async fn add_traffic(db: &Database, busy: i64) -> Result<()> {
+        let minute = db.now().await? / 60_000;
+        for age in (0..60_i64).rev() {
+            on_writer!(db, p => sqlx::query(
+                "/* backlog::add_traffic */ INSERT INTO traffic_minutes (minute, fileserver_id, \
+                 dimension, name, bucket, repository_id, requests, cpu_ms, bytes, wait_ms, \
+                 cache_hits, queued, shed) WITH RECURSIVE n (i) AS (SELECT 0 UNION ALL \
+                 SELECT i + 1 FROM n WHERE i < 66) SELECT CAST($1 AS BIGINT) * 60000, id, \
+                 CASE i / 20 WHEN 0 THEN 'repository' WHEN 1 THEN 'user' WHEN 2 THEN 'address' \
+                 ELSE 'operation' END, CAST(CASE WHEN i < 60 THEN account ELSE i END AS TEXT), 1, \
+                 CASE WHEN i < 20 THEN account END, 100 + i, 5000 + account, 1000000, 10, 5, 1, 0 \
+                 FROM (SELECT f.id, n.i, 1 + (f.id * 20 + n.i + $1) % 6000 AS account \
+                 FROM fileservers f CROSS JOIN n WHERE f.id <= $2) AS s",
+            )
+            .bind(minute - age).bind(busy).execute(p).await.map(drop))
+            .sql_context("populating a test database")?;
+        }
+        if let Pools::Postgres(server) = db.pools() {
+            let text = "/* backlog::analyze_traffic, postgres */ VACUUM (ANALYZE) traffic_minutes";
+            server.execute_unbounded(text).await.sql_context("analyzing synthetic data")?;
+        }
+        Ok(())
     }
 
     async fn insert_findings(self, db: &Database) -> Result<()> {

@@ -104,6 +104,7 @@ pub fn write_new(path: &Path, text: &str) -> io::Result<bool> {
 mod tests {
     use super::*;
     use crate::fixture::Fixture;
+    use trued_model::goal::GoalEvent;
 
     #[test]
     fn every_goal_file_is_built_in() {
@@ -123,6 +124,14 @@ mod tests {
         for engine in [SqlEngine::Sqlite, SqlEngine::Postgres] {
             assert_eq!(builtin_goals(engine).unwrap().len(), FILES.len());
         }
+    }
+
+    /// Otherwise the most urgent repair would wait for the schedule, by default up to two minutes.
+    #[test]
+    fn fileserver_failure_triggers_the_last_replica_goal() {
+        let goals = builtin_goals(SqlEngine::Sqlite).unwrap();
+        let goal = goals.iter().find(|goal| goal.name == "last-replicas-safe").unwrap();
+        assert!(goal.triggers.contains(&GoalEvent::FileserverChanged));
     }
 
     /// Operators edit these files. Definitions and query tuning belong in the views.

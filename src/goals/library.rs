@@ -5,7 +5,7 @@
 //! Changed files are read twice with a short delay, so that a file being saved is neither loaded
 //! nor considered missing. Hidden files, editor backups and other extensions are ignored.
 //!
-//! Fallback versions of rolled-back goals are shared by all libraries in a process. A library that
+//! Fallback versions of rolled-back goals are shared by all clones of a library. A clone that
 //! never saw the previous version on disk would otherwise have nothing to roll back to.
 
 use std::collections::BTreeMap;
@@ -177,12 +177,6 @@ impl GoalLibrary {
             slot.missing_since.is_none() || (slot.entry.running.is_some() && keep(slot))
         });
         changed || self.slots.len() != previous
-    }
-
-    /// Shares fallback versions with the other libraries in this process.
-    #[must_use]
-    pub fn with_fallbacks(self, fallbacks: &FallbackVersions) -> Self {
-        Self { fallbacks: fallbacks.clone(), ..self }
     }
 
     /// Whether goal states from the database could change an entry, because a version is unproven
@@ -562,7 +556,7 @@ pub async fn read_text(path: &Path) -> Result<String, GoalFileError> {
 
 /// The latest fallback version of each goal. Clones share state.
 #[derive(Debug, Clone, Default)]
-pub struct FallbackVersions(Arc<Mutex<BTreeMap<String, Arc<Goal>>>>);
+struct FallbackVersions(Arc<Mutex<BTreeMap<String, Arc<Goal>>>>);
 
 impl FallbackVersions {
     fn put(&self, goal: &Arc<Goal>) {

@@ -95,7 +95,7 @@ words!(
         /// Repack a replica and rebuild the indexes that speed up reads.
         Repack = "repack",
         /// Delete a repository's unreachable objects and leftover copies from a fileserver.
-        Prune = "prune",
+        PurgeUnreachable = "purge-unreachable",
         /// Finish or roll back an abandoned copy or removal.
         Resume = "resume",
         /// Quarantine a provably surplus replica. Never deletes data.
@@ -138,7 +138,7 @@ impl Step {
             Self::Verify
             | Self::Scrub
             | Self::Repack
-            | Self::Prune
+            | Self::PurgeUnreachable
             | Self::Resume
             | Self::Remove
             | Self::Purge
@@ -249,8 +249,10 @@ impl Plan {
     /// confirmation that its finding still applies.
     #[must_use]
     pub fn is_destructive(&self) -> bool {
-        matches!(self.step, Step::Remove | Step::Prune | Step::Purge | Step::ExpireBackups)
-            || self.factor_change.is_some_and(FactorChange::lowers)
+        matches!(
+            self.step,
+            Step::Remove | Step::PurgeUnreachable | Step::Purge | Step::ExpireBackups
+        ) || self.factor_change.is_some_and(FactorChange::lowers)
     }
 }
 

@@ -77,7 +77,7 @@ words!(
         /// An operator requested a scrub.
         ScrubRequested = "scrub-requested",
         /// An operator requested a purge of unreachable objects.
-        PruneRequested = "prune-requested",
+        PurgeUnreachableRequested = "purge-unreachable-requested",
         /// An operator requested a backup.
         BackupRequested = "backup-requested",
         /// An operator requested the adoption of a replica.

@@ -53,8 +53,11 @@ pub fn matches_pattern(pattern: &str, name: &[u8]) -> bool {
 pub struct EmptiedUpstream(&'static str);
 
 /// Returns the atomic update that makes the refs that match `patterns` equal to `upstream`, and
-/// points `HEAD` at `head` if that branch is mirrored. `patterns` are separated by spaces. A branch
-/// that `HEAD` stays on is kept. The result is empty if nothing differs.
+/// points `HEAD` at `head` if that branch is mirrored. `patterns` are separated by spaces. The
+/// result is empty if nothing differs.
+///
+/// Without such a `head`, the branch that `HEAD` is on is kept. If its name conflicts with an
+/// upstream branch, `HEAD` moves to that branch instead.
 ///
 /// # Errors
 /// Fails if the upstream appears to have lost its data.
@@ -82,6 +85,7 @@ pub fn plan_pull(
     };
     let new_head = head
         .filter(|branch| desired.contains_key(&RefName(branch.as_bytes().to_vec())))
+        .or_else(|| conflicting_branch(&current.head, &desired))
         .map(|branch| RefTarget::Symbolic(branch.to_owned()))
         .filter(|target| *target != current.head);
     let is_kept = |name: &RefName| {
@@ -94,6 +98,19 @@ pub fn plan_pull(
     commands.extend(changed.map(|(name, target)| command(name, Some(target))));
     commands.extend(new_head.map(|target| command(&RefName(HEAD.to_vec()), Some(&target))));
     Ok(commands)
+}
+
+/// Returns the first of `refs` that cannot coexist with the target of `head`, like `a/b` with `a`.
+fn conflicting_branch<'a>(
+    head: &RefTarget,
+    refs: &'a BTreeMap<RefName, RefTarget>,
+) -> Option<&'a str> {
+    let RefTarget::Symbolic(branch) = head else { return None };
+    let is_below = |name: &str, parent: &str| {
+        name.strip_prefix(parent).is_some_and(|rest| rest.starts_with('/'))
+    };
+    let mut names = refs.keys().filter_map(|name| std::str::from_utf8(&name.0).ok());
+    names.find(|name| is_below(name, branch) || is_below(branch, name))
 }
 
 #[cfg(test)]
@@ -135,6 +152,24 @@ mod tests {
             current.apply(&commands);
             prop_assert_eq!(&current, &upstream);
             prop_assert!(plan(&current, &upstream).unwrap().is_empty());
+        }
+    }
+
+    #[test]
+    fn without_an_upstream_head_only_a_conflict_moves_head() {
+        for (old, new, expected) in [
+            ("heads/a", "heads/a/b", &["heads/a/b"][..]),
+            ("heads/a/b", "heads/a", &["heads/a"][..]),
+            ("heads/a", "heads/ab", &["heads/a", "heads/ab"][..]),
+        ] {
+            let mut current = listing(&[old], "1");
+            let refs = listing(&[new], "1").refs.into_iter().map(|(name, to)| (name.0, to));
+            let commands = plan_pull(&current, DEFAULT_REF_PATTERNS, None, refs).unwrap();
+            let rules = CommandRules { atomic: true, by_server: true, format: ObjectFormat::Sha1 };
+            let decisions = decide(&commands, &current, rules).decisions;
+            assert_eq!(decisions, vec![CommandDecision::Accept; commands.len()], "{old} to {new}");
+            current.apply(&commands);
+            assert_eq!(current, listing(expected, "1"));
         }
     }
 

@@ -6,6 +6,7 @@
 use crate::DurationMs;
 use crate::humanize::fraction_hint;
 use bytesize::ByteSize;
+use std::time::Duration;
 
 /// Duration units and their length in milliseconds, shortest first.
 pub const DURATION_UNITS: [(&str, i64); 5] =
@@ -70,6 +71,18 @@ fn split_amount<'a>(text: &'a str, units: &[(&str, i64)]) -> Option<(i64, &'a st
     let (unit, rest) = rest.split_at(rest.bytes().take_while(u8::is_ascii_alphabetic).count());
     let (_, scale) = units.iter().find(|(name, _)| *name == unit)?;
     Some((number.parse::<i64>().ok()?.checked_mul(*scale)?, rest))
+}
+
+/// Converts a duration to milliseconds, saturating on overflow.
+#[must_use]
+pub fn millis(duration: Duration) -> DurationMs {
+    DurationMs::try_from(duration.as_millis()).unwrap_or(DurationMs::MAX)
+}
+
+/// Converts milliseconds to a duration. A negative value becomes zero.
+#[must_use]
+pub fn to_duration(millis: DurationMs) -> Duration {
+    Duration::from_millis(u64::try_from(millis).unwrap_or_default())
 }
 
 /// Formats a duration in the largest unit that divides it. [`parse_duration`] accepts the result.

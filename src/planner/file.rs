@@ -132,7 +132,7 @@ pub const fn subject_of(step: Step) -> Option<SubjectKind> {
         | Step::Move
         | Step::Scrub
         | Step::Repack
-        | Step::Prune
+        | Step::PurgeUnreachable
         | Step::Resume
         | Step::Remove
         | Step::Purge => Some(SubjectKind::Replica),
@@ -153,7 +153,7 @@ impl Repair {
     /// maintenance.
     #[must_use]
     pub const fn is_preemptible(&self) -> bool {
-        matches!(self.step, Step::Verify | Step::Prune) || self.is_maintenance()
+        matches!(self.step, Step::Verify | Step::PurgeUnreachable) || self.is_maintenance()
     }
 
     /// Returns whether the repair is non-urgent maintenance.

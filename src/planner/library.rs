@@ -26,8 +26,8 @@ pub const SHIPPED: &[(&str, &str)] = &[
     ("verify-backup", include_str!("../../repairs/verify-backup.toml")),
     ("evacuate", include_str!("../../repairs/evacuate.toml")),
     ("pull", include_str!("../../repairs/pull.toml")),
-    ("prune", include_str!("../../repairs/prune.toml")),
     ("purge", include_str!("../../repairs/purge.toml")),
+    ("purge-unreachable", include_str!("../../repairs/purge-unreachable.toml")),
     ("re-replicate", include_str!("../../repairs/re-replicate.toml")),
     ("relocate", include_str!("../../repairs/relocate.toml")),
     ("repack", include_str!("../../repairs/repack.toml")),
@@ -227,7 +227,15 @@ mod tests {
         assert_eq!(repairs.by_name.len(), SHIPPED.len());
         assert_eq!(
             repairs.preemptible_names(),
-            ["back-up", "expire-backups", "prune", "repack", "scrub", "verify", "verify-backup"]
+            [
+                "back-up",
+                "expire-backups",
+                "purge-unreachable",
+                "repack",
+                "scrub",
+                "verify",
+                "verify-backup"
+            ]
         );
     }
 

@@ -45,7 +45,7 @@ pub fn plan_with_load(
     in_flight: &dyn InFlightLoad,
     seed: u64,
 ) -> Result<Plan, Deferral> {
-    if matches!(repair.step, Step::Purge | Step::Prune) {
+    if matches!(repair.step, Step::Purge | Step::PurgeUnreachable) {
         return plan_purge(finding, repair, fleet, in_flight);
     }
     if repair.step.is_repository_wide() {
@@ -78,7 +78,7 @@ pub fn plan_with_load(
         Step::Resume => planner.unfinished_fileserver()?,
         // Only `Remove` reaches this arm. The other steps returned above.
         Step::Remove
-        | Step::Prune
+        | Step::PurgeUnreachable
         | Step::Purge
         | Step::RecoverPush
         | Step::SetReplication
@@ -452,8 +452,8 @@ impl Planner<'_> {
 }
 
 /// Plans the purge of the quarantined replica named by the goal, or else of the replica at its
-/// normal path. The repository may exist only as a tombstone. Also plans a prune, which likewise
-/// needs no replica row.
+/// normal path. The repository may exist only as a tombstone. Also plans `purge-unreachable`, which
+/// likewise needs no replica row.
 ///
 /// Planning rejects only removals that the database shows to be unsafe. The worker checks the other
 /// replicas' agents again before it removes anything.

@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use trued_db::Database;
 use trued_db::secrets::{self, Secret};
+use trued_model::units::millis;
 use trued_model::{DurationMs, Timestamp};
 use trued_queue::RedisCache;
 use trued_runtime::clock;
@@ -133,10 +134,6 @@ impl LeaseStore {
         let payload = serde_json::to_vec(&(expires_at, value)).ok()?;
         Some([self.mac(key, &payload)?.as_bytes().as_slice(), payload.as_slice()].concat())
     }
-}
-
-fn millis(duration: Duration) -> DurationMs {
-    DurationMs::try_from(duration.as_millis()).unwrap_or(DurationMs::MAX)
 }
 
 /// A leased cache of one kind of value.

@@ -16,7 +16,7 @@ use trued_config::Config;
 use trued_controller::goal_sync::restore_state;
 use trued_db::Database;
 use trued_goals::Goal;
-use trued_goals::library::{FallbackVersions, GoalEntry, GoalLibrary};
+use trued_goals::library::{GoalEntry, GoalLibrary};
 use trued_goals::overrides::{self, GoalOverride};
 use trued_goals::session::{GoalError, GoalEvaluator, RecheckBatcher};
 use trued_model::finding::Subject;
@@ -132,8 +132,6 @@ pub struct OverrideSources {
     pub db: Database,
     /// Overrides from the configuration.
     pub configured: Arc<Vec<GoalOverride>>,
-    /// Previous versions that this process's controller fell back to after an edit.
-    pub fallbacks: FallbackVersions,
 }
 
 impl GoalReloader {
@@ -154,7 +152,6 @@ impl GoalReloader {
             ServerError::invalid(problem.message)
                 .hint("set the goals directory with goals.directory (TRUED_GOALS__DIRECTORY)")
         })?;
-        let library = library.with_fallbacks(&overrides.fallbacks);
         let mut files = Self { library, repairs, shared, overrides, unknown_goals: Vec::new() };
         files.publish().await;
         Ok(files)
@@ -283,11 +280,7 @@ mod tests {
         let file = directory.path().join("probe.sql");
         std::fs::write(&file, goal("before")).unwrap();
         let (db, shared) = (scratch.database().clone(), SharedGoals::default());
-        let overrides = OverrideSources {
-            db: db.clone(),
-            configured: Arc::default(),
-            fallbacks: FallbackVersions::default(),
-        };
+        let overrides = OverrideSources { db: db.clone(), configured: Arc::default() };
         let repairs = Arc::new(trued_planner::library::shipped().unwrap()).into();
         let files = GoalReloader::open(
             Some(directory.path()),

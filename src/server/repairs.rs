@@ -123,7 +123,6 @@ mod tests {
     use super::*;
     use crate::files::{GoalReloader, OverrideSources, SharedGoals};
     use trued_db::scratch::ScratchDatabase;
-    use trued_goals::library::FallbackVersions;
     use trued_goals::session::GoalEvaluator;
     use trued_planner::library::write_shipped;
 
@@ -142,11 +141,7 @@ mod tests {
             DefinitionDirectories { goals: Some(goals.clone()), repairs: Some(repairs.clone()) };
         let current = RepairRegistry::from(Arc::new(directories.repairs().unwrap()));
         let (db, shared) = (scratch.database().clone(), SharedGoals::default());
-        let overrides = OverrideSources {
-            db,
-            configured: Arc::default(),
-            fallbacks: FallbackVersions::default(),
-        };
+        let overrides = OverrideSources { db, configured: Arc::default() };
         let source = GoalEvaluator::new(scratch.url()).unwrap();
         let mut files = GoalReloader::open(
             Some(goals.as_path()),

@@ -21,7 +21,6 @@ use trued_controller::{Controller, HeartbeatConfig, removal_markers};
 use trued_db::components::KeyStatus;
 use trued_db::fleet::FleetIdentity;
 use trued_db::{Database, Engine, address, components, goals_role, repositories};
-use trued_goals::library::FallbackVersions;
 use trued_goals::overrides::GoalOverride;
 use trued_goals::session::{GoalError, GoalEvaluator, RecheckBatcher, RepositoryResolver};
 use trued_model::fleet::Fileserver;
@@ -111,11 +110,8 @@ impl ProcessContext {
         let configured_overrides =
             config.goals.overrides.iter().cloned().map(settings::goal_override).collect();
         let configured_overrides: Arc<Vec<GoalOverride>> = Arc::new(configured_overrides);
-        let overrides = OverrideSources {
-            db: db.clone(),
-            configured: Arc::clone(&configured_overrides),
-            fallbacks: FallbackVersions::default(),
-        };
+        let overrides =
+            OverrideSources { db: db.clone(), configured: Arc::clone(&configured_overrides) };
         let files = GoalReloader::open(
             directories.goals.as_deref(),
             source.clone(),

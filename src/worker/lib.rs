@@ -12,10 +12,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use trued_db::Database;
-use trued_model::DurationMs;
 use trued_model::attempt::Step;
 use trued_model::finding::Subject;
 use trued_model::rng::Rng;
+use trued_model::units::millis;
 use trued_planner::RepairRegistry;
 use trued_queue::{AttemptHandler, AttemptNotifier, ReconcileTrigger, WorkerPoolConfig};
 use trued_replication::push::PushCoordinator;
@@ -190,9 +190,4 @@ impl Worker {
             .filter(|step| *step != Step::Exec || self.programs.allowed())
             .collect()
     }
-}
-
-/// Converts a duration to the milliseconds stored in the database, saturating on overflow.
-fn millis(duration: Duration) -> DurationMs {
-    DurationMs::try_from(duration.as_millis()).unwrap_or(DurationMs::MAX)
 }

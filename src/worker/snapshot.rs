@@ -109,7 +109,7 @@ impl RepositorySnapshot {
                 self.require_replica(destination_id)?;
             }
             // Also runs on fileservers without a replica.
-            Step::Prune => {}
+            Step::PurgeUnreachable => {}
             Step::Resume => self.require_in_transition(destination_id)?,
             Step::Remove | Step::Purge => self.require_removable(destination_id)?,
             Step::Replicate if plan.source_id.is_none() => {

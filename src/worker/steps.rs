@@ -72,7 +72,7 @@ pub(super) async fn run(ctx: &StepContext<'_>, snapshot: RepositorySnapshot) -> 
         Step::Verify => verify::verify(ctx, snapshot).await,
         Step::Scrub => scrub::scrub(ctx, snapshot).await,
         Step::Repack => repack::repack(ctx).await,
-        Step::Prune => prune::prune(ctx, snapshot).await,
+        Step::PurgeUnreachable => prune::prune(ctx, snapshot).await,
         Step::Resume => resume::resume(ctx, snapshot).await,
         Step::Remove => remove::remove(ctx, snapshot).await,
         Step::Purge => purge::purge(ctx.worker, ctx.attempt, ctx.control, ctx.barrier).await,

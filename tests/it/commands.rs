@@ -154,6 +154,7 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("health unmute", "REDIS_DOWN --dry-run", 0),
     ("config check", "", 0),
     ("config show", "", 0),
+    ("config export-builtins", "DIRECTORY", 0),
 ];
 
 /// A goal that is unmet while `demo` exists, with a repair that cannot fix it.

@@ -1,22 +1,46 @@
 //! `script/demo`, the first command that the README suggests after a build.
 
 use crate::support::process::program;
-use crate::support::source::small;
+use crate::support::source::{git, small};
+use std::path::Path;
 use std::process::Command;
 
-#[test]
-fn demo_heals_a_replica_and_cleans_up() {
-    let directory = tempfile::tempdir().expect("create directory");
-    let (source, scratch) = (small(directory.path(), "source", 2), directory.path().join("tmp"));
+const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/script");
+
+/// Runs the demo with its temporary files below `directory`.
+fn assert_heals_and_cleans_up(demo: &mut Command, directory: &Path) {
+    let scratch = directory.join("tmp");
     std::fs::create_dir(&scratch).expect("create directory");
-    let output = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/script/demo"))
-        .arg(source)
-        .env("PROGRAM", program())
-        .env("TMPDIR", &scratch)
-        .output()
-        .expect("run script/demo");
+    let output =
+        demo.env("PROGRAM", program()).env("TMPDIR", &scratch).output().expect("run script/demo");
     let printed = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{printed}{}", String::from_utf8_lossy(&output.stderr));
     assert!(printed.contains("the replica was missing"), "{printed}");
     assert_eq!(std::fs::read_dir(&scratch).expect("list directory").count(), 0);
+}
+
+#[test]
+fn demo_heals_a_replica_and_cleans_up() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let source = small(directory.path(), "source", 2);
+    let mut demo = Command::new(Path::new(SCRIPTS).join("demo"));
+    assert_heals_and_cleans_up(demo.arg(source), directory.path());
+}
+
+#[test]
+fn demo_runs_in_a_shallow_clone() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let url = format!("file://{}", small(directory.path(), "source", 2).display());
+    git(directory.path(), &["clone", "-q", "--depth=1", &url, "checkout"]);
+    let [scripts, sources] = ["checkout/script", "checkout/src"].map(|name| {
+        let path = directory.path().join(name);
+        std::fs::create_dir(&path).expect("create directory");
+        path
+    });
+    std::fs::write(sources.join("main.rs"), "fn main() {}\n").expect("write file");
+    for name in ["demo", "needs.sh"] {
+        std::os::unix::fs::symlink(Path::new(SCRIPTS).join(name), scripts.join(name))
+            .expect("create link");
+    }
+    assert_heals_and_cleans_up(&mut Command::new(scripts.join("demo")), directory.path());
 }

@@ -10,7 +10,7 @@ use sqlx::{Connection as _, Executor as _, PgConnection, Row as _, SqliteConnect
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use trued_db::Engine;
-use trued_db::scratch::ScratchDatabase;
+use trued_db::scratch::{ScratchDatabase, SyntheticBacklog};
 use trued_db::synthetic_fleet::{self, SyntheticFleet};
 use trued_db::testing::postgres;
 use trued_db::testing::statements::{Statement, statements};
@@ -32,7 +32,6 @@ const LARGE_TABLES: [&str; 7] = [
 const FULL_SCAN_ALLOWLIST: &[(&str, &str)] = &[
     ("backlog::", "creates test data"),
     ("synthetic_fleet::", "creates or monitors a benchmark fleet"),
-    ("drains::blockers", "run on demand during a drain; reads the waiting findings"),
     ("goals::close", "closes the findings of removed goals, which may be all findings"),
     ("events::opened", "reads a limited number of the newest findings"),
     ("history::", "batches use a limit that the generic plan does not know"),
@@ -41,10 +40,6 @@ const FULL_SCAN_ALLOWLIST: &[(&str, &str)] = &[
     ("report::backlog::ids", "pages through the findings that an operator selected"),
     ("report::timeline::closed, of a fileserver", "reads newest first, up to a limit"),
     ("report::timeline::ended, of a fileserver", "reads newest first, up to a limit"),
-    (
-        "repositories::page_under_replicated",
-        "counts the replicas of each under-replicated candidate",
-    ),
     ("maintenance_leases::count_affected", "run on demand; reads every repository of a fileserver"),
     ("candidates::populations", "the background scan counts everything once per pass"),
     ("candidates::upper_bound", "finds the end of a batch by reading a fixed number of IDs"),
@@ -281,6 +276,7 @@ async fn no_full_scans_on_postgres() {
     synthetic_fleet::insert_ready_findings(scratch.database(), 0, 10_000)
         .await
         .expect("insert findings");
+    SyntheticBacklog::add_traffic(scratch.database(), 3).await.expect("insert traffic");
     let mut connection =
         PgConnection::connect(scratch.url()).await.expect("connect to the database");
     for text in SEED_HISTORY.split(';') {

@@ -65,6 +65,11 @@ fn format_examples(group: &RepositoryGroup) -> String {
     }
 }
 
+/// Whether every repository is known to be fully replicated.
+fn is_all_healthy(inputs: &HealthInputs<'_>) -> bool {
+    inputs.repositories.is_some_and(|counts| counts.healthy == counts.total())
+}
+
 /// Describes who is affected by a raised code.
 pub(super) fn impact(code: &str, inputs: &HealthInputs<'_>) -> Option<String> {
     Some(match code {
@@ -78,6 +83,9 @@ pub(super) fn impact(code: &str, inputs: &HealthInputs<'_>) -> Option<String> {
         "REPOSITORY_READ_ONLY" => {
             format!("pushes fail for {}", format_examples(&inputs.repositories?.read_only))
         }
+        "FILESERVER_DOWN" | "FILESERVER_EMPTY" if is_all_healthy(inputs) => {
+            "no repository is affected".to_owned()
+        }
         "FILESERVER_DOWN" | "FILESERVER_EMPTY" => {
             let degraded = Some(&inputs.repositories?.degraded).filter(|group| group.count > 0)?;
             format!("degraded but still writable: {}", format_examples(degraded))
@@ -89,7 +97,9 @@ pub(super) fn impact(code: &str, inputs: &HealthInputs<'_>) -> Option<String> {
 /// Describes what trued is doing about a raised code.
 pub(super) fn action(code: &str, inputs: &HealthInputs<'_>) -> Option<String> {
     match code {
-        "FILESERVER_DOWN" => grace_period(inputs).or_else(|| restoration(inputs)),
+        "FILESERVER_DOWN" => grace_period(inputs)
+            .or_else(|| restoration(inputs))
+            .or_else(|| is_all_healthy(inputs).then(|| "no repair is needed".to_owned())),
         "REPOSITORY_READ_ONLY" | "LAST_REPLICA" => {
             restoration(inputs).or_else(|| Some("no repair is queued yet".to_owned()))
         }
@@ -139,6 +149,7 @@ mod tests {
     use super::*;
     use trued_api_types::{GoalForecast, RepositoryCounts};
     use trued_db::report::GoalBacklog;
+    use trued_model::fleet::Health;
 
     #[test]
     fn losing_every_router_is_an_error() {
@@ -152,6 +163,28 @@ mod tests {
         assert_eq!((one.level.as_str(), one.codes), ("HEALTH_WARN", vec!["COMPONENT_DOWN".into()]));
         assert_eq!(one.details[0].message, "no heartbeat from router a");
         assert_eq!(health(Role::Worker, 0).details[0].impact.as_deref(), Some("no repair can run"));
+    }
+
+    #[test]
+    fn replaced_fileserver_affects_no_repository() {
+        let none = BacklogCounts::default();
+        let mut server = trued_planner::testing::fileserver(1, 1);
+        (server.health, server.counts_for_replication) = (Health::Offline, false);
+        let fileservers = [server];
+        let describe = |repositories: Option<&RepositoryCounts>| {
+            let inputs =
+                HealthInputs { repositories, fileservers: &fileservers, ..facts(&[], &none, &[]) };
+            let cause = report(&inputs).details.pop().unwrap();
+            assert_eq!(cause.code, "FILESERVER_DOWN");
+            (cause.impact, cause.action)
+        };
+        let healthy = RepositoryCounts { healthy: 5, ..RepositoryCounts::default() };
+        let (impact, action) = describe(Some(&healthy));
+        assert_eq!(impact.unwrap(), "no repository is affected");
+        assert_eq!(action.unwrap(), "no repair is needed");
+        let read_only = RepositoryGroup { count: 1, examples: vec!["a".into()] };
+        assert_eq!(describe(Some(&RepositoryCounts { read_only, ..healthy })), (None, None));
+        assert_eq!(describe(None), (None, None), "the counts are unknown");
     }
 
     #[test]

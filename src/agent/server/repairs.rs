@@ -50,6 +50,26 @@ pub(super) async fn verify(
     headers: PeerHeaders,
     bytes: Body,
 ) -> Result<Response, RpcErrorResponse> {
+    check_replica(agent, id, headers, bytes, false).await
+}
+
+pub(super) async fn scrub(
+    State(agent): State<Arc<AgentState>>,
+    Path(id): Path<String>,
+    headers: PeerHeaders,
+    bytes: Body,
+) -> Result<Response, RpcErrorResponse> {
+    check_replica(agent, id, headers, bytes, true).await
+}
+
+/// Verifies a replica. With `is_scrub`, always checks every object.
+async fn check_replica(
+    agent: Arc<AgentState>,
+    id: String,
+    headers: PeerHeaders,
+    bytes: Body,
+    is_scrub: bool,
+) -> Result<Response, RpcErrorResponse> {
     let id = parse_repository_id(&id)?;
     let verified = agent.authorize(&headers, Action::Verify, Some(id))?;
     let request: ChecksumRequest = body(bytes, MAX_BODY_SIZE).await?;
@@ -60,7 +80,7 @@ pub(super) async fn verify(
     let (verify_mark, fingerprint) = begin_verification(&agent, id).await?;
     let store = Arc::clone(&agent.store);
     // Git failed while serving this replica, and refs and pack trailers may not reveal the cause.
-    let deep = store.inventory.needs_full_check(id, trued_runtime::clock::now());
+    let deep = is_scrub || store.inventory.needs_full_check(id, trued_runtime::clock::now());
     Ok(operation::ndjson_stream(&agent.tasks, writer.cancel.clone(), move |work| async move {
         let _guards = (verify_mark, permit, writer);
         let mut response = if deep {
@@ -317,29 +337,6 @@ pub(super) fn check_same_repository(
         RpcErrorCode::BadRequest,
         format!("the path names repository {path}, but the body names {body}"),
     ))
-}
-
-pub(super) async fn scrub(
-    State(agent): State<Arc<AgentState>>,
-    Path(id): Path<String>,
-    headers: PeerHeaders,
-    bytes: Body,
-) -> Result<Response, RpcErrorResponse> {
-    let id = parse_repository_id(&id)?;
-    let verified = agent.authorize(&headers, Action::Verify, Some(id))?;
-    let request: ChecksumRequest = body(bytes, MAX_BODY_SIZE).await?;
-    fence(&agent, id, &verified.grant, request.fence).await?;
-    let writer =
-        agent.epochs.write_concurrent(id, verified.grant.epoch, &agent.tasks.token()).await?;
-    let permit = acquire_permit(&agent.transfer_permits, "transfers").await?;
-    let (verify_mark, fingerprint) = begin_verification(&agent, id).await?;
-    let store = Arc::clone(&agent.store);
-    Ok(operation::ndjson_stream(&agent.tasks, writer.cancel.clone(), move |work| async move {
-        let _guards = (verify_mark, permit, writer);
-        let mut response = storage::scrub(&store, id, &work).await?;
-        response.generation = store.accept(id, fingerprint).await;
-        Ok(response)
-    }))
 }
 
 pub(super) async fn repack(

@@ -6,7 +6,7 @@ use axum::Json;
 use axum::extract::{Path, Query, State};
 use trued_admin::Admin;
 use trued_admin::git_tokens;
-use trued_admin::tokens::TokenQuery;
+use trued_admin::pagination::PageQuery;
 use trued_api_types::{
     ChangeResponse, CreateGitTokenRequest, CreateGitTokenResponse, GitTokenList, RevokeTokenRequest,
 };
@@ -14,7 +14,7 @@ use trued_api_types::{
 /// `GET /api/v1/git-tokens?after=&limit=`
 pub async fn list(
     State(admin): State<Admin>,
-    Query(query): Query<TokenQuery>,
+    Query(query): Query<PageQuery>,
 ) -> ApiResult<GitTokenList> {
     Ok(Json(git_tokens::list(&admin, query).await?))
 }

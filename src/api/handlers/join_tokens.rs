@@ -4,7 +4,7 @@ use crate::auth::Authenticated;
 use crate::error::ApiResult;
 use axum::Json;
 use axum::extract::{Path, Query, State};
-use trued_admin::tokens::TokenQuery;
+use trued_admin::pagination::PageQuery;
 use trued_admin::{Admin, join};
 use trued_api_types::{
     ChangeResponse, CreateJoinTokenRequest, CreateJoinTokenResponse, JoinTokenList,
@@ -14,7 +14,7 @@ use trued_api_types::{
 /// `GET /api/v1/join-tokens?after=&limit=`
 pub async fn list(
     State(admin): State<Admin>,
-    Query(query): Query<TokenQuery>,
+    Query(query): Query<PageQuery>,
 ) -> ApiResult<JoinTokenList> {
     Ok(Json(join::list_tokens(&admin, query).await?))
 }

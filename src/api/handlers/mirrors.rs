@@ -4,7 +4,7 @@ use crate::auth::Authenticated;
 use crate::error::ApiResult;
 use axum::Json;
 use axum::extract::{Path, Query, State};
-use trued_admin::tokens::TokenQuery;
+use trued_admin::pagination::PageQuery;
 use trued_admin::{Admin, mirrors};
 use trued_api_types::{
     AddMirrorRequest, AddMirrorResponse, ChangeResponse, MirrorDetails, MirrorList,
@@ -14,7 +14,7 @@ use trued_api_types::{
 /// `GET /api/v1/mirrors?after=&limit=`
 pub async fn list(
     State(admin): State<Admin>,
-    Query(query): Query<TokenQuery>,
+    Query(query): Query<PageQuery>,
 ) -> ApiResult<MirrorList> {
     Ok(Json(mirrors::list(&admin, query).await?))
 }

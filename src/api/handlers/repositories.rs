@@ -5,7 +5,8 @@ use crate::error::ApiResult;
 use axum::Json;
 use axum::extract::{Path, Query, State};
 use trued_admin::Admin;
-use trued_admin::repositories::{self, LagQuery, RepositoryQuery};
+use trued_admin::pagination::PageQuery;
+use trued_admin::repositories::{self, RepositoryQuery};
 use trued_api_types::{
     BackupRequest, ChangeResponse, DefaultReplicationFactor, LaggingReplicaList, RepositoryDetails,
     RepositoryList, ScrubRequest, SetReplicationFactorRequest,
@@ -22,7 +23,7 @@ pub async fn list(
 /// `GET /api/v1/lagging-replicas?after=&limit=`
 pub async fn lagging(
     State(admin): State<Admin>,
-    Query(query): Query<LagQuery>,
+    Query(query): Query<PageQuery>,
 ) -> ApiResult<LaggingReplicaList> {
     Ok(Json(repositories::lagging(&admin, query).await?))
 }

@@ -4,14 +4,14 @@ use crate::auth::Authenticated;
 use crate::error::ApiResult;
 use axum::Json;
 use axum::extract::{Query, State};
-use trued_admin::tokens::TokenQuery;
+use trued_admin::pagination::PageQuery;
 use trued_admin::{Admin, ssh_keys};
 use trued_api_types::{AddSshKeyRequest, ChangeResponse, RemoveSshKeyRequest, SshKeyList};
 
 /// `GET /api/v1/ssh-keys?after=&limit=`
 pub async fn list(
     State(admin): State<Admin>,
-    Query(query): Query<TokenQuery>,
+    Query(query): Query<PageQuery>,
 ) -> ApiResult<SshKeyList> {
     Ok(Json(ssh_keys::list(&admin, query).await?))
 }

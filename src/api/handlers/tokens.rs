@@ -5,7 +5,8 @@ use crate::error::ApiResult;
 use axum::Json;
 use axum::extract::{Path, Query, State};
 use trued_admin::Admin;
-use trued_admin::tokens::{self, TokenQuery};
+use trued_admin::pagination::PageQuery;
+use trued_admin::tokens;
 use trued_api_types::{
     ChangeResponse, CreateTokenRequest, CreateTokenResponse, RevokeTokenRequest, TokenList,
 };
@@ -13,7 +14,7 @@ use trued_api_types::{
 /// `GET /api/v1/tokens?after=&limit=`
 pub async fn list(
     State(admin): State<Admin>,
-    Query(query): Query<TokenQuery>,
+    Query(query): Query<PageQuery>,
 ) -> ApiResult<TokenList> {
     Ok(Json(tokens::list(&admin, query).await?))
 }

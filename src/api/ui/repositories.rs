@@ -54,14 +54,14 @@ pub async fn list(
     {
         return Ok(Redirect::to(&format!("/repositories/{}", url_encode(name))).into_response());
     }
-    // Names are sorted, so those with this prefix directly follow it.
-    let after = if params.after.is_empty() { name } else { &params.after };
     let under_replicated = params.which == "under-replicated";
+    // In a list sorted by name, the names with this prefix directly follow it.
+    let after = if params.after.is_empty() && !under_replicated { name } else { &params.after };
     let query = serde_json::json!({ "after": after, "limit": PAGE_SIZE, "under_replicated": under_replicated, "removed": removed });
     let mut list = repositories::list(&admin, parse_query(query)?).await?;
     let all = list.repositories.len();
     list.repositories.retain(|row| row.name.starts_with(name));
-    let after = list.next.filter(|_| list.repositories.len() == all);
+    let after = list.next.filter(|_| under_replicated || list.repositories.len() == all);
     let next_url = |after: String| {
         url_with_query(
             "/repositories",

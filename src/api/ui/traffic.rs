@@ -43,7 +43,10 @@ struct TrafficPage {
     sort: TrafficSort,
     minutes: i64,
     tabs: [(&'static str, Vec<Tab>); 2],
+    /// Empty while `is_pending`.
     report: TrafficReport,
+    /// Whether the first ranking is still being computed.
+    is_pending: bool,
 }
 
 /// A link that changes the ranking.
@@ -96,7 +99,7 @@ pub async fn show(
     let minutes = params.minutes.filter(|minutes| PERIODS.contains(minutes)).unwrap_or(PERIODS[0]);
     let query =
         serde_json::json!({ "sort": sort, "window_ms": minutes * 60_000, "limit": MAX_ROWS });
-    let report = top::report(&admin, parse_query(query)?).await?;
+    let report = top::report_without_waiting(&admin, parse_query(query)?).await?;
     let trends = trends::read(&admin).await?;
     let tab = |label: String, measure: TrafficSort, period: i64| Tab {
         label,
@@ -112,6 +115,12 @@ pub async fn show(
         sort,
         minutes,
         tabs: [("Rank by", measures.into()), ("Period", periods.into())],
-        report,
+        is_pending: report.is_none(),
+        report: report.unwrap_or_else(|| TrafficReport {
+            now: trends.now,
+            since: trends.now,
+            total: TrafficTotals::default(),
+            top: Vec::new(),
+        }),
     })
 }

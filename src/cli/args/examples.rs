@@ -147,6 +147,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("health unmute", "trued health unmute FILESERVER_DOWN --reason 'fs-07 is back'"),
     ("config check", "trued config check --config trued.toml --connect"),
     ("config show", "trued config show --origin"),
+    ("config export-builtins", "trued config export-builtins /etc/trued"),
     ("completions", "trued completions bash > /etc/bash_completion.d/trued"),
     ("man", "trued man goal check | man -l -"),
 ];

@@ -118,9 +118,8 @@ pub enum RepoSubcommand {
     },
     /// List repositories.
     List {
-        /// List only under-replicated repositories with an open finding; exit code 3 if there are
-        /// any. An offline fileserver causes no finding during its grace period, unless only one
-        /// healthy replica is left.
+        /// List only repositories that are degraded, read-only or unavailable, as counted by `trued
+        /// status`; exit code 3 if there are any.
         #[arg(long)]
         under_replicated: bool,
         /// List each replica that is out of sync, with its version and lag, even during the grace

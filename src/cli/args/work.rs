@@ -184,7 +184,8 @@ pub enum RepairSubcommand {
         /// Repair name.
         name: String,
     },
-    /// Validate repair files. Defaults to the configured files. Exit code 1 if a file is invalid.
+    /// Validate repair files. Defaults to those in `repairs.directory`, else those in the data
+    /// directory, else the built-in repairs. Exit code 1 if a file is invalid.
     Check {
         /// Repair files.
         #[arg(value_name = "FILE")]

@@ -150,6 +150,17 @@ fn mass_outage_trips_offline_breaker() {
 }
 
 #[test]
+fn fileservers_that_never_responded_trip_no_breaker() {
+    let (reachability, mut all) = (Reachability::default(), fleet(4, 4));
+    let outage = checks(&input(&reachability, &all, 1), &[]);
+    assert_eq!(names(&outage), [OFFLINE, "rack:rack-1", "rack:rack-2"]);
+    for server in &mut all {
+        server.seen_at = None;
+    }
+    assert!(names(&checks(&input(&reachability, &all, 1), &[])).is_empty());
+}
+
+#[test]
 fn empty_or_uncompared_disks_trip_offline_breaker() {
     let reachability = all_responded(4);
     let tripped = |change: fn(&mut Fileserver)| {

@@ -1,13 +1,13 @@
 //! Reads the availability of repositories from the views `repository_health` and
 //! `impaired_repositories`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::super::values::{Ids, parse_enum};
 use super::super::{Database, Result, SqlContext, on};
 use trued_api_types::{RepositoryCounts, RepositoryGroup};
 use trued_model::fleet::Availability;
-use trued_model::id::RepositoryId;
+use trued_model::id::{FileserverId, RepositoryId};
 
 /// Returns whether [`count`] reads fewer than `limit` index entries. Reads at most `limit` entries
 /// of each index itself.
@@ -96,4 +96,62 @@ pub async fn of(
     let rows: Vec<(i64, String)> = on!(db, p => sqlx::query_as(sql).bind(&ids).fetch_all(p).await)
         .sql_context("reading the availability of repositories")?;
     rows.into_iter().map(|(id, word)| Ok((RepositoryId(id), parse_enum(&word)?))).collect()
+}
+
+/// Returns the repositories that are not healthy among the first `window` candidates with an ID
+/// above `after`, in ascending order. Also returns the last candidate if more may follow.
+///
+/// Unlike a query on `impaired_repositories`, the cost does not grow with the size of an outage.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn impaired_after(
+    db: &Database,
+    after: RepositoryId,
+    window: u16,
+) -> Result<(Vec<RepositoryId>, Option<RepositoryId>)> {
+    let context = "listing under-replicated repositories";
+    let (size, limit) = (usize::from(window), i64::from(window));
+    let found: Vec<RepositoryId> = on!(db, p => sqlx::query_scalar(
+        "/* report::availability::candidates */
+         SELECT id FROM (SELECT id FROM repositories
+                          WHERE miscounted AND id > $1 ORDER BY id LIMIT $2) AS a
+         UNION SELECT id FROM (SELECT DISTINCT repository_id AS id FROM replicas
+                                WHERE NOT in_sync AND repository_id > $1 ORDER BY 1 LIMIT $2) AS b
+         UNION SELECT id FROM (SELECT DISTINCT repository_id AS id FROM replicas
+                                WHERE state <> 'live' AND repository_id > $1
+                                ORDER BY 1 LIMIT $2) AS c
+         ORDER BY 1 LIMIT $2",
+    )
+    .bind(after).bind(limit).fetch_all(p).await)
+    .sql_context(context)?;
+    let mut candidates: BTreeSet<_> = found.into_iter().collect();
+    let window_end =
+        |ids: &BTreeSet<RepositoryId>| ids.last().copied().filter(|_| ids.len() >= size);
+    let down: Vec<FileserverId> = on!(db, p => sqlx::query_scalar(
+        "/* report::availability::down */ SELECT id FROM fileservers \
+         WHERE health = 'offline' OR empty_since IS NOT NULL",
+    )
+    .fetch_all(p).await)
+    .sql_context(context)?;
+    for fileserver in down {
+        // Each fileserver narrows the range for the next one.
+        let until = window_end(&candidates).map_or(i64::MAX, |id| id.0);
+        let found: Vec<RepositoryId> = on!(db, p => sqlx::query_scalar(
+            "/* report::availability::candidates_on */ SELECT repository_id FROM replicas \
+             WHERE fileserver_id = $1 AND repository_id > $2 AND repository_id <= $3 \
+             ORDER BY repository_id LIMIT $4",
+        )
+        .bind(fileserver).bind(after).bind(until).bind(limit).fetch_all(p).await)
+        .sql_context(context)?;
+        candidates.extend(found);
+        while candidates.len() > size {
+            candidates.pop_last();
+        }
+    }
+    let next = window_end(&candidates);
+    let ids: Vec<_> = candidates.into_iter().collect();
+    let mut impaired = of(db, &ids).await?;
+    impaired.retain(|_, availability| *availability != Availability::Healthy);
+    Ok((impaired.into_keys().collect(), next))
 }

@@ -94,3 +94,20 @@ pub async fn by_minute(db: &Database, since: Timestamp) -> Result<Vec<(Timestamp
     };
     Ok(rows.into_iter().map(entry).collect())
 }
+
+/// Returns whether fewer than `limit` rows are stored from `since` on. Reads at most `limit` rows.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn is_cheap_to_rank(db: &Database, since: Timestamp, limit: i64) -> Result<bool> {
+    let rows: i64 = on!(db, p => sqlx::query_scalar(
+        "/* report::traffic::is_cheap_to_rank */ SELECT count(*) FROM (SELECT minute \
+         FROM traffic_minutes WHERE minute >= $1 ORDER BY minute LIMIT $2) AS s",
+    )
+    .bind(since)
+    .bind(limit)
+    .fetch_one(p)
+    .await)
+    .map_err(|source| DatabaseError::Sql { context: "counting traffic rows", source })?;
+    Ok(rows < limit)
+}

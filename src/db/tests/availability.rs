@@ -4,8 +4,10 @@ use super::{execute, fileservers, on_each_engine, repository};
 use crate::report::availability;
 use crate::{Database, on};
 use trued_model::fleet::Availability;
+use trued_model::id::RepositoryId;
 
-/// Returns the counts in the order of [`Availability::ALL`], after comparing the two views.
+/// Returns the counts in the order of [`Availability::ALL`], after comparing the two views and the
+/// paged list.
 async fn counts(db: &Database) -> Vec<i64> {
     let list = async |sql: &'static str| -> Vec<(String, String)> {
         on!(db, p => sqlx::query_as(sql).fetch_all(p).await).unwrap()
@@ -14,6 +16,19 @@ async fn counts(db: &Database) -> Vec<i64> {
     let defined = "SELECT repository, availability FROM repository_health \
                    WHERE availability <> 'healthy' ORDER BY 1";
     assert_eq!(list(indexed).await, list(defined).await);
+    let sql = "SELECT repository_id FROM impaired_repositories ORDER BY 1";
+    let impaired: Vec<RepositoryId> =
+        on!(db, p => sqlx::query_scalar(sql).fetch_all(p).await).unwrap();
+    for window in [1, 2, 9] {
+        let (mut paged, mut cursor) = (Vec::new(), Some(RepositoryId(0)));
+        while let Some(after) = cursor {
+            let (ids, next) = availability::impaired_after(db, after, window).await.unwrap();
+            assert!(ids.len() <= usize::from(window));
+            paged.extend(ids);
+            cursor = next;
+        }
+        assert_eq!(paged, impaired, "window of {window}");
+    }
     let counts = availability::count(db).await.unwrap();
     Availability::ALL.iter().map(|kind| counts.of(*kind)).collect()
 }
@@ -41,6 +56,13 @@ on_each_engine! {
                 [0, 1, 2, 1],
             ),
             ("UPDATE repositories SET removed_at = 1 WHERE name = 'single'", [0, 1, 2, 0]),
+            ("UPDATE replicas SET in_sync = TRUE", [1, 1, 1, 0]),
+            ("UPDATE repositories SET replication_factor = 4 WHERE name = 'b'", [0, 2, 1, 0]),
+            (
+                "UPDATE replicas SET in_sync = FALSE \
+                 WHERE fileserver_id = (SELECT id FROM fileservers WHERE name = 'fs3')",
+                [0, 1, 2, 0],
+            ),
         ] {
             execute(db, change).await;
             assert_eq!(counts(db).await, expected, "{change}");

@@ -1,8 +1,8 @@
 //! Tests of fileservers, components, imports, the fleet row and schema versions.
 
 use super::{
-    component, evaluate, execute, fileservers, next_tick, on_each_engine, query_i64, repository,
-    repository_rows, test_checksum,
+    component, execute, fileservers, next_tick, on_each_engine, query_i64, repository,
+    test_checksum,
 };
 use crate::fleet::{FleetIdentity, ensure};
 use crate::repositories::{
@@ -339,19 +339,9 @@ on_each_engine! {
         let names = |page: Vec<trued_model::fleet::Repository>| {
             page.into_iter().map(|entry| entry.name).collect::<Vec<_>>()
         };
-        assert_eq!(names(page(db, "", 3, false).await.unwrap()), ["a", "b", "c"]);
-        assert_eq!(names(page(db, "c", 3, false).await.unwrap()), ["d"]);
-        assert!(page(db, "", 9, true).await.unwrap().is_empty());
+        assert_eq!(names(page(db, "", 3).await.unwrap()), ["a", "b", "c"]);
+        assert_eq!(names(page(db, "c", 3).await.unwrap()), ["d"]);
         let b = by_name(db, "b").await.unwrap().unwrap();
-        evaluate(db, "g", &repository_rows([b.id.0, b.id.0 - 1])).await;
-        assert!(page(db, "", 9, true).await.unwrap().is_empty(), "no replica is missing");
-        execute(
-            db,
-            "UPDATE replicas SET in_sync = FALSE WHERE fileserver_id = (SELECT min(id) \
-             FROM fileservers) AND repository_id = (SELECT id FROM repositories WHERE name = 'b')",
-        )
-        .await;
-        assert_eq!(names(page(db, "", 9, true).await.unwrap()), ["b"]);
         assert_eq!(by_ids(db, &[b.id, RepositoryId(99)]).await.unwrap(), [b]);
         rejection(by_ids(db, &vec![RepositoryId(1); 10_001]).await);
     }
@@ -382,7 +372,7 @@ on_each_engine! {
         )
         .await;
         let after: Vec<_> =
-            page(db, "tea", 9, false).await.unwrap().into_iter().map(|entry| entry.name).collect();
+            page(db, "tea", 9).await.unwrap().into_iter().map(|entry| entry.name).collect();
         assert_eq!(after, ["tea-b", "tea/a", "teb"]);
     }
 

@@ -144,7 +144,7 @@ on_each_engine! {
         let id = repository(db, "r", 3, &on[..3]).await.id;
         evaluate(db, "g", &repository_rows([id.0])).await;
         assert!(
-            drains::blockers(db, on[0], &[], 9).await.unwrap().is_empty(),
+            drains::blockers(db, on[0], &[], 9, 9).await.unwrap().is_empty(),
             "a ready finding is not a blocker"
         );
         execute(db, "UPDATE findings SET state = 'waiting', tries = 2").await;
@@ -158,17 +158,31 @@ on_each_engine! {
              SELECT 2, 'failed', 'the disk is full' UNION ALL SELECT 3, 'stale', 'a push came') n",
         )
         .await;
-        let found = drains::blockers(db, on[0], &[], 9).await.unwrap();
+        let found = drains::blockers(db, on[0], &[], 9, 9).await.unwrap();
         assert_eq!((found.len(), found[0].failure.as_deref()), (1, Some("the disk is full")));
         assert!(
-            drains::blockers(db, on[3], &[], 9).await.unwrap().is_empty(),
+            drains::blockers(db, on[3], &[], 9, 9).await.unwrap().is_empty(),
             "the repository has no replica there"
         );
         execute(db, "UPDATE findings SET repair = 'spread'").await;
-        assert!(drains::blockers(db, on[0], &["relocate", "spread"], 9).await.unwrap().is_empty());
+        let ignored = ["relocate", "spread"];
+        assert!(drains::blockers(db, on[0], &ignored, 9, 9).await.unwrap().is_empty());
         execute(db, "DELETE FROM attempt_history").await;
-        let found = drains::blockers(db, on[0], &[], 9).await.unwrap();
+        let found = drains::blockers(db, on[0], &[], 9, 9).await.unwrap();
         assert_eq!(found[0].failure.as_deref(), Some(""), "the error message was pruned");
+    }
+
+    async fn blockers_beyond_the_window_are_found_only_if_stuck(db) {
+        let on = fileservers(db, 4).await;
+        repository(db, "first", 3, &on[..3]).await;
+        let id = repository(db, "second", 3, &on[..3]).await.id;
+        evaluate(db, "g", &repository_rows([id.0])).await;
+        execute(db, "UPDATE findings SET state = 'waiting', tries = 2").await;
+        assert_eq!(drains::blockers(db, on[0], &[], 2, 9).await.unwrap().len(), 1);
+        assert!(drains::blockers(db, on[0], &[], 1, 9).await.unwrap().is_empty());
+        execute(db, "UPDATE findings SET state = 'stuck'").await;
+        assert_eq!(drains::blockers(db, on[0], &[], 1, 9).await.unwrap()[0].repository, "second");
+        assert!(drains::blockers(db, on[3], &[], 1, 9).await.unwrap().is_empty());
     }
 
     async fn lost_replica_is_deleted_only_when_replicated_elsewhere(db) {

@@ -433,10 +433,9 @@ async fn rollback_survives_restart() {
 async fn fallbacks_are_shared_between_libraries() {
     let env = env().await;
     env.put("one.sql", VALID);
-    let fallbacks = FallbackVersions::default();
-    let mut first = env.load().await.with_fallbacks(&fallbacks);
+    let mut first = env.load().await;
     env.put("one.sql", &VALID.replace("One.", "Two."));
-    let mut second = env.load().await.with_fallbacks(&fallbacks);
+    let mut second = GoalLibrary { fallbacks: first.fallbacks.clone(), ..env.load().await };
     first.reload().await.unwrap();
     let digest = |library: &GoalLibrary| {
         library.get("one").unwrap().running.as_ref().unwrap().digest.clone()

@@ -1,5 +1,5 @@
-//! The prune step: deletes a repository's unreachable objects and leftover copies from one
-//! fileserver.
+//! The purge-unreachable step: deletes a repository's unreachable objects and leftover copies from
+//! one fileserver.
 //!
 //! Only the authoritative refs define what is unreachable, so a replica must first confirm its
 //! checksum. A fileserver without a replica is cleared once another one has confirmed it.

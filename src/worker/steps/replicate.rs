@@ -10,6 +10,7 @@
 use super::catch_up::catch_up;
 use super::compare::replica_ahead_outcome;
 use super::resync::{sync_from_source, with_size};
+use super::scrub::require_written;
 use super::{StepContext, StepResult};
 use crate::completion::{StepOutcome, rpc_error_code};
 use crate::snapshot::RepositorySnapshot;
@@ -71,7 +72,7 @@ pub(super) async fn create_replica(
     let destination = ctx.destination_id();
     let recorded =
         begin_copy(&ctx.worker.database, ctx.repository(), destination, ctx.epoch()).await?;
-    require_written(recorded, "the repository was removed")?;
+    require_written(recorded)?;
     if let Some(source) = ctx.attempt.plan.source_id {
         record_source(&ctx.worker.database, ctx.repository(), destination, source).await?;
     }
@@ -213,14 +214,4 @@ pub(super) async fn publish(
         ));
     }
     Ok(false)
-}
-
-fn require_written(recorded: WriteOutcome, stale_message: &str) -> Result<(), StepOutcome> {
-    match recorded {
-        WriteOutcome::Written => Ok(()),
-        WriteOutcome::RepositoryChanged => Err(StepOutcome::Stale(stale_message.into())),
-        WriteOutcome::StaleEpoch => {
-            Err(StepOutcome::NotOwned("superseded by a newer attempt on the repository".into()))
-        }
-    }
 }

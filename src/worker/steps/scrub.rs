@@ -3,15 +3,14 @@
 //! A scrub can take hours and runs alongside pushes. Corruption is recorded regardless of version.
 //! A clean result is recorded too, and the checksum is then compared as in the verify step.
 
-use super::verify::{record_verification, unreadable_response};
-use super::{StepContext, StepResult, is_corrupt_or_missing};
+use super::verify::{accept_unreadable, record_verification};
+use super::{StepContext, StepResult};
 use crate::completion::StepOutcome;
 use crate::snapshot::RepositorySnapshot;
 use trued_db::maintenance;
 use trued_db::replicas::WriteOutcome;
 use trued_model::id::FileserverId;
 use trued_model::wire::{ChecksumRequest, VerifyResponse};
-use trued_rpc::CallError;
 
 pub(super) async fn scrub(ctx: &StepContext<'_>, snapshot: RepositorySnapshot) -> StepResult {
     let mut response = request_scrub(ctx, &snapshot).await?;
@@ -28,16 +27,9 @@ async fn request_scrub(
 ) -> Result<VerifyResponse, StepOutcome> {
     let request = ChecksumRequest { fence: Some(snapshot.fence) };
     let destination = &ctx.endpoints.destination;
-    match ctx
-        .agents()
-        .scrub(destination, ctx.repository(), ctx.epoch(), &request, ctx.control)
-        .await
-    {
-        Err(CallError::Rejected(rejection)) if is_corrupt_or_missing(rejection.code) => {
-            Ok(unreadable_response(rejection.message))
-        }
-        other => other.map_err(|error| StepOutcome::from_rpc_error(error, None)),
-    }
+    let result =
+        ctx.agents().scrub(destination, ctx.repository(), ctx.epoch(), &request, ctx.control).await;
+    accept_unreadable(result)
 }
 
 /// Records the result of a full object check, if the agent ran one. Returns the final outcome if it

@@ -82,11 +82,18 @@ pub(super) async fn request_verify(
 ) -> Result<VerifyResponse, StepOutcome> {
     let request = ChecksumRequest { fence: Some(snapshot.fence) };
     let destination = &ctx.endpoints.destination;
-    match ctx
+    let result = ctx
         .agents()
         .verify(destination, ctx.repository(), ctx.epoch(), &request, ctx.control)
-        .await
-    {
+        .await;
+    accept_unreadable(result)
+}
+
+/// Converts the rejection of a corrupt or missing replica to a result. Other errors end the step.
+pub(super) fn accept_unreadable(
+    result: Result<VerifyResponse, CallError>,
+) -> Result<VerifyResponse, StepOutcome> {
+    match result {
         Err(CallError::Rejected(rejection)) if is_corrupt_or_missing(rejection.code) => {
             Ok(unreadable_response(rejection.message))
         }
@@ -95,7 +102,7 @@ pub(super) async fn request_verify(
 }
 
 /// Builds the verification result for a replica that is missing or cannot be opened.
-pub(super) fn unreadable_response(problem: String) -> VerifyResponse {
+fn unreadable_response(problem: String) -> VerifyResponse {
     VerifyResponse {
         checksum: None,
         problem: Some(problem),

@@ -134,7 +134,8 @@ async fn change_repositories(checker: &mut AuditChecker) {
     let goal = trued_goals::Goal::parse("checked.sql".as_ref(), text, admin.source.engine());
     let mut entries = (admin.hooks.goals)();
     entries.push(dry_runs::entry(&std::sync::Arc::new(goal.unwrap())));
-    let text = text.replace("checked", "pruned").replace("repair: scrub", "repair: prune");
+    let text =
+        text.replace("checked", "pruned").replace("repair: scrub", "repair: purge-unreachable");
     let goal = trued_goals::Goal::parse("pruned.sql".as_ref(), &text, admin.source.engine());
     entries.push(dry_runs::entry(&std::sync::Arc::new(goal.unwrap())));
     admin.hooks.goals = std::sync::Arc::new(move || entries.clone());
