@@ -1198,7 +1198,8 @@ CREATE VIEW repair_history AS
     LEFT JOIN fileservers s ON s.id = h.source_id
     LEFT JOIN fileservers d ON d.id = h.destination_id;
 
--- Defines a repository's availability for the CLI, the web UI and the metrics.
+-- Defines a repository's availability for the CLI, the web UI and the metrics. A replica that is
+-- ahead of the database serves reads but rejects pushes.
 CREATE VIEW repository_health AS
   SELECT p.id AS repository_id, p.name AS repository, p.replication_factor, p.voter_count, p.version, p.bytes,
          p.replica_count AS replicas, p.rack_count AS racks,
@@ -1206,16 +1207,20 @@ CREATE VIEW repository_health AS
          (SELECT count(*) FROM findings n WHERE n.repository_id = p.id) AS findings,
          p.miscounted, p.shares_rack,
          (SELECT CASE WHEN count(*) = 0 THEN 'unavailable'
-                      WHEN count(*) <= p.voter_count / 2 THEN 'read-only'
+                      WHEN count(*) - count(l.version) <= p.voter_count / 2 THEN 'read-only'
                       WHEN count(*) < p.replication_factor THEN 'degraded'
                       ELSE 'healthy' END
-            FROM healthy_replicas r WHERE r.repository_id = p.id) AS availability
+            FROM healthy_replicas r
+            LEFT JOIN replicas_ahead l
+              ON l.repository_id = r.repository_id AND l.fileserver_id = r.fileserver_id
+           WHERE r.repository_id = p.id) AS availability
     FROM repositories p
    WHERE p.removed_at IS NULL;
 
 -- The rows of repository_health that are not healthy, found through indexes. A single-fault
 -- candidate keeps its write quorum, so its rows are not read: it is degraded if it has no spare
 -- replica and the fault is an offline or empty fileserver or an out-of-sync replica.
+-- Repositories with a replica ahead of the database need not be candidates, and are always read.
 CREATE VIEW impaired_repositories AS
   SELECT a.repository_id,
          (SELECT p.name FROM repositories p WHERE p.id = a.repository_id) AS repository,
@@ -1230,7 +1235,12 @@ CREATE VIEW impaired_repositories AS
                               WHERE health = 'offline' OR empty_since IS NOT NULL
                                  OR (counts_for_replication AND health = 'online'))
                       THEN 'degraded' END AS availability
-            FROM live_candidates c) AS a
+            FROM live_candidates c
+           WHERE NOT EXISTS (SELECT 1 FROM replicas_ahead l WHERE l.repository_id = c.repository_id)
+          UNION ALL
+          SELECT d.repository_id, (SELECT h.availability FROM repository_health h
+                                    WHERE h.repository_id = d.repository_id)
+            FROM (SELECT DISTINCT repository_id FROM replicas_ahead) AS d) AS a
    WHERE a.availability <> 'healthy';
 
 -- Goals can read this view too.

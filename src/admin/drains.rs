@@ -11,6 +11,8 @@ use trued_api_types::{
 use trued_db::audit::AuditEvent;
 use trued_db::drains::{self, Drain, EvacuationTotals};
 use trued_db::{Database, fileservers, flows};
+use trued_goals::value::ParamValue;
+use trued_model::attempt::Step;
 use trued_model::fleet::{Fileserver, Health, Intent};
 use trued_model::forecast::{BacklogSample, Forecast, forecast};
 use trued_model::goal::GoalEvent;
@@ -28,11 +30,16 @@ use super::error::{AdminError, MAX_REASON_BYTES};
 use super::fileservers::{find, record_audit, with_audit};
 use super::forecasts::{self, Outlook};
 use super::health_checks::STALLED_AFTER;
+use super::overrides::{format_timestamp, load_overrides};
+use super::repositories::goals_with_step;
 use super::state::Admin;
 
 /// Maximum number of findings examined for blockers. At most [`MAX_BLOCKERS`] are reported.
 const MAX_FINDINGS_SCANNED: i64 = 500;
 const MAX_BLOCKERS: usize = 50;
+
+/// Maximum number of removed repositories that a blocker names.
+const MAX_REMOVED_NAMED: i64 = 5;
 
 /// Starts evacuating all of the given fileservers, or none.
 ///
@@ -267,9 +274,10 @@ async fn repair_blockers(
 ) -> Result<(Vec<DrainBlocker>, Option<String>), AdminError> {
     // A drain needs replacement replicas, not better placed or additional ones.
     let repairs = admin.limits.repairs.snapshot();
-    let unrelated = repairs.by_name.values().filter(|repair| {
-        repair.is_relocation() || repair.step == trued_model::attempt::Step::SetReplication
-    });
+    let unrelated = repairs
+        .by_name
+        .values()
+        .filter(|repair| repair.is_relocation() || repair.step == Step::SetReplication);
     let ignored: Vec<&str> = unrelated.map(|repair| repair.name.as_str()).collect();
     let found = admin.sampler.blocking(&admin.db, id, &ignored, MAX_FINDINGS_SCANNED).await?;
     let bottleneck =
@@ -284,12 +292,46 @@ async fn retention_blocker(
     id: FileserverId,
     name: &str,
 ) -> Result<Option<DrainBlocker>, AdminError> {
-    let replicas = drains::count_removed(&admin.db, id).await?;
-    let cause = || {
-        let replicas = format_count(replicas, "replica");
-        format!("{replicas} of removed repositories, kept until their retention period ends")
+    let count = drains::count_removed(&admin.db, id).await?;
+    if count == 0 {
+        return Ok(None);
+    }
+    let latest = drains::latest_removed(&admin.db, id, MAX_REMOVED_NAMED).await?;
+    let Some(&(_, _, removed_at)) = latest.first() else { return Ok(None) };
+    let end = removal_retention(admin).await?.map_or_else(String::new, |retention| {
+        format!(" at {}", format_timestamp(removed_at.saturating_add(retention)))
+    });
+    let names: Vec<_> = latest.iter().map(|(id, name, _)| format!("{name} (ID {id})")).collect();
+    let more = if count > MAX_REMOVED_NAMED {
+        format!(" and {} more", count - MAX_REMOVED_NAMED)
+    } else {
+        String::new()
     };
-    Ok((replicas > 0).then(|| DrainBlocker { subject: name.to_owned(), reason: cause() }))
+    let reason = format!(
+        "{} of removed repositories, kept until their retention period ends{end}: {}{more}; to \
+         finish sooner, run `trued repo undelete ID` and remove the repository again after the \
+         evacuation, or see docs/runbook/DRAIN_STALLED.md",
+        format_count(count, "replica"),
+        names.join(", ")
+    );
+    Ok(Some(DrainBlocker { subject: name.to_owned(), reason }))
+}
+
+/// Returns how long removed repositories are kept: the `retention` parameter of the goal that
+/// purges them, with overrides applied. Returns `None` if no such goal is running.
+async fn removal_retention(admin: &Admin) -> Result<Option<DurationMs>, AdminError> {
+    let overrides = load_overrides(&admin.db, &admin.config_overrides).await?;
+    let purging = goals_with_step(admin, Step::Purge);
+    let retention = (admin.hooks.goals)()
+        .into_iter()
+        .filter(|entry| purging.contains(&entry.name))
+        .filter_map(|entry| entry.with_overrides(&overrides).running)
+        .filter_map(|goal| match goal.params.get("retention") {
+            Some(ParamValue::Integer(retention)) => Some(*retention),
+            _ => None,
+        })
+        .min();
+    Ok(retention)
 }
 
 /// Returns a blocker if the finding needs an operator. Limits and cooldowns clear by themselves;
@@ -412,11 +454,15 @@ pub async fn ensure_retirable(admin: &Admin, fileserver: &Fileserver) -> Result<
     if replica_count == 0 {
         return Ok(());
     }
-    Err(AdminError::unsafe_now(format!(
-        "fileserver {} still stores {replica_count} replicas",
-        fileserver.name
-    ))
-    .hint(format!("trued fileserver evacuate {} --watch, then retire it", fileserver.name)))
+    let name = &fileserver.name;
+    let hint = match retention_blocker(admin, fileserver.id, name).await? {
+        Some(blocker) if fileserver.intent == Intent::Evacuate => {
+            format!("its evacuation is blocked by {}", blocker.reason)
+        }
+        _ => format!("trued fileserver evacuate {name} --watch, then retire it"),
+    };
+    let replicas = format_count(replica_count, "replica");
+    Err(AdminError::unsafe_now(format!("fileserver {name} still stores {replicas}")).hint(hint))
 }
 
 /// A drain may move no replica for this long without losing its forecast.

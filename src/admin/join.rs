@@ -18,7 +18,7 @@ use trued_api_types::{
 };
 use trued_db::audit::AuditEvent;
 use trued_db::join_tokens::{self, JoinTokenRow, NewJoinToken};
-use trued_db::{Database, components};
+use trued_db::{Database, components, fileservers};
 use trued_model::DurationMs;
 use trued_model::grant::{Component, Role};
 use trued_model::key::PublicKey;
@@ -147,14 +147,14 @@ pub async fn revoke_token(
 /// expired or has no uses left.
 ///
 /// # Errors
-/// Fails if the token is not valid for this component, if the request is invalid, if the name or
-/// key is in use, or on a database error.
+/// Fails if the token is not valid for this component, if the request is invalid, if the name, key
+/// or agent URL is in use, if a repeated request has another rack or URL, or on a database error.
 pub async fn join(
     admin: &Admin,
     public_key: PublicKey,
     request: JoinRequest,
 ) -> Result<FleetMembership, AdminError> {
-    let JoinRequest { token, name, role, fileserver } = request;
+    let JoinRequest { token, name, role, fileserver, fleet } = request;
     // The client is not authenticated yet, so it gets no details of a failure.
     let token = join_tokens::by_hash(&admin.db, &hash(&token))
         .await
@@ -167,6 +167,10 @@ pub async fn join(
         let message = format!("join token {} is for role {}, not {role}", token.name, token.role);
         return Err(token_error(&message, role));
     }
+    if fleet.is_some_and(|fleet| fleet != admin.fleet) {
+        return Err(AdminError::refused("the agent's storage root belongs to another fleet")
+            .hint("use an empty directory as --root"));
+    }
     let component = Component { id: name.clone(), name, role, public_key, next_public_key: None };
     let registered = register(&admin.db, &token, &component, fileserver.as_ref()).await;
     let checksum_key = (role == Role::Agent).then(|| admin.checksum_key.clone());
@@ -174,8 +178,30 @@ pub async fn join(
     // An earlier or concurrent request may have registered this same component.
     if !membership.components.contains(&component) {
         registered?;
+    } else if let Some(requested) = fileserver.filter(|_| registered.is_err()) {
+        check_same_location(&admin.db, &component.name, &requested).await?;
     }
     Ok(membership)
+}
+
+/// Checks that a repeated request has the rack and URL with which the fileserver is registered.
+async fn check_same_location(
+    db: &Database,
+    name: &str,
+    requested: &JoiningFileserver,
+) -> Result<(), AdminError> {
+    let location = check_location(requested)?;
+    let all = fileservers::all(db).await?;
+    let Some(joined) = all.iter().find(|other| other.name == name) else { return Ok(()) };
+    let (rack, url) = (joined.rack.as_str(), joined.url.as_str());
+    if location == (rack, url) {
+        return Ok(());
+    }
+    let message = format!("fileserver {name} has already joined in rack {rack} with the URL {url}");
+    Err(AdminError::refused(message).hint(format!(
+        "use --rack {rack} --agent-url {url}; change the URL with `trued fileserver set {name} \
+         --agent-url URL`"
+    )))
 }
 
 /// Adds a new component and takes one use of the token.

@@ -146,11 +146,16 @@ async fn read_all(admin: &Admin, db_error: Option<&str>) -> Result<FleetStatus, 
     (admin.hooks.reload_goals)().await;
     let counts = admin.sampler.backlog(&admin.db).await?;
     let all = fileservers::active(&admin.db).await?;
-    let status = Box::pin(assess(admin, &counts, &all, db_error)).await?;
+    let details = async {
+        let traffic = recent_traffic(&admin.db).await?;
+        Ok::<_, AdminError>((traffic, rows(admin, &all).await?, debug_rules::notes(admin).await?))
+    };
+    let (status, details) = tokio::join!(Box::pin(assess(admin, &counts, &all, db_error)), details);
+    let (status, (traffic, fileservers, rules)) = (status?, details?);
     Ok(FleetStatus {
-        traffic: recent_traffic(&admin.db).await?,
-        fileservers: rows(admin, &all).await?,
-        notes: [debug_rules::notes(admin).await?, collect_notes(admin)].concat(),
+        traffic,
+        fileservers,
+        notes: [rules, collect_notes(admin)].concat(),
         ..status
     })
 }
@@ -163,35 +168,53 @@ pub(super) async fn assess(
     all: &[Fileserver],
     db_error: Option<&str>,
 ) -> trued_db::Result<FleetStatus> {
-    let now = admin.db.now().await?;
+    let db = &admin.db;
+    let now = db.now().await?;
     let entries = (admin.hooks.goals)();
-    let states = with_file_errors(goals::states(&admin.db).await?, &entries);
-    let breakers = circuit_breakers::all(&admin.db).await?;
-    let held: BTreeMap<_, _> =
-        circuit_breakers::held_counts(&admin.db).await?.into_iter().collect();
-    let drains = drains::all(&admin.db).await?;
+    // One sequence of these queries would exceed `STATUS_TIMEOUT` on a slow database. Three groups
+    // run concurrently, which leaves most of the pool to the controller.
+    let goal_facts = async {
+        let states = with_file_errors(goals::states(db).await?, &entries);
+        let overdue = health_checks::overdue_goals(admin, &states, now).await?;
+        let outlooks = forecasts::outlooks(admin, now).await?;
+        trued_db::Result::Ok((
+            states,
+            overdue,
+            outlooks,
+            overrides::invalid_overrides(admin).await?,
+        ))
+    };
+    let control_facts = async {
+        trued_db::Result::Ok((
+            circuit_breakers::all(db).await?,
+            circuit_breakers::held_counts(db).await?.into_iter().collect::<BTreeMap<_, _>>(),
+            drains::all(db).await?,
+            pauses::all(db).await?,
+            components(admin, now).await?,
+            components::key_errors(db, now - health_checks::KEY_ERROR_WINDOW).await?,
+            components::saturated(db, now - health_checks::SATURATION_WINDOW).await?,
+        ))
+    };
+    let repository_facts = async {
+        trued_db::Result::Ok((
+            admin.sampler.availability.counts(db).await?,
+            inventory::count_unknown(db).await?,
+            pushes::repositories_ahead_of_database(db).await?,
+            pushes::recent_counts(db, now - health_checks::PUSH_FAILURE_WINDOW).await?,
+            health_checks::stalled(db, counts, now).await?,
+        ))
+    };
+    let facts = tokio::join!(goal_facts, control_facts, repository_facts);
+    let (states, overdue, outlooks, invalid_overrides) = facts.0?;
+    let (breakers, held, drains, pauses, components, key_errors, saturated) = facts.1?;
+    let (repositories, unknown, ahead, recent_pushes, stalled) = facts.2?;
     let is_expected = |server: &&Fileserver| !health_checks::is_retired_or_lost(server, &drains);
     let expected: Vec<&Fileserver> = all.iter().filter(is_expected).collect();
-    let components = components(admin, now).await?;
     let roles = role_counts(&components, &expected);
-    let repositories = admin.sampler.availability.counts(&admin.db).await?;
-    let outlooks = forecasts::outlooks(admin, now).await?;
     let forecasts: Vec<_> = outlooks.iter().map(|outlook| outlook.forecast.clone()).collect();
-    let key_errors =
-        components::key_errors(&admin.db, now - health_checks::KEY_ERROR_WINDOW).await?;
     let goal_codes = health_checks::goal_codes(admin);
-    let unknown = inventory::count_unknown(&admin.db).await?;
-    let ahead = pushes::repositories_ahead_of_database(&admin.db).await?;
-    let recent_pushes =
-        pushes::recent_counts(&admin.db, now - health_checks::PUSH_FAILURE_WINDOW).await?;
-    let saturated =
-        components::saturated(&admin.db, now - health_checks::SATURATION_WINDOW).await?;
-    let stalled = health_checks::stalled(&admin.db, counts, now).await?;
-    let overdue = health_checks::overdue_goals(admin, &states, now).await?;
-    let invalid_overrides = overrides::invalid_overrides(admin).await?;
     let (redis, repairs) = (admin.redis_error(), admin.limits.repairs.load_error());
     let missing_files = health_checks::missing_repair_files(admin);
-    let pauses = pauses::all(&admin.db).await?;
     let inputs = HealthInputs {
         goals: &states,
         goal_codes: &goal_codes,

@@ -47,7 +47,7 @@ use server::AgentState;
 use status::StatusMonitor;
 use std::io;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, SystemTime};
 use store::ReplicaStore;
@@ -323,6 +323,28 @@ pub async fn check_fsck(fsck: &str) -> Result<(), AgentError> {
     }
     let scratch = tempfile::tempdir().map_err(AgentError::io("creating a temporary directory"))?;
     find_git(&RootLayout::new(scratch.path()), fsck).await.map(drop)
+}
+
+/// Checks that an agent named `name`, which has no credentials yet, could start with this root and
+/// listen address. Creates the root directory but does not initialize it. Returns the ID of the
+/// fleet that owns the root, if any.
+///
+/// # Errors
+/// Fails if the address cannot be bound, if the root belongs to another fileserver or is not
+/// writable, or if git is not usable.
+pub async fn check_before_join(
+    name: &str,
+    root: &Path,
+    address: SocketAddr,
+) -> Result<Option<String>, AgentError> {
+    listen(Listen::At(address)).await?;
+    let root = std::path::absolute(root).map_err(AgentError::io("resolving the root directory"))?;
+    root::create_root(&root)?;
+    let owner = root::checked_owner(&RootLayout::new(&root), None, name)?;
+    let scratch = tempfile::tempdir_in(&root)
+        .map_err(AgentError::io(format!("writing to {}", root.display())))?;
+    Git::find(scratch.path()).map_err(|error| AgentError::GitTooOld(format!("{error:#}")))?;
+    Ok(owner.map(|owner| owner.fleet))
 }
 
 /// Finds git, and returns it with the normalized fsck severities.

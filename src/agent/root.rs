@@ -47,11 +47,12 @@ pub(super) fn acquire(
 ) -> Result<LockedRoot, AgentError> {
     create_root(layout.root())?;
     // Check before creating the lock file, so that a rejected root stays unmodified.
-    let owner = checked_owner(layout, credentials)?;
+    let (fleet, name) = (Some(credentials.fleet.as_str()), credentials.component.name.as_str());
+    let owner = checked_owner(layout, fleet, name)?;
     let lock = lock(layout)?;
     let owner = match owner {
         Some(owner) => owner,
-        None => match checked_owner(layout, credentials)? {
+        None => match checked_owner(layout, fleet, name)? {
             Some(owner) => owner,
             None => initialize(layout, credentials)?,
         },
@@ -66,7 +67,7 @@ pub(super) fn acquire(
 }
 
 /// Creates the root if it is missing. Permanent errors are reported as a wrong root path.
-fn create_root(root: &Path) -> Result<(), AgentError> {
+pub(super) fn create_root(root: &Path) -> Result<(), AgentError> {
     use io::ErrorKind::{NotADirectory, NotFound, PermissionDenied, ReadOnlyFilesystem};
     durable::create_directories(root).map_err(|error| match error.kind() {
         NotADirectory | NotFound | PermissionDenied | ReadOnlyFilesystem => AgentError::WrongRoot {
@@ -88,10 +89,12 @@ pub(super) fn owner(layout: &RootLayout) -> io::Result<Option<RootOwner>> {
     }
 }
 
-/// Reads the root's owner and checks it against the credentials. Returns `None` for an unused root.
-fn checked_owner(
+/// Reads the root's owner and checks that it is the fileserver `name`, in `fleet` if that is known.
+/// Returns `None` for an unused root.
+pub(super) fn checked_owner(
     layout: &RootLayout,
-    credentials: &Credentials,
+    fleet: Option<&str>,
+    name: &str,
 ) -> Result<Option<RootOwner>, AgentError> {
     let wrong_root =
         |reason: String| AgentError::WrongRoot { root: layout.root().to_owned(), reason };
@@ -113,15 +116,12 @@ fn checked_owner(
             supported: FORMAT,
         });
     }
-    if found.fleet != credentials.fleet {
-        return Err(wrong_root(format!(
-            "it belongs to fleet {}, not to {}",
-            found.fleet, credentials.fleet
-        )));
+    if let Some(fleet) = fleet.filter(|fleet| *fleet != found.fleet) {
+        return Err(wrong_root(format!("it belongs to fleet {}, not to {fleet}", found.fleet)));
     }
-    if found.fileserver != credentials.component.name {
-        let (theirs, ours) = (&found.fileserver, &credentials.component.name);
-        return Err(wrong_root(format!("it belongs to fileserver {theirs}, not to {ours}")));
+    if found.fileserver != name {
+        let theirs = &found.fileserver;
+        return Err(wrong_root(format!("it belongs to fileserver {theirs}, not to {name}")));
     }
     Ok(Some(found))
 }
@@ -219,6 +219,25 @@ mod tests {
             assert!(matches!(error, AgentError::WrongRoot { .. }), "{error}");
             assert!(error.to_string().contains("belongs to"), "{error}");
         }
+    }
+
+    #[tokio::test]
+    async fn check_before_join_rejects_a_foreign_root_and_a_used_port() {
+        use crate::check_before_join;
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path().join("new");
+        let any_port = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
+        assert_eq!(check_before_join("beta", &root, any_port).await.unwrap(), None);
+        assert_eq!(std::fs::read_dir(&root).unwrap().count(), 0, "the root stays unused");
+        acquire(&RootLayout::new(&root), &credentials("fleet", "alpha")).unwrap();
+        let error = check_before_join("beta", &root, any_port).await.unwrap_err();
+        assert!(matches!(error, AgentError::WrongRoot { .. }), "{error}");
+        let fleet = check_before_join("alpha", &root, any_port).await.unwrap();
+        assert_eq!(fleet.as_deref(), Some("fleet"));
+        let occupied = std::net::TcpListener::bind(any_port).unwrap();
+        let address = occupied.local_addr().unwrap();
+        let error = check_before_join("alpha", &root, address).await.unwrap_err();
+        assert!(matches!(error, AgentError::PortInUse { .. }), "{error}");
     }
 
     #[test]

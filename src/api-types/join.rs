@@ -82,6 +82,8 @@ pub struct JoinRequest {
     pub role: Role,
     /// Required for an agent, and forbidden for other roles.
     pub fileserver: Option<JoiningFileserver>,
+    /// ID of the fleet that owns the agent's storage root, if the root was used before.
+    pub fleet: Option<String>,
 }
 
 /// The location of a joining agent.

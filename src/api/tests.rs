@@ -404,7 +404,7 @@ async fn evacuation_checks_feasibility_first() {
     let (_, rejected) = fixture.send("PUT", "/api/v1/fileservers/fs-1/intent", retire).await;
     assert_eq!(
         (&rejected["code"], &rejected["message"]),
-        (&json!("unsafe"), &json!("fileserver fs-1 still stores 1 replicas"))
+        (&json!("unsafe"), &json!("fileserver fs-1 still stores 1 replica"))
     );
     fixture.add_fileservers(4).await;
     let (_, dry) = fixture.send("POST", "/api/v1/drains", evacuate(true)).await;

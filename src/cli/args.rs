@@ -322,11 +322,12 @@ pub struct AgentArgs {
     /// Flags for joining a fleet.
     #[command(flatten)]
     pub join: JoinArgs,
-    /// Rack to join with. Defaults to the host name.
+    /// Rack to join with. Defaults to the host name. Ignored after joining.
     #[arg(long, value_name = "RACK")]
     pub rack: Option<String>,
     /// URL to join with, at which other components reach the agent. Defaults to the --listen
-    /// address, with the host name in place of a wildcard.
+    /// address, with the host name in place of a wildcard. After joining, change it with
+    /// `trued fileserver set`.
     #[arg(long, value_name = "URL")]
     pub agent_url: Option<String>,
     /// Storage directory that the agent owns.

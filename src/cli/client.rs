@@ -339,7 +339,8 @@ fn url_from_data_directory(data: &Path) -> anyhow::Result<String> {
             ),
             None => {
                 "run this command in the directory that contains `trued-data`, or pass --data or \
-                 --url; start a fleet with `trued up`"
+                 --url; for `trued serve`, set TRUED_URL=http://127.0.0.1:7080 or its address; \
+                 start a local fleet with `trued up`"
                     .to_owned()
             }
         };

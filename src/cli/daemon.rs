@@ -1,10 +1,9 @@
 //! `trued serve`, `worker`, `router` and `agent`.
 
 use std::path::Path;
-use trued_api_types::JoiningFileserver;
 use trued_model::grant::Role;
 use trued_server::ProcessConfig;
-use trued_server::join::{self, JoinOptions};
+use trued_server::join::{self, AgentJoinOptions, JoinOptions};
 use trued_server::process::{self, AgentProcessOptions, ControllerOptions};
 
 use super::args::{AgentArgs, GlobalArgs, JoinArgs, RouterArgs, ServeArgs, WorkerArgs};
@@ -63,7 +62,12 @@ pub async fn router(global: &GlobalArgs, args: RouterArgs) -> anyhow::Result<Exi
 /// Fails if the agent cannot start.
 pub async fn agent(global: &GlobalArgs, args: AgentArgs) -> anyhow::Result<Exit> {
     let flags = [("--capacity", "agent.capacity", args.capacity)];
-    let location = Some(join::locate_agent(args.listen, args.rack, args.agent_url));
+    let location = Some(AgentJoinOptions {
+        root: args.root.clone(),
+        listen: args.listen,
+        rack: args.rack,
+        url: args.agent_url,
+    });
     let config =
         prepare(global, &flags, &args.credentials, args.join, Role::Agent, location).await?;
     let options = AgentProcessOptions {
@@ -89,13 +93,12 @@ async fn prepare(
     credentials: &Path,
     args: JoinArgs,
     role: Role,
-    fileserver: Option<JoiningFileserver>,
+    agent: Option<AgentJoinOptions>,
 ) -> anyhow::Result<ProcessConfig> {
     let mut flags = flags.to_vec();
     flags.push(("--join", "join.url", args.join));
     let config = settings::for_process(global, &flags)?;
-    let options =
-        JoinOptions { token_file: args.join_token_file, name: args.name, role, fileserver };
+    let options = JoinOptions { token_file: args.join_token_file, name: args.name, role, agent };
     Box::pin(join::ensure_credentials(&config, credentials, options)).await?;
     Ok(config)
 }

@@ -183,16 +183,46 @@ fn render_import(report: &InventoryImportReport) -> String {
             report.unscanned.join(", ")
         ));
     }
-    if !report.conflicts.is_empty() {
-        let rows = report.conflicts.iter().map(|entry| {
-            let command = entry.command.as_deref().unwrap_or("-").to_owned();
-            vec![entry.repository.to_string(), entry.name.clone(), entry.message.clone(), command]
-        });
+    // Entries without a command are not counted as unresolved, so they get their own table.
+    let (mut conflicts, mut notes) = (Vec::new(), Vec::new());
+    for entry in &report.conflicts {
+        let mut row = vec![entry.repository.to_string(), entry.name.clone(), entry.message.clone()];
+        if let Some(command) = &entry.command {
+            row.push(command.clone());
+            conflicts.push(row);
+        } else {
+            notes.push(row);
+        }
+    }
+    if !conflicts.is_empty() {
         lines.push(String::new());
-        lines.push(output::table(&["REPOSITORY", "NAME", "CONFLICT", "COMMAND"], rows));
+        lines.push(output::table(&["REPOSITORY", "NAME", "CONFLICT", "COMMAND"], conflicts));
+    }
+    if !notes.is_empty() {
+        lines.push(String::new());
+        lines.push(output::table(&["REPOSITORY", "NAME", "NOTE"], notes));
     }
     if report.more_conflicts {
         lines.push(format!("only the first {MAX_LISTED_CONFLICTS} conflicts are listed"));
     }
     lines.join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use trued_admin::inventory::rebuild::Conflict;
+
+    #[test]
+    fn only_unresolved_entries_are_called_conflicts() {
+        let render = |command: Option<&str>| {
+            let (name, message) = ("a".to_owned(), "its replicas differ".to_owned());
+            let command = command.map(str::to_owned);
+            let conflicts = vec![Conflict { repository: 1, name, message, command }];
+            render_import(&InventoryImportReport { conflicts, ..InventoryImportReport::default() })
+        };
+        let (note, conflict) = (render(None), render(Some("trued repo adopt a")));
+        assert!(note.contains("NOTE") && !note.contains("CONFLICT"), "{note}");
+        assert!(conflict.contains("CONFLICT") && !conflict.contains("NOTE"), "{conflict}");
+    }
 }

@@ -10,6 +10,7 @@ use trued_api_types::{
 use trued_model::fleet::{Availability, Health};
 use trued_model::goal::GoalState;
 use trued_model::grant::Role;
+use trued_model::humanize::format_list;
 use trued_model::{DurationMs, Timestamp};
 use trued_runtime::clock;
 
@@ -29,6 +30,9 @@ const HEIGHT: usize = 23;
 
 /// Lines that health causes leave for other details.
 const MIN_DETAIL_LINES: usize = 3;
+
+/// Maximum number of goals that one cause names; the rest are counted.
+const MAX_CAUSE_GOALS: usize = 3;
 
 /// Repository counts that are older than this are shown with their age.
 const MAX_UNMARKED_AGE: DurationMs = 3_000;
@@ -61,11 +65,16 @@ fn exit_code(status: &FleetStatus) -> Exit {
     if status.health.level == "HEALTH_OK" { Exit::Done } else { Exit::Open }
 }
 
-/// Whether the goal is unmet and its warning can be muted but is not.
-fn has_mutable_warning(status: &FleetStatus, goal: &GoalSummary) -> bool {
+/// Whether the goal is unmet and its warning is not muted.
+fn has_warning(status: &FleetStatus, goal: &GoalSummary) -> bool {
     let warning = mutes::goal_mute_name(&goal.name);
     let is_muted = goal.is_routine() || status.health.muted.iter().any(|mute| mute.code == warning);
-    goal.state == GoalState::Unmet && !is_muted && mutes::unmutable_code(goal.health).is_none()
+    goal.state == GoalState::Unmet && !is_muted
+}
+
+/// Whether the goal is unmet and its warning can be muted but is not.
+fn has_mutable_warning(status: &FleetStatus, goal: &GoalSummary) -> bool {
+    has_warning(status, goal) && mutes::unmutable_code(goal.health).is_none()
 }
 
 /// Whether the goal is unmet only because routine work is due.
@@ -88,7 +97,11 @@ fn render(
     let health = health_line(status, now);
     let summary = summary_lines(status, now).join("\n");
     let summary: String = summary.lines().map(truncate_line).collect();
-    let mut causes = [format_causes(&status.health.details)];
+    let mut causes = [if status.health.codes.is_empty() {
+        format_causes_without_code(status)
+    } else {
+        format_causes(&status.health.details)
+    }];
     let mut details = detail_lists(status, now, all, format_command);
     let mut omitted = 0;
     let room = HEIGHT.saturating_sub(1 + summary.lines().count());
@@ -142,6 +155,21 @@ fn format_causes(codes: &[HealthCode]) -> DetailList {
         causes.push(lines.iter().map(|line| wrap_text(line, WIDTH, "      ") + "\n").collect());
     }
     causes
+}
+
+/// Formats the causes of a warning that raises no health code.
+fn format_causes_without_code(status: &FleetStatus) -> DetailList {
+    let goals = |label: &str, predicate: fn(&FleetStatus, &GoalSummary) -> bool| {
+        let matching = status.goals.iter().filter(|goal| predicate(status, goal));
+        let names: Vec<_> = matching.map(|goal| goal.name.as_str()).collect();
+        (!names.is_empty()).then(|| format!("  {label}: {}", format_list(&names, MAX_CAUSE_GOALS)))
+    };
+    let causes = [
+        goals("unmet goals", has_warning),
+        goals("unknown goals", |_, goal| goal.state == GoalState::Unknown),
+        status.repositories.is_none().then(|| "  repositories are not counted yet".to_owned()),
+    ];
+    causes.iter().flatten().map(|line| wrap_text(line, WIDTH, "      ") + "\n").collect()
 }
 
 /// Truncates text to one terminal line.

@@ -14,7 +14,7 @@ use trued_api_types::{
     SubjectGoalResult, SubjectReport,
 };
 use trued_model::Timestamp;
-use trued_model::fleet::Health;
+use trued_model::fleet::{Availability, Health};
 use trued_model::goal::GoalState;
 use trued_model::humanize::format_count;
 
@@ -86,6 +86,12 @@ fn format_problems(report: &SubjectReport) -> String {
 }
 
 fn write_repository_problems(text: &mut String, entry: &RepositoryDetails) {
+    text.push_str(match entry.availability {
+        Some(Availability::Unavailable) => "  unavailable: reads and pushes fail\n",
+        Some(Availability::ReadOnly) => "  read-only: pushes fail without a write quorum\n",
+        Some(Availability::Degraded) => "  degraded: still has a write quorum\n",
+        Some(Availability::Healthy) | None => "",
+    });
     if let Some(wait) = &entry.push_wait_reason {
         let _ = writeln!(text, "  pushes are blocked: {wait}");
     }
@@ -97,13 +103,19 @@ fn write_repository_problems(text: &mut String, entry: &RepositoryDetails) {
     }
     for replica in &entry.replicas {
         if replica.excluded_reason == Some(ExclusionReason::Offline) {
-            let _ = writeln!(
-                text,
-                "  {} is offline; its replica is replaced after fleet.grace, or sooner if only one \
-                 is healthy",
-                replica.fileserver
-            );
+            let outlook = describe_replacement(entry, healthy);
+            let _ = writeln!(text, "  {} is offline; {outlook}", replica.fileserver);
         }
+    }
+}
+
+/// Describes when the built-in goals replace an offline replica, given the number of healthy ones.
+const fn describe_replacement(entry: &RepositoryDetails, healthy: usize) -> &'static str {
+    match (entry.availability, healthy) {
+        (Some(Availability::Healthy) | None, _) => "its replica needs no replacement",
+        (Some(Availability::Unavailable), _) => "no repair can start until a replica returns",
+        (_, ..=1) => "re-replication is due now and does not wait for fleet.grace",
+        _ => "re-replication is due when fleet.grace ends",
     }
 }
 
@@ -402,6 +414,35 @@ mod tests {
             rendered(&goals[..2], &Value::Null),
             "it (ID)\n\nNo known problems.\n\nGOALS\n  2 of 2 met here\n"
         );
+    }
+
+    #[test]
+    fn leads_with_availability_and_says_when_the_repair_is_due() {
+        let problems = |availability: &str, healthy: usize| {
+            let replica = |name: &str, excluded_reason: Option<&str>| {
+                json!({
+                    "fileserver": name, "rack": "r", "excluded_reason": excluded_reason,
+                    "path": "", "state": "live", "in_sync": true, "scrub_pending": false
+                })
+            };
+            let mut replicas = vec![replica("fs-up", None); healthy];
+            replicas.push(replica("fs-1", Some("offline")));
+            let entry = json!({
+                "id": 1, "name": "two", "availability": availability, "labels": {}, "version": 1,
+                "replication_factor": healthy + 1, "voter_count": healthy + 1, "replicas": replicas
+            });
+            let mut text = String::new();
+            write_repository_problems(&mut text, &serde_json::from_value(entry).unwrap());
+            text
+        };
+        assert_eq!(
+            problems("read-only", 1),
+            "  read-only: pushes fail without a write quorum\n  healthy replicas: 1 of 2\n  \
+             fs-1 is offline; re-replication is due now and does not wait for fleet.grace\n"
+        );
+        assert!(problems("degraded", 2).ends_with("is due when fleet.grace ends\n"));
+        let text = problems("unavailable", 0);
+        assert!(text.starts_with("  unavailable: ") && text.contains("no repair can"), "{text}");
     }
 
     #[test]

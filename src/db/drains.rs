@@ -311,6 +311,28 @@ pub async fn count_removed(db: &Database, id: FileserverId) -> Result<i64> {
     .sql_context("counting replicas of removed repositories")
 }
 
+/// Returns the ID, former name and removal time of up to `limit` removed repositories that have a
+/// replica on a fileserver, most recently removed first.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn latest_removed(
+    db: &Database,
+    id: FileserverId,
+    limit: i64,
+) -> Result<Vec<(RepositoryId, String, Timestamp)>> {
+    // CROSS JOIN makes SQLite start from the same partial index as `count_removed`.
+    on!(db, p => sqlx::query_as(
+        "/* drains::latest_removed */ SELECT p.id, COALESCE(p.removed_name, p.name), p.removed_at \
+         FROM replicas r CROSS JOIN repositories p WHERE p.id = r.repository_id \
+         AND r.state IN ('leaving', 'removing') AND r.fileserver_id = $1 \
+         AND r.state = 'removing' AND p.removed_at IS NOT NULL \
+         ORDER BY p.removed_at DESC, p.id LIMIT $2",
+    )
+    .bind(id).bind(limit).fetch_all(p).await)
+    .sql_context("listing replicas of removed repositories")
+}
+
 /// Confirms that a fileserver returned with an empty storage root. Marks its replicas as corrupt in
 /// batches and only then adopts the new root, so that none is read or counted before it is rebuilt.
 /// Safe to repeat after an interruption. Returns the number of replicas marked.

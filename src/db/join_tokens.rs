@@ -133,7 +133,8 @@ pub async fn revoke(db: &Database, name: &str) -> Result<bool> {
 ///
 /// # Errors
 /// Fails without a change if the token is not valid for the component, if any component or
-/// fileserver ever had its name, or on a database error.
+/// fileserver ever had its name, if a fileserver that is neither retired nor lost has its URL, or
+/// on a database error.
 pub async fn redeem(
     db: &Database,
     token: &str,
@@ -168,6 +169,19 @@ pub async fn redeem(
         )));
     }
     if let Some((rack, url)) = fileserver {
+        // The replacement of a lost fileserver may need its address before it can be retired.
+        let owner: Option<String> = within!(&mut tx, c => sqlx::query_scalar(
+            "/* join_tokens::url_in_use */ SELECT name FROM fileservers \
+             WHERE url = $1 AND intent <> 'retire' AND lost_at IS NULL LIMIT 1",
+        )
+        .bind(url).fetch_optional(c).await)
+        .sql_context(context)?;
+        if let Some(owner) = owner {
+            return Err(DatabaseError::Rejected(format!(
+                "fileserver {owner} already has the agent URL {url}; choose another with \
+                 --agent-url, or first run `trued fileserver set`, `retire` or `lost` for {owner}"
+            )));
+        }
         fileservers::insert(&mut tx, &component.id, rack, url, component).await?;
     } else {
         components::insert(&mut tx, component).await?;

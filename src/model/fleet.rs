@@ -56,7 +56,7 @@ words!(
         Healthy = "healthy",
         /// Lacks a healthy replica, but accepts reads and pushes.
         Degraded = "degraded",
-        /// Accepts reads, but has fewer healthy replicas than its write quorum.
+        /// Accepts reads, but fewer replicas than its write quorum can accept a push.
         ReadOnly = "read-only",
         /// Has no healthy replica.
         Unavailable = "unavailable",

@@ -74,6 +74,12 @@ pub async fn open_ready(url: &str) -> anyhow::Result<Database> {
             tracing::warn!(found, known, "the schema is newer than this version but compatible");
         }
         SchemaState::Behind(count) => {
+            if !db.has_schema().await? {
+                let message = format!("the database {} has no trued schema", mask_url(url));
+                return Err(ServerError::invalid(message)
+                    .hint("check the database URL, or create a new fleet with `trued init`")
+                    .into());
+            }
             let migrations = if count == 1 { "migration is" } else { "migrations are" };
             return Err(ServerError::invalid(format!(
                 "{count} {migrations} pending in {}",
@@ -132,4 +138,19 @@ pub fn require_url(url: String) -> anyhow::Result<String> {
             .into());
     }
     Ok(url)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn empty_database_suggests_init() {
+        let directory = tempfile::tempdir().unwrap();
+        let url = format!("sqlite:{}", directory.path().join("empty.db").display());
+        open(&url).await.unwrap().close().await;
+        let error = ServerError::from(open_ready(&url).await.unwrap_err());
+        assert_eq!(error.kind, ErrorKind::Invalid);
+        assert!(error.hint.unwrap().contains("`trued init`"));
+    }
 }

@@ -1,8 +1,9 @@
 //! Creates a component's credentials file by joining a fleet through one of its controllers.
 
 use crate::ProcessConfig;
-use crate::credentials::PendingKey;
+use crate::credentials::{self, PendingKey};
 use crate::error::{ErrorKind, ServerError};
+use crate::process::agent_failure;
 use anyhow::Context as _;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -33,25 +34,39 @@ pub struct JoinOptions {
     /// Component role.
     pub role: Role,
     /// Required for an agent.
-    pub fileserver: Option<JoiningFileserver>,
+    pub agent: Option<AgentJoinOptions>,
 }
 
-/// Joins the fleet and writes the credentials file at `path`. Does nothing if the file exists
+/// The options that only an agent joins with.
+#[derive(Debug)]
+pub struct AgentJoinOptions {
+    /// Storage root.
+    pub root: PathBuf,
+    /// Listen address.
+    pub listen: SocketAddr,
+    /// Rack. Defaults to the short host name.
+    pub rack: Option<String>,
+    /// URL at which other components reach the agent. Derived from `listen` by default.
+    pub url: Option<String>,
+}
+
+/// Joins the fleet and writes the credentials file at `path`. Does not join if the file exists
 /// or `join.url` is not set.
 ///
 /// # Errors
 /// Fails if the token is missing or rejected, if the controller stays unreachable or has a key that
-/// the token does not pin, or if the file cannot be written.
+/// the token does not pin, if the component could not start, or if the file cannot be written.
 pub async fn ensure_credentials(
     process: &ProcessConfig,
     path: &Path,
     options: JoinOptions,
 ) -> anyhow::Result<()> {
-    let JoinOptions { token_file, name, role, fileserver } = options;
     let url = process.config.join.url.as_str();
     if url.is_empty() || !matches!(path.try_exists(), Ok(false)) {
+        log_ignored_flags(path, &options);
         return Ok(());
     }
+    let JoinOptions { token_file, name, role, agent } = options;
     if !url.starts_with("https://") {
         let message = format!("the join URL {url} must start with https://");
         return Err(ServerError::invalid(message).hint(ADDRESS_HINT).into());
@@ -60,13 +75,43 @@ pub async fn ensure_credentials(
     process.validate(&[role]).await?;
     let token = read_token(token_file.as_deref())?;
     let name = name.unwrap_or_else(|| default_name(role));
+    let fleet = match &agent {
+        Some(agent) => trued_agent::check_before_join(&name, &agent.root, agent.listen)
+            .await
+            .map_err(|error| agent_failure(error, false))?,
+        None => None,
+    };
+    let fileserver = agent.map(|agent| locate_agent(agent.listen, agent.rack, agent.url));
     let key = PendingKey::open(path)?;
-    let request = JoinRequest { token, name, role, fileserver };
+    let request = JoinRequest { token, name, role, fileserver, fleet };
     let membership = request_membership(url, &key, &request).await?;
     let component = key.component(&request.name, role);
     key.finish(component, membership)?;
     tracing::info!(component = request.name, %role, "joined the fleet");
     Ok(())
+}
+
+/// Logs the flags that have no effect because the component has joined already. They are not an
+/// error, because a service keeps its flags across restarts.
+fn log_ignored_flags(path: &Path, options: &JoinOptions) {
+    // The process reports a missing or invalid file when it starts.
+    let Ok(joined) = credentials::read(path, options.role) else { return };
+    let component = joined.component.name.as_str();
+    if options.name.as_deref().is_some_and(|name| name != component) {
+        tracing::warn!(
+            "--name is ignored: {} contains the credentials of {component}; to join under another \
+             name, use another --credentials file",
+            path.display()
+        );
+    }
+    // An agent does not know its registered location, so it cannot detect a difference.
+    if options.agent.as_ref().is_some_and(|agent| agent.rack.is_some() || agent.url.is_some()) {
+        tracing::info!(
+            "--rack and --agent-url are ignored because {component} has joined already; change \
+             the URL with `trued fileserver set {component} --agent-url URL`, or the rack by \
+             evacuating it and joining under a new name"
+        );
+    }
 }
 
 fn read_token(file: Option<&Path>) -> Result<String, ServerError> {
@@ -155,8 +200,7 @@ pub fn default_name(role: Role) -> String {
 }
 
 /// Returns the location of an agent that listens on `listen`. By default each host is its own rack.
-#[must_use]
-pub fn locate_agent(
+fn locate_agent(
     listen: SocketAddr,
     rack: Option<String>,
     url: Option<String>,

@@ -20,6 +20,7 @@ use trued_config::{Config, ConfigLayers};
 use trued_db::{Database, fileservers};
 use trued_goals::library::write_builtin;
 use trued_model::Timestamp;
+use trued_model::fleet::Health;
 use trued_model::grant::Role;
 use trued_router::authorize::Access;
 use trued_router::ssh::SshListener;
@@ -36,6 +37,7 @@ use directory::DataDirectory;
 use fleet::LocalFleet;
 use startup_progress::{
     POLL_INTERVAL, StartupProgress, describe_pending, offline_fileservers, probe_write, retry_for,
+    wait_until_serving,
 };
 
 pub use agents::LocalAgents;
@@ -43,6 +45,9 @@ pub use directory::UpFile;
 
 /// How long startup waits for all agents to be online.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long the controller's start waits for agents that were online in the previous run.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Default shutdown grace period for attempts. Unfinished attempts resume at the next start.
 const DEFAULT_SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
@@ -146,6 +151,7 @@ pub async fn run(
     handle_sighup(&shutdown, file, layers, "reloading goals, repairs, tokens and certificates");
     let started_at = progress.during("the database to respond", db.now()).await?;
     children.start(&shutdown)?;
+    progress.during("the agents to start", wait_for_resumed_agents(&db, &members)).await?;
     let (metrics, router_metrics) = Metrics::with_router();
     let control = runtime.start_controller(
         &shutdown,
@@ -260,6 +266,18 @@ async fn open_database(
     // If permission is denied, `status` shows a note.
     database::ensure_goals_role(&db, config).await?;
     Ok((db, identity))
+}
+
+/// Waits for the agents that the database records as online. A controller that started first would
+/// find them all unreachable at once, and report a partition.
+async fn wait_for_resumed_agents(db: &Database, members: &LocalFleet) -> anyhow::Result<()> {
+    let all = retry_for(READY_TIMEOUT, || fileservers::all(db)).await?;
+    let was_online =
+        |name: &str| all.iter().any(|row| row.name == name && row.health == Health::Online);
+    let resumed = members.agents.iter().filter(|agent| was_online(&agent.name));
+    let ports: Vec<_> = resumed.map(|agent| agent.port).collect();
+    wait_until_serving(&ports, RESUME_TIMEOUT).await;
+    Ok(())
 }
 
 /// Waits until all agents are online, and returns `false` on timeout. Waits indefinitely while the

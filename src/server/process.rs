@@ -320,7 +320,7 @@ fn agent_options(config: &Config, options: AgentOptions) -> AgentOptions {
 
 /// Converts an agent error to a process error. A `child` of `trued up` gets no `--listen` hint,
 /// because its parent assigns the address.
-fn agent_failure(error: AgentError, child: bool) -> anyhow::Error {
+pub(crate) fn agent_failure(error: AgentError, child: bool) -> anyhow::Error {
     let usage = !matches!(error, AgentError::Io { .. });
     let address = matches!(error, AgentError::PortInUse { .. } | AgentError::Listen { .. });
     let error = anyhow::Error::from(error);

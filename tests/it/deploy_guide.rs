@@ -160,6 +160,12 @@ fn deployment_guide_reaches_an_authenticated_push() {
     shell.run("trued goal test racks-differ").expect("the goal and its fixture are built in");
 
     assert_bad_tokens_are_refused(&shell);
+    let same_root = "TRUED_JOIN_TOKEN=$AGENT_TOKEN trued agent --join https://ctl-1:7081 \
+         --name fs-4 --listen 127.0.0.1:0 --agent-url https://fs-4:7090 \
+         --credentials /var/lib/trued/fs-4.json --root /srv/trued/fs-1";
+    let refusal = shell.run(same_root).unwrap_err();
+    assert!(refusal.contains("it belongs to fileserver fs-1"), "{refusal}");
+    assert_eq!(shell.join_token("agent")["uses"], 3);
     assert_joining_again_takes_no_use(&shell, &directory.path().join("lib"));
     let serve = "TRUED_JOIN_TOKEN=$CONTROLLER_TOKEN TRUED_JOIN__LISTEN= trued serve --name ctl-2 \
          --listen 127.0.0.1:0 --join https://ctl-1:7081 --credentials /var/lib/trued/ctl-2.json";
@@ -216,6 +222,11 @@ fn assert_joining_again_takes_no_use(shell: &Shell, state: &Path) {
     assert_eq!(read("again.json")["component"], first["component"]);
     assert!(!pending.exists());
     std::fs::remove_file(state.join("token")).expect("remove token");
-    drop(shell.start(worker));
+    let renamed = shell.start(&format!("{worker} --name other"));
+    wait_until("the worker warns about --name", secs(30), || {
+        let logs = renamed.logs();
+        if logs.contains("--name is ignored") { Ok(()) } else { Err(logs) }
+    });
+    drop(renamed);
     assert_eq!(shell.join_token("worker")["uses"], 1);
 }

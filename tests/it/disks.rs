@@ -205,7 +205,11 @@ fn removed_repositories_stay_removed_when_the_database_is_rebuilt() {
     let key = format!("--key-from={}", directory.path().join("fs-1.json").display());
     let [a, b, c] =
         [1, 2, 3].map(|n| format!("--fileserver=fs-{n}=rack-{n}@https://{}", fleet.address(n)));
-    let (code, output) = inventory(&fleet, &fleet.database_url, &["import", &key, &a, &b, &c]);
+    let partial = ["import", "--dry-run", &key, &a, &b];
+    let (code, output) = inventory(&fleet, &fleet.database_url, &partial);
+    assert!(code == Some(3) && output.contains("NOT SCANNED  fs-3"), "{output}");
+    // The registered agents supply the key of fs-3.
+    let (code, output) = inventory(&fleet, &fleet.database_url, &["import", &c]);
     assert!(code == Some(0) && output.contains("stays removed"), "{output}");
     fleet.start_controller();
     assert_eq!(listings(&fleet), before);

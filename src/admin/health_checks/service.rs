@@ -8,6 +8,9 @@ use trued_model::humanize::{format_count, format_duration, format_list, format_n
 
 const RESTART_HINT: &str = "restart it, or remove it with trued component revoke NAME";
 
+const NOT_QUEUED_YET: &str = "no repair is queued yet; re-replication is queued within seconds if \
+     one healthy replica is left, otherwise when fleet.grace ends";
+
 fn outage<'a>(inputs: &HealthInputs<'a>, role: Role) -> Option<&'a RoleCount> {
     inputs.roles.iter().find(|count| count.role == role && count.is_outage())
 }
@@ -83,12 +86,19 @@ pub(super) fn impact(code: &str, inputs: &HealthInputs<'_>) -> Option<String> {
         "REPOSITORY_READ_ONLY" => {
             format!("pushes fail for {}", format_examples(&inputs.repositories?.read_only))
         }
+        "DATABASE_BEHIND" => {
+            let names = summarize_names(inputs.ahead_of_database.iter().map(String::as_str))?;
+            format!("pushes fail for {names}")
+        }
         "FILESERVER_DOWN" | "FILESERVER_EMPTY" if is_all_healthy(inputs) => {
             "no repository is affected".to_owned()
         }
         "FILESERVER_DOWN" | "FILESERVER_EMPTY" => {
             let degraded = Some(&inputs.repositories?.degraded).filter(|group| group.count > 0)?;
-            format!("degraded but still writable: {}", format_examples(degraded))
+            // An in-doubt push can block a repository that counts as degraded.
+            let writable =
+                if inputs.ahead_of_database.is_empty() { " but still writable" } else { "" };
+            format!("degraded{writable}: {}", format_examples(degraded))
         }
         _ => return None,
     })
@@ -100,7 +110,10 @@ pub(super) fn action(code: &str, inputs: &HealthInputs<'_>) -> Option<String> {
         "FILESERVER_DOWN" => grace_period(inputs)
             .or_else(|| restoration(inputs))
             .or_else(|| is_all_healthy(inputs).then(|| "no repair is needed".to_owned())),
-        "REPOSITORY_READ_ONLY" | "LAST_REPLICA" => {
+        // No repair is queued for a repository that is ahead of the database.
+        "REPOSITORY_READ_ONLY" if !inputs.ahead_of_database.is_empty() => restoration(inputs),
+        "REPOSITORY_READ_ONLY" => restoration(inputs).or_else(|| Some(NOT_QUEUED_YET.to_owned())),
+        "LAST_REPLICA" => {
             restoration(inputs).or_else(|| Some("no repair is queued yet".to_owned()))
         }
         "REPOSITORY_UNAVAILABLE" => Some("no repair can start until a replica returns".to_owned()),
@@ -188,6 +201,20 @@ mod tests {
     }
 
     #[test]
+    fn repository_ahead_of_database_is_never_called_writable() {
+        let none = BacklogCounts::default();
+        let ahead = ["demo".to_owned()];
+        let degraded = RepositoryGroup { count: 1, examples: ahead.to_vec() };
+        let counts = RepositoryCounts { degraded, ..RepositoryCounts::default() };
+        let current = HealthInputs { repositories: Some(&counts), ..facts(&[], &none, &[]) };
+        let behind = HealthInputs { ahead_of_database: &ahead, ..current };
+        assert_eq!(impact("DATABASE_BEHIND", &behind).unwrap(), "pushes fail for demo");
+        assert_eq!(impact("FILESERVER_DOWN", &behind).unwrap(), "degraded: demo");
+        let writable = impact("FILESERVER_DOWN", &current).unwrap();
+        assert_eq!(writable, "degraded but still writable: demo");
+    }
+
+    #[test]
     fn unknown_counts_are_not_healthy() {
         let none = BacklogCounts::default();
         let unknown = HealthInputs { repositories: None, ..facts(&[], &none, &[]) };
@@ -198,6 +225,9 @@ mod tests {
     fn read_only_repositories_are_reported_with_their_repairs() {
         let read_only = RepositoryGroup { count: 11, examples: vec!["a".into(), "k".into()] };
         let counts = RepositoryCounts { read_only, ..RepositoryCounts::default() };
+        let none = BacklogCounts::default();
+        let idle = report(&HealthInputs { repositories: Some(&counts), ..facts(&[], &none, &[]) });
+        assert_eq!(idle.details[0].action.as_deref(), Some(NOT_QUEUED_YET));
         let entry = |repair: &str, state, count| GoalBacklog {
             goal: "g".into(),
             repair: repair.into(),

@@ -104,7 +104,7 @@ pub async fn run(
 ) -> anyhow::Result<InventoryImportReport> {
     let checksum_key = options.key_from.unwrap_or(&context.controller).checksum_key.clone();
     ensure_same_fleet(context, checksum_key).await?;
-    let targets = resolve_targets(context, options.fileservers, options.key_from).await?;
+    let targets = resolve_targets(context, options).await?;
     let (targets, unscanned) = probe(context, targets, options.gone).await?;
     let cursor = |target| DiskCursor { through: options.after, ..DiskCursor::new(target) };
     let mut disks: Vec<DiskCursor> = targets.into_iter().map(cursor).collect();
@@ -236,11 +236,10 @@ async fn ensure_same_fleet(
 /// agents trust.
 async fn resolve_targets(
     context: &InventoryContext,
-    named: &[String],
-    key_from: Option<&Credentials>,
+    options: &InventoryImportOptions<'_>,
 ) -> anyhow::Result<Vec<ScanTarget>> {
     let (mut selected, mut pending) = (Vec::new(), Vec::new());
-    for entry in named {
+    for entry in options.fileservers {
         let Some((name, target)) = entry.split_once('=') else {
             selected.push(entry.clone());
             continue;
@@ -257,12 +256,17 @@ async fn resolve_targets(
     // agent returns the others. Later sources are more recent and replace earlier ones.
     let mut keys = agent_keys(&context.controller.components);
     keys.extend(agent_keys(&components::list(&context.db).await?));
-    if let Some(credentials) = key_from {
+    if let Some(credentials) = options.key_from {
         for (name, listed) in agent_keys(&credentials.components) {
             keys.entry(name).or_default().extend(listed);
         }
         keys.extend(agent_keys(std::slice::from_ref(&credentials.component)));
         pending.sort_by_key(|(name, ..)| *name != credentials.component.name);
+    }
+    if pending.iter().any(|(name, ..)| !keys.contains_key(*name)) {
+        for (name, trusted) in keys_from_registered_agents(context, options.gone).await? {
+            keys.entry(name).or_insert(trusted);
+        }
     }
     while let Some(next) = pending.iter().position(|(name, ..)| keys.contains_key(*name)) {
         let (name, rack, url) = pending.remove(next);
@@ -272,7 +276,7 @@ async fn resolve_targets(
     }
     if let Some((name, ..)) = pending.first() {
         return Err(AdminError::bad_request(format!("the key of fileserver {name} is unknown"))
-            .hint("check the name, or pass that agent's credentials file with --key-from")
+            .hint("check the name, start a registered agent, or pass --key-from")
             .into());
     }
     let targets = context.fileservers(&selected).await?;
@@ -282,6 +286,26 @@ async fn resolve_targets(
             .into());
     }
     Ok(targets)
+}
+
+/// Returns the agent keys that the registered agents trust, by fileserver name. They include
+/// fileservers that were added after the database's backup. Unreachable agents are skipped.
+async fn keys_from_registered_agents(
+    context: &InventoryContext,
+    gone: &[String],
+) -> anyhow::Result<HashMap<String, Vec<PublicKey>>> {
+    let mut targets = context.fileservers(&[]).await?;
+    targets.retain(|target| !gone.contains(&target.endpoint.name));
+    let requests = targets.iter().map(|target| context.agents.components(&target.endpoint));
+    let mut keys: HashMap<String, Vec<PublicKey>> = HashMap::new();
+    for list in join_all(requests).await.into_iter().flatten() {
+        for (name, listed) in agent_keys(&list.components) {
+            let known = keys.entry(name).or_default();
+            known.retain(|key| !listed.contains(key));
+            known.extend(listed);
+        }
+    }
+    Ok(keys)
 }
 
 /// Returns the keys of the agents among `components`, by fileserver name.

@@ -25,7 +25,7 @@ async fn create_token(fixture: &ApiFixture, name: &str, role: Role) -> String {
 fn request(token: &str, name: &str, role: Role) -> JoinRequest {
     let location = JoiningFileserver { rack: "r1".into(), url: "https://fs:7090".into() };
     let fileserver = (role == Role::Agent).then_some(location);
-    JoinRequest { token: token.to_owned(), name: name.to_owned(), role, fileserver }
+    JoinRequest { token: token.to_owned(), name: name.to_owned(), role, fileserver, fleet: None }
 }
 
 /// Joins with the key of `seed`. Returns the message of a refusal.
@@ -84,6 +84,7 @@ async fn refusals_name_their_cause_and_change_nothing() {
         (1, request(&valid, "w-1", Role::Agent), "has already joined as w-1"),
         (2, request(&valid, "FS 1", Role::Agent), "is not a valid name"),
         (2, JoinRequest { fileserver: None, ..at("") }, "needs a rack and a URL"),
+        (2, JoinRequest { fleet: Some("other".into()), ..at("https://fs") }, "to another fleet"),
         (2, at("https://fs:0"), "invalid agent URL"),
         (2, at("https://fs\n"), "invalid agent URL"),
     ] {
@@ -92,6 +93,13 @@ async fn refusals_name_their_cause_and_change_nothing() {
     }
     assert_eq!(components::list(db).await.unwrap(), before);
     join_as(&fixture, 2, request(&valid, "fs-1", Role::Agent)).await.expect("no use was taken");
+    for (rack, url) in [("r2", "https://fs:7090"), ("r1", "https://fs:7091")] {
+        let fileserver = Some(JoiningFileserver { rack: rack.into(), url: url.into() });
+        let message = join_as(&fixture, 2, JoinRequest { fileserver, ..at("") }).await.unwrap_err();
+        assert!(message.ends_with("joined in rack r1 with the URL https://fs:7090"), "{message}");
+    }
+    let repeated = JoinRequest { fleet: Some(FLEET.into()), ..at("https://fs:7090/") };
+    join_as(&fixture, 2, repeated).await.expect("the location is the same");
     fixture.scratch.close().await;
 }
 

@@ -239,6 +239,18 @@ fn first_screen_says_what_is_wrong_who_is_affected_and_what_is_being_done() {
 }
 
 #[test]
+fn warning_without_code_names_its_goals() {
+    let mut report = status();
+    report.health.codes.clear();
+    let text = render(&report, 39_000);
+    let causes = " ago\n  unmet goals: replicas-match\n  unknown goals: replicas-suffice\nUP ";
+    assert!(text.contains(causes), "{text}");
+    report.goals.truncate(2);
+    report.goals[1].health = Some(GoalHealthCode::Routine);
+    assert!(render(&report, 39_000).contains(" ago\nUP "), "routine work is no cause");
+}
+
+#[test]
 fn routine_work_is_collapsed_and_exits_with_zero() {
     let mut report = status();
     report.goals.truncate(2);

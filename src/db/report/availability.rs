@@ -15,7 +15,7 @@ use trued_model::id::{FileserverId, RepositoryId};
 /// # Errors
 /// Fails on a database error.
 pub async fn is_cheap_to_count(db: &Database, limit: i64) -> Result<bool> {
-    // One term for each source of `live_candidates`.
+    // One term for each source of `impaired_repositories`.
     let entries: i64 = on!(db, p => sqlx::query_scalar(
         "/* report::availability::is_cheap_to_count */
          SELECT (SELECT count(*) FROM (SELECT id FROM repositories WHERE miscounted LIMIT $1) AS s)
@@ -23,6 +23,7 @@ pub async fn is_cheap_to_count(db: &Database, limit: i64) -> Result<bool> {
               + (SELECT count(*) FROM (SELECT 1 AS n FROM replicas WHERE NOT in_sync LIMIT $1) AS s)
               + (SELECT count(*)
                    FROM (SELECT 1 AS n FROM replicas WHERE state <> 'live' LIMIT $1) AS s)
+              + (SELECT count(*) FROM (SELECT 1 AS n FROM replicas_ahead LIMIT $1) AS s)
               + (SELECT CAST(COALESCE(sum(c.value), 0) AS BIGINT)
                    FROM fileservers f JOIN counters c ON c.name = 'replicas@' || f.id
                   WHERE NOT f.counts_for_replication OR f.health <> 'online')",
@@ -121,6 +122,8 @@ pub async fn impaired_after(
          UNION SELECT id FROM (SELECT DISTINCT repository_id AS id FROM replicas
                                 WHERE state <> 'live' AND repository_id > $1
                                 ORDER BY 1 LIMIT $2) AS c
+         UNION SELECT id FROM (SELECT DISTINCT repository_id AS id FROM replicas_ahead
+                                WHERE repository_id > $1 ORDER BY 1 LIMIT $2) AS d
          ORDER BY 1 LIMIT $2",
     )
     .bind(after).bind(limit).fetch_all(p).await)

@@ -72,4 +72,26 @@ on_each_engine! {
         assert_eq!(found[&first.id], Availability::ReadOnly);
         assert!(!availability::is_cheap_to_count(db, 3).await.unwrap());
     }
+
+    async fn replica_ahead_of_database_is_not_in_the_write_quorum(db) {
+        let on = fileservers(db, 3).await;
+        repository(db, "a", 3, &on).await;
+        for (change, expected) in [
+            (
+                "INSERT INTO replicas_ahead SELECT p.id, f.id, 9, 1 \
+                 FROM repositories p, fileservers f WHERE f.name <> 'fs1'",
+                [0, 0, 1, 0],
+            ),
+            (
+                "DELETE FROM replicas_ahead \
+                 WHERE fileserver_id = (SELECT id FROM fileservers WHERE name = 'fs2')",
+                [1, 0, 0, 0],
+            ),
+            ("UPDATE fileservers SET health = 'offline' WHERE name = 'fs1'", [0, 0, 1, 0]),
+            ("DELETE FROM replicas_ahead", [0, 1, 0, 0]),
+        ] {
+            execute(db, change).await;
+            assert_eq!(counts(db).await, expected, "{change}");
+        }
+    }
 }

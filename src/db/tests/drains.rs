@@ -235,6 +235,8 @@ on_each_engine! {
             1,
             "it can still be undeleted from this fileserver"
         );
+        let latest = drains::latest_removed(db, on[1], 5).await.unwrap();
+        assert_eq!(latest, [(both.id, "both".to_owned(), 7)]);
         assert_eq!(query_i64(db, "SELECT count(*) FROM repositories").await, 1);
         assert_eq!(query_i64(db, "SELECT removed_at FROM tombstones WHERE name = 'one'").await, 7);
     }

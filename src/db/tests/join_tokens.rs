@@ -1,6 +1,6 @@
 //! Tests of join tokens.
 
-use super::{component, on_each_engine};
+use super::{component, execute, on_each_engine};
 use crate::join_tokens::{self, NewJoinToken};
 use crate::{Database, components, fileservers};
 use futures::future::join_all;
@@ -24,10 +24,25 @@ on_each_engine! {
     async fn concurrent_joins_cannot_exceed_the_uses(db) {
         create(db, "t", Role::Agent, 3_600_000).await;
         let agents: Vec<_> = (1..=6).map(|n| component(&format!("fs{n}"), n)).collect();
-        let joins = agents.iter().map(|agent| join_tokens::redeem(db, "t", agent, LOCATION));
+        let urls: Vec<_> = (1..=6).map(|n| format!("https://127.0.0.1:{n}")).collect();
+        let joins = agents.iter().zip(&urls).map(|(agent, url)| {
+            join_tokens::redeem(db, "t", agent, Some(("rack", url.as_str())))
+        });
         let results = join_all(joins).await;
         assert_eq!(results.iter().filter(|result| result.is_ok()).count(), 3, "{results:?}");
         assert_eq!((uses(db, "t").await, fileservers::all(db).await.unwrap().len()), (3, 3));
+    }
+
+    async fn url_is_free_only_after_its_fileserver_is_lost_or_retired(db) {
+        create(db, "t", Role::Agent, 3_600_000).await;
+        join_tokens::redeem(db, "t", &component("fs1", 1), LOCATION).await.unwrap();
+        let error = join_tokens::redeem(db, "t", &component("fs2", 2), LOCATION).await.unwrap_err();
+        assert!(error.to_string().contains("fs1 already has the agent URL"), "{error}");
+        assert_eq!(uses(db, "t").await, 1);
+        execute(db, "UPDATE fileservers SET intent = 'evacuate', lost_at = 1").await;
+        join_tokens::redeem(db, "t", &component("fs2", 2), LOCATION).await.unwrap();
+        execute(db, "UPDATE fileservers SET intent = 'retire', lost_at = NULL").await;
+        join_tokens::redeem(db, "t", &component("fs3", 3), LOCATION).await.unwrap();
     }
 
     async fn failed_join_changes_nothing(db) {

@@ -26,7 +26,7 @@ const MISMATCH_GRACE: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(40);
 
 /// Error for a database that is behind the replicas. A push cannot resolve this.
-const DATABASE_BEHIND_MESSAGE: &str = "the replicas of this repository are ahead of the database: pushes are blocked until an \
+pub(super) const DATABASE_BEHIND_MESSAGE: &str = "the replicas of this repository are ahead of the database: pushes are blocked until an \
      operator rolls the database forward (DATABASE_BEHIND)";
 
 /// Builds the advertisement. `version` is the protocol version that the client requested; v2 has
@@ -127,7 +127,10 @@ pub fn advertise_empty(version: u8) -> Bytes {
 
 /// Returns whether the database is behind the replicas, so that waiting is pointless. Errors count
 /// as `false`.
-async fn is_database_behind(coordinator: &PushCoordinator, repository: RepositoryId) -> bool {
+pub(super) async fn is_database_behind(
+    coordinator: &PushCoordinator,
+    repository: RepositoryId,
+) -> bool {
     pushes::is_database_behind(&coordinator.database, repository).await.unwrap_or(false)
 }
 

@@ -5,6 +5,7 @@
 //! its own push like any other in-doubt push.
 
 use super::PushCoordinator;
+use super::advertise::{DATABASE_BEHIND_MESSAGE, is_database_behind};
 use super::upload::{PushParticipant, StagedReplicas};
 use crate::push_recovery::RecoveryOutcome;
 use futures::StreamExt as _;
@@ -265,7 +266,12 @@ impl PushTransaction<'_> {
             self.open.voter_count
         );
         match closed {
-            Some(true) => CommitOutcome::VoteFailed(reason),
+            Some(true) => {
+                // Replicas that are ahead of the database reject every retry too.
+                let is_behind = is_database_behind(self.coordinator, self.repository).await;
+                let reason = if is_behind { DATABASE_BEHIND_MESSAGE.to_owned() } else { reason };
+                CommitOutcome::VoteFailed(reason)
+            }
             None => CommitOutcome::Aborted(reason),
             Some(false) => self.look_up_outcome().await,
         }

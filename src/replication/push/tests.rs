@@ -251,6 +251,21 @@ on_each_engine! {
         );
     }
 
+    async fn failed_vote_reports_that_the_database_is_behind(scratch) {
+        use trued_db::inventory::{InventoryDiff, record};
+        let fleet = fleet(scratch, 3).await;
+        assert_eq!(push(&fleet, &[create("refs/heads/x")]).await[1], "ok refs/heads/x");
+        let gone = vec![RefCommand { name: name("refs/heads/x"), old: None, new: None }];
+        let ahead = vec![(fleet.repository.id, 9)];
+        let differences = InventoryDiff { ahead, ..InventoryDiff::default() };
+        for number in [1, 2] {
+            fleet.commit_on(number, &gone);
+        }
+        record(fleet.db(), fleet.ids[0], &differences).await.unwrap();
+        let output = push(&fleet, &[create("refs/heads/y")]).await;
+        assert!(output[1].contains("DATABASE_BEHIND"), "{output:?}");
+    }
+
     async fn push_waits_for_or_recovers_previous_push(scratch) {
         let fleet = fleet(scratch, 3).await;
         let before = change('a', 'd');

@@ -1,10 +1,7 @@
 //! Runs only the agents of a stopped local fleet, for commands that read its disks.
 
-use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use tokio::net::TcpStream;
-use tokio::time::Instant;
 use trued_config::ConfigLayers;
 use trued_db::fleet::FleetIdentity;
 use trued_db::{Database, fileservers};
@@ -13,7 +10,7 @@ use trued_runtime::shutdown::Shutdown;
 
 use super::child::AgentSupervisor;
 use super::directory::DataDirectory;
-use super::startup_progress::POLL_INTERVAL;
+use super::startup_progress::wait_until_serving;
 use super::{LocalFleetOptions, READY_TIMEOUT, fleet, share_of_disk};
 use crate::credentials;
 
@@ -60,14 +57,8 @@ impl LocalAgents {
             .with_config(layers)
             .start(&shutdown)?;
         // The caller reports an agent that does not start as unreachable.
-        let deadline = Instant::now() + READY_TIMEOUT;
-        for agent in &agents {
-            while TcpStream::connect((Ipv4Addr::LOCALHOST, agent.port)).await.is_err()
-                && Instant::now() < deadline
-            {
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-        }
+        let ports: Vec<_> = agents.iter().map(|agent| agent.port).collect();
+        wait_until_serving(&ports, READY_TIMEOUT).await;
         Ok(Some(Self { shutdown, _data: data }))
     }
 

@@ -5,7 +5,10 @@
 
 use super::fleet::LocalFileserver;
 use crate::error::format_chain;
+use std::net::Ipv4Addr;
 use std::time::Duration;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 use tokio::time::Instant;
 use trued_db::{Database, components};
 use trued_model::Timestamp;
@@ -99,6 +102,26 @@ pub async fn retry_for<T, E, F: Future<Output = Result<T, E>>>(
     }
 }
 
+/// Waits until the agents on these loopback ports accept connections, or the timeout expires.
+pub async fn wait_until_serving(ports: &[u16], timeout: Duration) {
+    let all_serving = async {
+        for port in ports {
+            while probe_port(*port).await.is_err() {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        }
+    };
+    let _ = tokio::time::timeout(timeout, all_serving).await;
+}
+
+/// Connects, sends nothing and waits for the server to close the connection. Connecting is not
+/// enough, because an agent binds its port before it opens its storage root.
+async fn probe_port(port: u16) -> std::io::Result<usize> {
+    let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;
+    stream.shutdown().await?;
+    stream.read(&mut [0; 1]).await
+}
+
 /// Returns the fileservers that are not online yet. The database can still show one as online from
 /// the previous run, so each must have been seen since this start.
 #[must_use]
@@ -148,6 +171,17 @@ pub fn describe_pending(offline: &[&str], write_error: Option<&str>) -> String {
 mod tests {
     use super::*;
     use trued_planner::testing::fileserver;
+
+    #[tokio::test]
+    async fn bound_port_is_not_serving_until_it_accepts() {
+        let listener = tokio::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let ports = [listener.local_addr().unwrap().port()];
+        let mut waiting = std::pin::pin!(wait_until_serving(&ports, Duration::from_hours(1)));
+        tokio::time::timeout(Duration::from_millis(50), &mut waiting).await.unwrap_err();
+        let mut server = tokio::task::JoinSet::new();
+        server.spawn(async move { while listener.accept().await.is_ok() {} });
+        tokio::time::timeout(Duration::from_secs(30), waiting).await.unwrap();
+    }
 
     #[test]
     fn describes_pending_conditions() {
