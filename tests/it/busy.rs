@@ -376,16 +376,19 @@ fn no_push_is_lost_during_moves_removals_and_crashes() {
             replicas(fleet) == 3
         });
         assert!(kills > 0, "no component was killed during an attempt");
+        wait_until("every repository has received a push", secs(120), || {
+            client.inspect(|pushes| {
+                if pushes.tips.len() == REPOSITORY_COUNT {
+                    Ok(())
+                } else {
+                    Err(format!("{pushes:#?}"))
+                }
+            })
+        });
         drop(stop_guard);
     });
     let pushes = client.pushes.into_inner().expect("mutex poisoned");
     println!("{} pushes were acknowledged", pushes.acknowledged);
-    assert_eq!(
-        pushes.tips.len(),
-        REPOSITORY_COUNT,
-        "every repository should have received a push: {:#?}",
-        pushes.errors
-    );
     for (n, url) in client.urls.iter().enumerate() {
         let mut all = String::new();
         wait_until("the replicas are identical", secs(240), || {

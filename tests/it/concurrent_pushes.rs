@@ -10,7 +10,7 @@ use crate::support::source::{git, git_succeeds, many_references, references, sma
 use crate::support::up::{LocalFleet, read_order};
 use crate::support::{history, secs, wait_until};
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 /// Allows anonymous reads and pushes.
 const SETTINGS: &str = "[goals]\nschedule = \"*/30 * * * * *\"\n[router]\nanonymous_reads = true\n\
@@ -39,27 +39,28 @@ impl Drop for StopOnDrop<'_> {
 /// Pause between pushes, typical of a repository updated by automation.
 const PUSH_INTERVAL: std::time::Duration = std::time::Duration::from_millis(700);
 
-/// Pushes commits until stopped. Returns the number of pushes and the errors.
+/// Pushes commits until stopped, and counts each finished push in `pushes`. Returns the errors.
 fn push_until_stopped(
     work_dir: &Path,
     url: &str,
     branch: &str,
     stopped: &AtomicBool,
-) -> (usize, Vec<String>) {
-    let (mut count, mut failed) = (0, Vec::new());
+    pushes: &AtomicUsize,
+) -> Vec<String> {
+    let mut failed = Vec::new();
     let mut tip = git(work_dir, &["rev-parse", "HEAD"]);
     while !stopped.load(Ordering::Relaxed) {
-        tip = commit(work_dir, &tip, &format!("{branch} {count}"));
+        tip = commit(work_dir, &tip, &format!("{branch} {}", pushes.load(Ordering::Relaxed)));
         let output = retry_transient(|| {
             git_client(work_dir, &["push", "-q", url, &format!("{tip}:refs/heads/{branch}")])
         });
         if !output.status.success() {
             failed.push(output_text(&output));
         }
-        count += 1;
+        pushes.fetch_add(1, Ordering::Relaxed);
         std::thread::sleep(PUSH_INTERVAL);
     }
-    (count, failed)
+    failed
 }
 
 #[test]
@@ -71,22 +72,32 @@ fn replicas_added_during_pushes_become_voters() {
     std::fs::create_dir(&dir).expect("create directory");
     let url = clone_url(&up, "thing");
     let work_dir = clone_with_commit(&dir, &url, "one");
-    let stopped = AtomicBool::new(false);
-    let (count, failed) = std::thread::scope(|scope| {
+    let (stopped, pushes) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let await_three_pushes = || {
+        let target = pushes.load(Ordering::Relaxed) + 3;
+        wait_until("three more pushes finish", secs(120), || {
+            let count = pushes.load(Ordering::Relaxed);
+            if count >= target { Ok(()) } else { Err(format!("{count} of {target}")) }
+        });
+    };
+    let failed = std::thread::scope(|scope| {
         let stop_guard = StopOnDrop(&stopped);
-        let pushing = scope.spawn(|| push_until_stopped(&work_dir, &url, "busy", &stopped));
+        let pushing =
+            scope.spawn(|| push_until_stopped(&work_dir, &url, "busy", &stopped, &pushes));
+        // The repair may be quick, so make the pushes start before it and outlast it.
+        await_three_pushes();
         up.run_ok(&["repo", "set-replicas", "thing", "6"]);
         wait_until("six replicas are live", secs(240), || {
             let replicas = up.replicas("thing");
             let live = replicas.iter().filter(|replica| replica.state == "live").count();
             if live == 6 { Ok(()) } else { Err(format!("{replicas:#?}")) }
         });
+        await_three_pushes();
         drop(stop_guard);
         pushing.join().expect("client thread panicked")
     });
-    println!("{count} concurrent pushes");
+    let count = pushes.into_inner();
     assert!(failed.is_empty(), "{} of {count}: {failed:#?}", failed.len());
-    assert!(count > 5, "too few pushes: {count}");
     up.wait_until_goals_met(120);
     wait_until("there are six voters", secs(60), || {
         let shown = up.json(&["repo", "show", "thing"]);

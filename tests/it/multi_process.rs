@@ -67,7 +67,8 @@ fn fleet_converges_after_random_kills_and_corruption() {
     let sources = directory.path().join("sources");
     let (mut rng, started) = (TestRng::new(seed()), Instant::now());
     let (mut killed, mut corrupted, mut stopped) = (0, 0, None::<(usize, Instant)>);
-    while started.elapsed() < fault_duration() {
+    // A busy machine injects fewer faults per second, so allow it more time.
+    while started.elapsed() < fault_duration() * if killed >= 5 && corrupted >= 2 { 1 } else { 4 } {
         if let Some((n, _)) = stopped.take_if(|(_, until)| *until <= Instant::now()) {
             fleet.workers[n].signal("CONT");
         }

@@ -440,3 +440,30 @@ fn partitioned_router_triggers_no_repairs() {
         Some(git(&sources.join("r1"), &["rev-parse", "main"]).as_str())
     );
 }
+
+#[test]
+fn status_fails_while_the_only_router_is_dead() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let engine = TestDatabase::sqlite(directory.path());
+    let mut fleet = TestFleet::start(directory.path(), &engine.url, 3, SETTINGS);
+    fleet.add_router("rt-1", &[]);
+    let await_status = |fleet: &TestFleet, is_up: bool| {
+        wait_until("status shows the router's state", secs(90), || {
+            let output = fleet.run(&["status"]);
+            let text = output_text(&output);
+            let is_reported = ["HEALTH_ERR", "ROUTERS_DOWN", "no heartbeat from rt-1"]
+                .iter()
+                .all(|expected| text.contains(expected));
+            if output.status.success() == is_up && is_reported != is_up {
+                Ok(())
+            } else {
+                Err(text)
+            }
+        });
+    };
+    await_status(&fleet, true);
+    fleet.routers[0].kill();
+    await_status(&fleet, false);
+    fleet.restart_router(1);
+    await_status(&fleet, true);
+}
