@@ -244,7 +244,7 @@ pub async fn list(
            LEFT JOIN attempts a ON a.finding_id = n.id
           WHERE n.repair IS NOT NULL AND ($1 = '' OR n.goal = $1)
             AND ($2 = '' OR n.fileserver_id = (SELECT id FROM fileservers WHERE name = $2))
-            AND ($3 = '' OR n.state = $3) AND (n.priority < $5 OR n.priority = $5 AND n.id > $6)
+            AND ($3 = '' OR n.state = $3) AND n.priority <= $5 AND (n.priority < $5 OR n.id > $6)
           ORDER BY n.priority DESC, n.id LIMIT $4",
     )
     .bind(goal)
