@@ -446,6 +446,7 @@ fn status_fails_while_the_only_router_is_dead() {
     let directory = tempfile::tempdir().expect("create directory");
     let engine = TestDatabase::sqlite(directory.path());
     let mut fleet = TestFleet::start(directory.path(), &engine.url, 3, SETTINGS);
+    fleet.start_worker();
     fleet.add_router("rt-1", &[]);
     let await_status = |fleet: &TestFleet, is_up: bool| {
         wait_until("status shows the router's state", secs(90), || {
