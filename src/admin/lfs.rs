@@ -4,13 +4,19 @@ use super::error::AdminError;
 use super::refs::find_active;
 use super::state::Admin;
 use serde::Deserialize;
+use std::time::Duration;
 use trued_api_types::ChangeResponse;
 use trued_db::backups;
+use trued_model::client::Client;
 use trued_model::id::RepositoryId;
 use trued_object_store::StoreError;
 use trued_object_store::lfs::{LfsObject, LfsStore};
 use trued_runtime::body::{ByteStream, drain};
+use trued_runtime::memory::MemoryBudget;
 use utoipa::ToSchema;
+
+/// How long an upload waits for others to release memory.
+const MEMORY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Query parameters that describe the request body.
 #[derive(Debug, Clone, Deserialize, ToSchema)]
@@ -40,6 +46,11 @@ pub async fn upload(
             return Err(problem);
         }
     };
+    let needed = store.url().upload_memory(object.size);
+    let _buffers = MemoryBudget::process()
+        .reserve_within(&Client::default(), needed, MEMORY_TIMEOUT)
+        .await
+        .map_err(|error| AdminError::unavailable(error.to_string()))?;
     store.upload(repository, &object, body).await.map_err(|error| {
         let message = format!("cannot store LFS object {} in {name}: {error}", object.oid);
         match error {

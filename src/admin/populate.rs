@@ -8,14 +8,20 @@ use bytes::{Bytes, BytesMut};
 use futures::StreamExt as _;
 use serde::Deserialize;
 use trued_api_types::ChangeResponse;
+use trued_model::client::Client;
 use trued_model::fleet::{ObjectFormat, Repository};
 use trued_model::operator::Operator;
 use trued_model::push::RefListing;
 use trued_runtime::body::{ByteStream, drain};
+use trued_runtime::memory::MemoryBudget;
 use utoipa::ToSchema;
 
 /// Maximum size of the ref list in bytes, enough for several hundred thousand refs.
 const MAX_REF_LIST_BYTES: usize = 64 << 20;
+/// Bytes of memory that are reserved per byte of the ref list, for its parsed copies.
+const REF_LIST_OVERHEAD: usize = 7;
+/// Memory in bytes for forwarding the pack to the replicas.
+const PACK_MEMORY: usize = 2 << 20;
 
 /// Query parameters that describe the request body.
 #[derive(Debug, Clone, Deserialize, ToSchema)]
@@ -41,6 +47,15 @@ pub async fn populate(
     query: PopulateQuery,
     body: ByteStream,
 ) -> Result<ChangeResponse, AdminError> {
+    let client = Client::new(&operator.name, Client::default().address);
+    let needed = PACK_MEMORY + query.refs.min(MAX_REF_LIST_BYTES) * REF_LIST_OVERHEAD;
+    let _memory = match MemoryBudget::process().reserve(&client, needed) {
+        Ok(memory) => memory,
+        Err(error) => {
+            drain(body).await;
+            return Err(AdminError::unavailable(error.to_string()));
+        }
+    };
     let mut pack = body;
     let (repository, listing, rest) = match read_preamble(admin, &name, &query, &mut pack).await {
         Ok(preamble) => preamble,

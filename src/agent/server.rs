@@ -30,6 +30,7 @@ use trued_model::traffic::TrafficStatus;
 use trued_model::wire::{AgentStatus, RpcError, RpcErrorCode};
 use trued_runtime::fair_share::{self, FairSemaphore, LimitReached};
 use trued_runtime::listener::{self, ListenerSettings, Transport};
+use trued_runtime::memory::{MemoryBudget, MemoryError};
 use trued_runtime::shutdown::Shutdown;
 use trued_runtime::telemetry::traces::{self, TraceParent};
 
@@ -126,7 +127,9 @@ impl AgentState {
             self.authorizer.trusted_keys().revision(),
             self.reads.long_running_count(),
             self.epochs.highest(),
-            fair_share::saturation(&limits).or_else(|| self.admission.saturation()),
+            fair_share::saturation(&limits)
+                .or_else(|| MemoryBudget::process().saturation())
+                .or_else(|| self.admission.saturation()),
             (traffic, self.admission.quotas_digest()),
         )
     }
@@ -157,6 +160,11 @@ pub(super) fn limit_error(reached: &LimitReached) -> RpcError {
     let is_share = reached.share_of.is_some();
     let code = if is_share { RpcErrorCode::OverShare } else { RpcErrorCode::Busy };
     RpcError::new(code, reached.to_string())
+}
+
+/// Converts a refusal of memory. It is never `Busy`, because smaller requests may still fit.
+pub(super) fn memory_error(error: &MemoryError) -> RpcError {
+    RpcError::new(RpcErrorCode::OverShare, error.to_string())
 }
 
 /// Waits for a concurrency permit with the default timeout.

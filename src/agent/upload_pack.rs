@@ -35,6 +35,7 @@ use trued_model::traffic::{AdmissionMode, CacheResult, Operation, OperationOutco
 use trued_model::wire::read::{CloneFilter, FailureKind, Frame, GitFailure, ReadService};
 use trued_model::wire::{RpcError, RpcErrorCode};
 use trued_runtime::fair_share::FairPermit;
+use trued_runtime::memory::MemoryBudget;
 use trued_runtime::shutdown::Shutdown;
 
 use crate::admission::{Admission, Ticket};
@@ -254,13 +255,16 @@ impl ReadServer {
     ) -> Result<ParsedRead, RpcError> {
         // This also sanitizes the replica's configuration before git reads it.
         let path = crate::storage::directory(&self.store, id).await?;
+        let memory = MemoryBudget::process().account(&options.client).empty();
         let (advertisement, body) = match request {
-            GitReadRequest::Advertisement => (true, RequestBody::buffer(Body::empty(), false)),
+            GitReadRequest::Advertisement => {
+                (true, RequestBody::buffer(Body::empty(), false, memory))
+            }
             GitReadRequest::Service { request, gzip } => {
-                (false, RequestBody::buffer(request, gzip))
+                (false, RequestBody::buffer(request, gzip, memory))
             }
         };
-        let body = body.await;
+        let body = body.await.map_err(|error| crate::server::memory_error(&error))?;
         let summary = if advertisement {
             RequestSummary::advertisement(options.is_version_2())
         } else if options.service == ReadService::UploadArchive {

@@ -44,9 +44,11 @@ use serde::Deserialize;
 use trued_admin::secret;
 use trued_db::tokens;
 use trued_model::DurationMs;
+use trued_model::client::Client;
 use trued_model::operator::{Operator, OperatorRole};
 use trued_runtime::body::BodyDeadline;
 use trued_runtime::listener::ClientAddress;
+use trued_runtime::memory::{Account, Reservation};
 use trued_runtime::origin;
 
 use super::error::ApiError;
@@ -66,6 +68,9 @@ pub const PUBLIC_PATHS: &[&str] = &[
 
 /// Headers added by proxies. A request that has one is never treated as local.
 const PROXY_HEADERS: [&str; 4] = ["forwarded", "x-forwarded-for", "x-real-ip", "via"];
+
+/// Bytes of memory per byte of a buffered body, for the parsed copies that handlers make.
+const BODY_OVERHEAD: usize = 4;
 
 /// Authentication settings of the API listener.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -102,8 +107,10 @@ pub async fn authenticate(State(api): State<ApiState>, request: Request, next: N
         return ApiError::forbidden("cross-site request rejected; nothing was changed")
             .into_response();
     }
+    let connection = request.extensions().get::<Account>().cloned().unwrap_or_default();
+    let mut memory = connection.empty();
     if PUBLIC_PATHS.contains(&path) {
-        return match buffer_and_validate(request, BodyDeadline::default()).await {
+        return match buffer_and_validate(request, BodyDeadline::default(), &mut memory).await {
             Ok(request) => next.run(request).await,
             Err(problem) => problem.into_response(),
         };
@@ -122,6 +129,11 @@ pub async fn authenticate(State(api): State<ApiState>, request: Request, next: N
             return response;
         }
     };
+    if let Some(address) = request.extensions().get::<ClientAddress>()
+        && let Err(error) = connection.assign(&Client::new(&operator.name, address.network()))
+    {
+        return ApiError::from(error).into_response();
+    }
     let logged_in = matches!(auth_method, AuthMethod::Cookie(_));
     let form_token = match &auth_method {
         AuthMethod::Cookie(cookie) => csrf::derive_token(cookie.as_bytes()),
@@ -131,13 +143,14 @@ pub async fn authenticate(State(api): State<ApiState>, request: Request, next: N
             csrf::derive_token(&api.admin.checksum_key.secret)
         }
     };
-    let checked = match buffer_and_validate(request, BodyDeadline::default()).await {
+    let checked = match buffer_and_validate(request, BodyDeadline::default(), &mut memory).await {
         Ok(request) => csrf::verify(request, &form_token).await,
         Err(problem) => Err(problem),
     };
     let mut request = match checked {
         Ok(request) => {
-            match confirm::verify(request, &operator.name, &api.admin.checksum_key.secret).await {
+            let secret = &api.admin.checksum_key.secret;
+            match confirm::verify(request, &operator.name, secret, &mut memory).await {
                 Ok(request) => request,
                 Err(response) => return response,
             }
@@ -259,6 +272,7 @@ impl<S: Sync> FromRequestParts<S> for UiUser {
 async fn buffer_and_validate(
     request: Request,
     deadline: BodyDeadline,
+    memory: &mut Reservation,
 ) -> Result<Request, ApiError> {
     let has_nul: fn(&[u8]) -> bool = match csrf::media_type(request.headers()) {
         "application/octet-stream" => return Ok(request),
@@ -266,7 +280,7 @@ async fn buffer_and_validate(
         _ => encodes_nul,
     };
     let (parts, body) = request.into_parts();
-    let body = read_body(body, deadline).await?;
+    let body = read_body(body, deadline, memory).await?;
     if has_nul(&body) {
         return Err(ApiError::bad_request(
             "the request body must not contain NUL characters; nothing was changed",
@@ -275,8 +289,12 @@ async fn buffer_and_validate(
     Ok(Request::from_parts(parts, Body::from(body)))
 }
 
-/// Reads a body within the size limit and the deadline.
-async fn read_body(body: Body, mut deadline: BodyDeadline) -> Result<Bytes, ApiError> {
+/// Reads a body within the size limit, the deadline and the memory budget.
+async fn read_body(
+    body: Body,
+    mut deadline: BodyDeadline,
+    memory: &mut Reservation,
+) -> Result<Bytes, ApiError> {
     let (mut chunks, mut buffer) = (body.into_data_stream(), BytesMut::new());
     let timed_out = |_| ApiError::bad_request("timed out reading the request body");
     while let Some(chunk) = deadline.next(&mut chunks).await.map_err(timed_out)? {
@@ -288,6 +306,7 @@ async fn read_body(body: Body, mut deadline: BodyDeadline) -> Result<Bytes, ApiE
                 "the request body exceeds {MAX_BODY_BYTES} bytes"
             )));
         }
+        memory.grow_to((buffer.len() + chunk.len()) * BODY_OVERHEAD)?;
         buffer.extend_from_slice(&chunk);
     }
     Ok(buffer.freeze())
@@ -442,6 +461,7 @@ mod tests {
             let result = buffer_and_validate(
                 post_with_body(content_type, never),
                 BodyDeadline::new(Duration::from_millis(20)),
+                &mut Account::default().empty(),
             )
             .await;
             assert_eq!(
@@ -454,11 +474,25 @@ mod tests {
         assert!(
             buffer_and_validate(
                 post_with_body("application/octet-stream", stream),
-                BodyDeadline::default()
+                BodyDeadline::default(),
+                &mut Account::default().empty(),
             )
             .await
             .is_ok()
         );
+    }
+
+    #[tokio::test]
+    async fn body_beyond_the_share_of_memory_can_be_retried() {
+        let budget = trued_runtime::memory::MemoryBudget::new(8 << 20);
+        let mut reservations = [(); 2].map(|()| budget.account(&Client::default()).empty());
+        let mut statuses = Vec::new();
+        for memory in &mut reservations {
+            let request = post_with_body("application/json", vec![b' '; MAX_BODY_BYTES].into());
+            let result = buffer_and_validate(request, BodyDeadline::default(), memory).await;
+            statuses.push(result.err().map(|error| error.into_response().status()));
+        }
+        assert_eq!(statuses, [None, Some(StatusCode::SERVICE_UNAVAILABLE)]);
     }
 
     #[test]

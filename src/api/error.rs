@@ -89,6 +89,12 @@ impl From<AdminError> for ApiError {
     }
 }
 
+impl From<trued_runtime::memory::MemoryError> for ApiError {
+    fn from(error: trued_runtime::memory::MemoryError) -> Self {
+        Self::unavailable(error.to_string())
+    }
+}
+
 impl From<DatabaseError> for ApiError {
     fn from(error: DatabaseError) -> Self {
         AdminError::from(error).into()

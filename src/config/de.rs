@@ -100,6 +100,14 @@ pub fn size<'de, D: Deserializer<'de>>(input: D) -> Result<i64, D::Error> {
     parse(input, "a size such as 0, 512MiB, 10GiB", value::size)
 }
 
+/// The size of a memory budget in bytes. A smaller one would refuse ordinary requests.
+pub fn memory_budget<'de, D: Deserializer<'de>>(input: D) -> Result<usize, D::Error> {
+    parse(input, "a size such as 640MiB, 4GiB", |text| {
+        let bytes = usize::try_from(value::size(text)?).ok();
+        bytes.filter(|bytes| *bytes >= 64 << 20).ok_or_else(|| format!("{text:?} is below 64MiB"))
+    })
+}
+
 /// A size in bytes, or `None` for 0.
 pub fn nonzero_size<'de, D: Deserializer<'de>>(input: D) -> Result<Option<i64>, D::Error> {
     size(input).map(|bytes| (bytes > 0).then_some(bytes))

@@ -360,6 +360,8 @@ pub struct RouterConfig {
     pub rack: String,
     #[serde(deserialize_with = "de::count::<_, _, 1, 65_536>")]
     pub max_concurrent_requests: usize,
+    #[serde(deserialize_with = "de::memory_budget")]
+    pub client_memory: usize,
     #[serde(deserialize_with = "de::duration")]
     pub deadline: Duration,
     #[serde(deserialize_with = "de::duration")]

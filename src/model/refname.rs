@@ -1,10 +1,13 @@
 //! Validates Git ref names, so that an untrusted name cannot become a path outside `refs/`.
 
+/// Maximum length of a ref name in bytes. A loose ref is a file, so git is limited by `PATH_MAX`.
+pub const MAX_REF_NAME_BYTES: usize = 4_096;
+
 /// Returns whether `name` is a valid ref name under `refs/`.
 #[must_use]
 pub fn is_valid_ref(name: &[u8]) -> bool {
     name.starts_with(b"refs/")
-        && name.len() <= 4096
+        && name.len() <= MAX_REF_NAME_BYTES
         && gix_validate::reference::name(name.into()).is_ok()
 }
 

@@ -3,7 +3,7 @@
 //! Repositories share no objects, so knowing an object ID never gives access to its content. The
 //! store is the only record of which objects exist.
 
-use crate::{Digest, Sha256Hash, Store, StoreError, verify};
+use crate::{Digest, Sha256Hash, Store, StoreError, StoreUrl, verify};
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _, future};
 use serde::{Deserialize, Serialize};
@@ -42,6 +42,12 @@ impl LfsStore {
     #[must_use]
     pub fn new(store: Store, fleet: &str) -> Self {
         Self { store, fleet: fleet.to_owned() }
+    }
+
+    /// Returns the store's location.
+    #[must_use]
+    pub const fn url(&self) -> &StoreUrl {
+        self.store.url()
     }
 
     /// Returns an object's size in bytes, or `None` if the repository does not have it.

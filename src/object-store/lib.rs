@@ -37,6 +37,10 @@ use trued_runtime::http::TrustedRoots;
 const MIN_PART_BYTES: u64 = 5 << 20;
 /// Part size for an upload of unknown length, which may then have up to 156 GiB.
 const DEFAULT_PART_BYTES: u64 = 16 << 20;
+/// Part size in a directory, where a part is only a write. Small parts allow many uploads at once.
+const DIRECTORY_PART_BYTES: u64 = 1 << 20;
+/// Bytes that the HTTP client buffers for one request to S3.
+const S3_BUFFER_BYTES: u64 = 1 << 20;
 /// Most parts that S3 accepts in one upload.
 const MAX_PARTS: u64 = 10_000;
 
@@ -52,6 +56,34 @@ pub enum StoreUrl {
         /// The prefix without surrounding slashes. May be empty.
         prefix: String,
     },
+}
+
+impl StoreUrl {
+    /// Returns the part size in bytes for an object of `size` bytes.
+    fn part_bytes(&self, size: u64) -> u64 {
+        match self {
+            Self::Directory(_) => DIRECTORY_PART_BYTES,
+            Self::S3 { .. } => size.div_ceil(MAX_PARTS).max(MIN_PART_BYTES),
+        }
+    }
+
+    /// Returns the most bytes that the upload of an object of `size` bytes buffers.
+    #[must_use]
+    pub fn upload_memory(&self, size: u64) -> usize {
+        // One part is filled while another is sent. The first is a vector, which may have doubled.
+        let bytes = size.saturating_mul(2).min(self.part_bytes(size) * 3);
+        usize::try_from(bytes).unwrap_or(usize::MAX)
+    }
+
+    /// Returns the most bytes that the download of an object of `size` bytes buffers, beyond the
+    /// chunk that it returns.
+    #[must_use]
+    pub fn download_memory(&self, size: u64) -> usize {
+        match self {
+            Self::Directory(_) => 0,
+            Self::S3 { .. } => usize::try_from(size.min(S3_BUFFER_BYTES)).unwrap_or(usize::MAX),
+        }
+    }
 }
 
 impl FromStr for StoreUrl {
@@ -214,9 +246,7 @@ impl Store {
         expected: Option<Digest>,
     ) -> Result<Digest, StoreError> {
         let (mut body, part_bytes) = match expected {
-            Some(digest) => {
-                (verify(body, digest), digest.size.div_ceil(MAX_PARTS).max(MIN_PART_BYTES))
-            }
+            Some(digest) => (verify(body, digest), self.url.part_bytes(digest.size)),
             None => (body, DEFAULT_PART_BYTES),
         };
         let part_bytes = usize::try_from(part_bytes).unwrap_or(usize::MAX);

@@ -26,6 +26,7 @@ use trued_planner::{Repair, library};
 use trued_queue::ReconcileTrigger;
 use trued_rpc::AgentClient;
 use trued_runtime::body::ByteStream;
+use trued_runtime::memory::MemoryBudget;
 use trued_runtime::shutdown::Shutdown;
 use trued_runtime::telemetry::PushMetrics;
 
@@ -151,6 +152,8 @@ pub struct PushCoordinator {
     pub health_tracker: OnceLock<Arc<HealthTracker>>,
     /// The pushes that wait for each repository.
     pub queues: PushQueues,
+    /// The budget for the commands, packs and advertisements of Git clients.
+    pub memory: MemoryBudget,
     /// Push metrics.
     pub metrics: PushMetrics,
     /// Source of jitter.
@@ -181,6 +184,7 @@ impl PushCoordinator {
             route_cache: OnceLock::new(),
             health_tracker: OnceLock::new(),
             queues: PushQueues::default(),
+            memory: MemoryBudget::process(),
             metrics: PushMetrics::default(),
             rng,
             tasks: Shutdown::new(),

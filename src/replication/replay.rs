@@ -6,24 +6,11 @@
 
 use bytes::Bytes;
 use futures::StreamExt as _;
-use trued_model::client::Client;
 use trued_runtime::body::{BodyDeadline, ByteStream};
-use trued_runtime::fair_share::{FairPermit, FairSemaphore};
+use trued_runtime::memory::Reservation;
 
 /// Maximum buffered size of one request, enough for about 150,000 wants and haves.
 pub const MAX_REPLAY_BYTES: usize = 8 << 20;
-/// Maximum buffered size of all requests, in KiB.
-const TOTAL_BUDGET_KIB: usize = 64 << 10;
-
-/// The memory budget of all buffered requests, shared fairly between clients.
-#[derive(Debug, Clone)]
-pub struct ReplayBudget(FairSemaphore);
-
-impl Default for ReplayBudget {
-    fn default() -> Self {
-        Self(FairSemaphore::new("the request buffer", TOTAL_BUDGET_KIB, 0))
-    }
-}
 
 /// Why a request body could not be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -38,61 +25,53 @@ pub enum RequestBodyError {
 
 /// A request body: the buffered part and any unread remainder.
 pub struct ReplayableBody {
-    buffered: Vec<Bytes>,
+    /// One block, or none once a streamed body has been sent.
+    buffered: Option<Bytes>,
     rest: Option<(ByteStream, BodyDeadline)>,
-    sent: bool,
-    _permits: Vec<FairPermit>,
 }
 
 impl std::fmt::Debug for ReplayableBody {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ReplayableBody").field("sent", &self.sent).finish_non_exhaustive()
+        f.debug_struct("ReplayableBody").finish_non_exhaustive()
     }
 }
 
 impl ReplayableBody {
-    /// Buffers a request body up to the limits.
+    /// Buffers a request body up to `max_bytes`, or for as long as `memory` can grow.
     ///
     /// # Errors
     /// Fails if the client stalls or disconnects.
     pub async fn buffer(
         mut blocks: ByteStream,
-        budget: &ReplayBudget,
-        client: &Client,
+        mut memory: Reservation,
         max_bytes: usize,
         mut deadline: BodyDeadline,
     ) -> Result<Self, RequestBodyError> {
-        let (mut buffered, mut size, mut permits) = (Vec::new(), 0, Vec::new());
-        loop {
-            let Some(block) = next_block(&mut blocks, &mut deadline).await? else {
-                return Ok(Self { buffered, rest: None, sent: false, _permits: permits });
-            };
-            size += block.len();
-            let permit = budget.0.try_acquire_many(client, block.len().div_ceil(1024));
-            let full = size > max_bytes || permit.is_err();
-            buffered.push(block);
-            permits.extend(permit);
-            if full {
-                return Ok(Self {
-                    buffered,
-                    rest: Some((blocks, deadline)),
-                    sent: false,
-                    _permits: permits,
-                });
+        let mut buffer = Vec::new();
+        let rest = loop {
+            let Some(block) = next_block(&mut blocks, &mut deadline).await? else { break None };
+            // A vector doubles its capacity.
+            let size = buffer.len() + block.len();
+            if size > max_bytes || memory.grow_to(2 * size).is_err() {
+                let rest = futures::stream::iter([Ok(block)]).chain(blocks).boxed();
+                break Some((rest, deadline));
             }
-        }
+            // Copying releases the network buffer, which may be much larger than the block.
+            buffer.extend_from_slice(&block);
+        };
+        Ok(Self { buffered: Some(memory.attach(buffer)), rest })
     }
 
     /// Returns whether the body is a lone flush packet, with which git probes for access before a
     /// large request.
     #[must_use]
     pub fn is_probe(&self) -> bool {
-        self.rest.is_none() && self.buffered.iter().flatten().take(5).eq(b"0000")
+        self.rest.is_none() && self.buffered.as_deref() == Some(b"0000")
     }
 
     /// Returns the buffered blocks. Those of a streamed body are gone once it has been sent.
     pub(crate) fn buffered(&self) -> &[Bytes] {
-        &self.buffered
+        self.buffered.as_slice()
     }
 
     /// Returns whether the body can be sent only once.
@@ -104,8 +83,7 @@ impl ReplayableBody {
     /// Returns the body for one try, or `None` if it was streamed and is already consumed.
     pub fn body(&mut self) -> Option<reqwest::Body> {
         if let Some(rest) = self.rest.take() {
-            self.sent = true;
-            let buffered = futures::stream::iter(std::mem::take(&mut self.buffered)).map(Ok);
+            let buffered = futures::stream::iter(self.buffered.take()).map(Ok);
             let rest = futures::stream::unfold(Some(rest), |rest| async move {
                 let (mut blocks, mut deadline) = rest?;
                 match next_block(&mut blocks, &mut deadline).await {
@@ -116,13 +94,7 @@ impl ReplayableBody {
             });
             return Some(reqwest::Body::wrap_stream(buffered.chain(rest)));
         }
-        if self.sent {
-            return None;
-        }
-        if let [chunk] = self.buffered.as_slice() {
-            return Some(chunk.clone().into());
-        }
-        Some(self.buffered.concat().into())
+        self.buffered.clone().map(Into::into)
     }
 }
 
@@ -142,6 +114,8 @@ async fn next_block(
 mod tests {
     use super::*;
     use std::time::Duration;
+    use trued_model::client::Client;
+    use trued_runtime::memory::{Account, MemoryBudget};
 
     fn body(blocks: usize, size: usize) -> ByteStream {
         let block = Bytes::from(vec![7; size]);
@@ -152,11 +126,10 @@ mod tests {
 
     #[tokio::test]
     async fn small_request_can_be_replayed() {
-        let budget = ReplayBudget::default();
+        let budget = MemoryBudget::new(1 << 20);
         let mut replay = ReplayableBody::buffer(
             body(3, 1_000),
-            &budget,
-            &Client::default(),
+            budget.account(&Client::default()).empty(),
             MAX_REPLAY_BYTES,
             BodyDeadline::default(),
         )
@@ -167,16 +140,15 @@ mod tests {
             assert_eq!(sent.as_bytes().map(<[u8]>::len), Some(3_000));
         }
         drop(replay);
-        assert_eq!(budget.0.available(), TOTAL_BUDGET_KIB, "the budget is released");
+        assert_eq!(budget.used(), 0, "the budget is released");
     }
 
     #[tokio::test]
     async fn large_request_is_streamed_once() {
-        let budget = ReplayBudget::default();
+        let budget = MemoryBudget::new(1 << 20);
         let mut replay = ReplayableBody::buffer(
             body(10, 1_000),
-            &budget,
-            &Client::default(),
+            budget.account(&Client::default()).empty(),
             4_000,
             BodyDeadline::default(),
         )
@@ -192,8 +164,7 @@ mod tests {
         for (text, expected) in [("0000", true), ("", false), ("000", false), ("00000000", false)] {
             let replay = ReplayableBody::buffer(
                 futures::stream::iter([Ok(Bytes::from(text))]).boxed(),
-                &ReplayBudget::default(),
-                &Client::default(),
+                Account::default().empty(),
                 MAX_REPLAY_BYTES,
                 BodyDeadline::default(),
             )
@@ -205,11 +176,10 @@ mod tests {
 
     #[tokio::test]
     async fn streams_when_budget_is_exhausted() {
-        let budget = ReplayBudget(FairSemaphore::new("test", 1, 0));
+        let budget = MemoryBudget::new(4_000);
         let mut replay = ReplayableBody::buffer(
             body(2, 1_000),
-            &budget,
-            &Client::default(),
+            budget.account(&Client::default()).empty(),
             MAX_REPLAY_BYTES,
             BodyDeadline::default(),
         )
@@ -226,8 +196,7 @@ mod tests {
         ]);
         let result = ReplayableBody::buffer(
             Box::pin(broken),
-            &ReplayBudget::default(),
-            &Client::default(),
+            Account::default().empty(),
             MAX_REPLAY_BYTES,
             BodyDeadline::default(),
         )
@@ -244,8 +213,7 @@ mod tests {
         let deadline = BodyDeadline::new(Duration::from_millis(50));
         let result = ReplayableBody::buffer(
             Box::pin(slow),
-            &ReplayBudget::default(),
-            &Client::default(),
+            Account::default().empty(),
             MAX_REPLAY_BYTES,
             deadline,
         )

@@ -22,6 +22,7 @@ use tower::ServiceExt as _;
 use trued_model::wire::read::ReadService;
 use trued_runtime::body::{ByteStream, into_stream};
 use trued_runtime::listener::{self, ClientAddress, ListenerSettings};
+use trued_runtime::memory::Account;
 use trued_runtime::shutdown::Shutdown;
 use trued_runtime::tls::ServerCertificate;
 
@@ -67,6 +68,7 @@ pub(crate) async fn serve(
         connections: frontend.settings.max_concurrent_requests * CONNECTIONS_PER_REQUEST,
         send_timeout: Some(frontend.settings.send_timeout),
         trusted_proxies: frontend.settings.trusted_proxies.clone(),
+        memory: frontend.settings.memory.clone(),
         ..ListenerSettings::default()
     };
     let routes = Router::new().fallback(handle).with_state(Arc::clone(&frontend));
@@ -78,6 +80,7 @@ pub(crate) async fn serve(
 async fn handle(
     State(frontend): State<Arc<HttpFrontend>>,
     Extension(address): Extension<ClientAddress>,
+    Extension(connection): Extension<Account>,
     request: Request,
 ) -> Response {
     let (parts, body) = request.into_parts();
@@ -88,7 +91,8 @@ async fn handle(
         return responses::bad_request("the request has both Content-Length and Transfer-Encoding");
     }
     if let Some(target) = lfs::parse_path(uri.path()) {
-        return Box::pin(lfs::handle(&frontend, target, address.network(), &parts, body)).await;
+        let served = lfs::handle(&frontend, target, address.network(), connection, &parts, body);
+        return Box::pin(served).await;
     }
     let Some(target) = GitRequestTarget::parse(uri.path(), uri.query()) else {
         frontend.rejections.count(Access::Read, "refused");
@@ -126,6 +130,7 @@ async fn handle(
         name: target.name,
         credentials,
         address: address.network(),
+        connection,
         protocol: requested_protocol(headers),
         route_override: headers
             .get(ROUTE_HEADER)

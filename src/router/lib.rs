@@ -33,10 +33,10 @@ use trued_replication::health_tracker::{self, HealthTracker};
 use trued_replication::hedge::Hedger;
 use trued_replication::push::PushCoordinator;
 use trued_replication::reads::{ReadRouter, ReadSettings};
-use trued_replication::replay::ReplayBudget;
 use trued_replication::rule_store::RuleStore;
 use trued_rpc::AgentClient;
 use trued_runtime::listener::TrustedProxies;
+use trued_runtime::memory::MemoryBudget;
 use trued_runtime::shutdown::Shutdown;
 use trued_runtime::telemetry::metrics::router::RouterMetrics;
 use trued_runtime::tls::ServerCertificate;
@@ -53,6 +53,8 @@ pub struct RouterSettings {
     pub rack: String,
     /// Maximum number of concurrent requests.
     pub max_concurrent_requests: usize,
+    /// The budget for everything that is buffered for clients.
+    pub memory: MemoryBudget,
     /// Maximum time to the first byte of a read.
     pub deadline: Duration,
     /// Timeout for one replica while others remain to be tried.
@@ -174,7 +176,7 @@ impl Router {
         shutdown.spawn("heartbeat", move |stop| {
             health_tracker::run_heartbeats(Arc::clone(&heartbeat_tracker), Arc::clone(&rng), stop)
         });
-        let limits = Arc::new(ConcurrencyLimits::new(settings.max_concurrent_requests));
+        let limits = Arc::new(ConcurrencyLimits::new(&settings));
         let rejections = Arc::new(RejectionCounter {
             reads: Arc::clone(&metrics),
             pushes: push_coordinator.metrics.clone(),
@@ -187,7 +189,6 @@ impl Router {
             reads,
             push_coordinator,
             metrics: Arc::clone(&metrics),
-            replay_budget: ReplayBudget::default(),
             lfs: lfs.clone(),
         };
         // All transports share this service, and therefore its limits.

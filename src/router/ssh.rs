@@ -36,6 +36,8 @@ const MAX_CHANNELS: usize = 8;
 const INITIAL_WINDOW: u32 = 128 * 1024;
 /// Unread messages per channel. Consecutive data counts as one message.
 const CHANNEL_MESSAGES: usize = 32;
+/// Outgoing packets of up to 32 KiB that may wait per connection.
+const OUTGOING_MESSAGES: usize = 4;
 /// Silence after which a client is probed. The connection closes after three unanswered probes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
@@ -100,6 +102,7 @@ fn config(host_keys: HostKeys) -> Config {
     config.max_channels = MAX_CHANNELS;
     config.window_size = INITIAL_WINDOW;
     config.channel_buffer_size = CHANNEL_MESSAGES;
+    config.event_buffer_size = OUTGOING_MESSAGES;
     config.keepalive_interval = Some(KEEPALIVE_INTERVAL);
     config
 }

@@ -25,6 +25,7 @@ use trued_model::wire::{RpcError, RpcErrorCode};
 use trued_queue::ReconcileTrigger;
 use trued_replication::push;
 use trued_rpc::AgentClient;
+use trued_runtime::memory::MemoryBudget;
 use trued_runtime::shutdown::Shutdown;
 use trued_runtime::telemetry::metrics::Metrics;
 use trued_runtime::testing::{component, credentials, stub_agent};
@@ -186,6 +187,7 @@ pub(super) fn settings() -> RouterSettings {
         name: "rt-1".into(),
         rack: "rack-0".into(),
         max_concurrent_requests: 4,
+        memory: MemoryBudget::process(),
         deadline: Duration::from_secs(4),
         per_try_timeout: Duration::from_millis(300),
         // Tests count the requests to each agent.
@@ -265,6 +267,7 @@ impl Fixture {
             route_cache: OnceLock::new(),
             health_tracker: OnceLock::new(),
             queues: push::PushQueues::default(),
+            memory: settings.memory.clone(),
             metrics: router_metrics.pushes(),
             rng: Arc::clone(&rng),
             tasks: shutdown.clone(),

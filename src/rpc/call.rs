@@ -17,7 +17,7 @@ use trued_runtime::telemetry::traces;
 /// Maximum response size of a short call, in bytes.
 const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
 /// Maximum size of a ref list, the same as between agents. Two million refs take about 150 MB.
-const MAX_REF_LIST_BYTES: usize = 1024 * 1024 * 1024;
+pub(super) const MAX_REF_LIST_BYTES: usize = 1024 * 1024 * 1024;
 /// Time that a long-running operation gets to start its response.
 const START_TIMEOUT: Duration = Duration::from_mins(1);
 /// Idle timeout of pooled connections. It is below the agent's, so that no call races with the
@@ -118,16 +118,6 @@ impl<'a> AgentCall<'a> {
         serde_json::from_slice(&bytes).map_err(|error| invalid_response(agent, &error))
     }
 
-    /// Sends the request and reads a raw ref list within `timeout`.
-    pub(super) async fn send_for_ref_list(self, timeout: Duration) -> Result<Vec<u8>, CallError> {
-        let agent = self.agent;
-        let call = self.with_deadline(timeout);
-        with_timeout(agent, timeout, async move {
-            read_body(agent, call.send().await?, MAX_REF_LIST_BYTES).await
-        })
-        .await
-    }
-
     /// Sends the request and discards a successful response.
     pub(super) async fn send_discarding(self, timeout: Duration) -> Result<(), CallError> {
         let agent = self.agent;
@@ -176,7 +166,7 @@ async fn check_status(agent: &Endpoint, response: Response) -> Result<Response, 
     }
 }
 
-async fn with_timeout<T>(
+pub(super) async fn with_timeout<T>(
     agent: &Endpoint,
     timeout: Duration,
     work: impl Future<Output = Result<T, CallError>>,
@@ -186,7 +176,7 @@ async fn with_timeout<T>(
     })
 }
 
-async fn read_body(
+pub(super) async fn read_body(
     agent: &Endpoint,
     response: Response,
     max_bytes: usize,

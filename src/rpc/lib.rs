@@ -21,7 +21,7 @@ pub use error_class::ErrorClass;
 pub use import::Importer;
 pub use operation::stalled;
 pub use push::PushedObjects;
-pub use read::{Frames, GitReadOptions};
+pub use read::{Frames, GitReadOptions, UnreadRefs};
 
 use anyhow::Context as _;
 use call::AgentCall;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
 use reqwest::Method;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
+use tokio::time::Instant;
 use tokio_util::io::StreamReader;
 use trued_model::checksum::Checksum;
 use trued_model::client::{CLIENT_HEADER, Client};
@@ -20,7 +21,9 @@ use trued_model::wire::read::{
 };
 use trued_runtime::body::ByteStream;
 
-use super::call::{invalid_response, unreachable_error};
+use super::call::{
+    MAX_REF_LIST_BYTES, invalid_response, read_body, unreachable_error, with_timeout,
+};
 use super::{AgentClient, CallError, GrantSpec, SHORT_TIMEOUT};
 
 /// How long to wait for the end of the HTTP body after the exit frame, so that the connection can
@@ -195,11 +198,55 @@ impl AgentClient {
         selection: &RefSelection,
         timeout: Duration,
     ) -> Result<(Checksum, RefListing), CallError> {
+        self.request_refs(agent, id, client, selection, timeout).await?.read(format).await
+    }
+
+    /// Starts [`Self::select_refs`], so that the caller can reserve memory for the list.
+    ///
+    /// # Errors
+    /// See [`CallError`].
+    pub async fn request_refs<'a>(
+        &self,
+        agent: &'a Endpoint,
+        id: RepositoryId,
+        client: &Client,
+        selection: &RefSelection,
+        timeout: Duration,
+    ) -> Result<UnreadRefs<'a>, CallError> {
+        let started = Instant::now();
         let grant = self.sign(agent, &GrantSpec::new(Action::Read, Some(id)));
         let path = format!("/v1/repositories/{id}/refs");
         let call = self.call(agent, &grant, Method::POST, &path).json(selection);
+        let response =
+            call.header(CLIENT_HEADER, &client.to_header()).send_streaming(timeout).await?;
+        Ok(UnreadRefs { agent, response, timeout: timeout.saturating_sub(started.elapsed()) })
+    }
+}
+
+/// A ref list of which only the size has arrived.
+#[derive(Debug)]
+pub struct UnreadRefs<'a> {
+    agent: &'a Endpoint,
+    response: reqwest::Response,
+    /// What remains of the call's timeout.
+    timeout: Duration,
+}
+
+impl UnreadRefs<'_> {
+    /// Returns the size of the list in bytes, which agents always state.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        usize::try_from(self.response.content_length().unwrap_or(0)).unwrap_or(usize::MAX)
+    }
+
+    /// Reads the checksum of all refs, and the selected refs.
+    ///
+    /// # Errors
+    /// See [`CallError`].
+    pub async fn read(self, format: ObjectFormat) -> Result<(Checksum, RefListing), CallError> {
+        let Self { agent, response, timeout } = self;
         let text =
-            call.header(CLIENT_HEADER, &client.to_header()).send_for_ref_list(timeout).await?;
+            with_timeout(agent, timeout, read_body(agent, response, MAX_REF_LIST_BYTES)).await?;
         let mut parts = text.splitn(2, |byte| *byte == b'\n');
         let checksum = serde_json::from_slice(parts.next().unwrap_or_default())
             .map_err(|error| invalid_response(agent, &error))?;

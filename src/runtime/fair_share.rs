@@ -23,14 +23,30 @@ const USER_FACTOR: usize = 16;
 /// lock out all other clients of their user, such as all anonymous clients.
 const FIRST_SLOT_FACTOR: usize = 32;
 /// How long a rejection is reported. Longer than the interval between heartbeats.
-const REPORT_FOR: Duration = Duration::from_mins(1);
+pub(crate) const REPORT_FOR: Duration = Duration::from_mins(1);
 
 /// Why a client gets no slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Shortage {
+pub(crate) enum Shortage {
     Capacity,
     UserShare,
     ClientShare,
+}
+
+impl Shortage {
+    pub(crate) fn explain(self, limit: &'static str, client: &Client) -> LimitReached {
+        let share_of = match self {
+            Self::Capacity => None,
+            Self::UserShare => Some(client.user.clone()),
+            Self::ClientShare => Some(client.to_string()),
+        };
+        LimitReached { limit, share_of }
+    }
+}
+
+/// Returns about how many slots a lone client can get.
+pub(crate) const fn largest_share(capacity: usize) -> usize {
+    capacity / (CLIENT_FACTOR + 1) * CLIENT_FACTOR
 }
 
 /// The admission rule for one more slot. A user that holds nothing gets any free slot.
@@ -77,15 +93,27 @@ impl std::error::Error for LimitReached {}
 
 /// Counts the slots that each party holds. Parties without slots have no entry.
 #[derive(Debug)]
-struct Ledger {
+pub(crate) struct Ledger {
+    capacity: usize,
     free: usize,
     users: HashMap<String, usize>,
     clients: HashMap<Client, usize>,
 }
 
 impl Ledger {
-    fn new(capacity: usize) -> Self {
-        Self { free: capacity, users: HashMap::new(), clients: HashMap::new() }
+    pub(crate) fn new(capacity: usize) -> Self {
+        Self { capacity, free: capacity, users: HashMap::new(), clients: HashMap::new() }
+    }
+
+    pub(crate) const fn used(&self) -> usize {
+        self.capacity - self.free
+    }
+
+    /// Changes the capacity, but not to less than what is in use.
+    pub(crate) fn resize(&mut self, capacity: usize) {
+        let used = self.used();
+        self.capacity = capacity.max(used);
+        self.free = self.capacity - used;
     }
 
     /// Returns the slots of the client's user and of the client. Unauthenticated clients have no
@@ -97,19 +125,19 @@ impl Ledger {
     }
 
     /// Applies the rule to the last of `count` further slots.
-    fn check(&self, client: &Client, count: usize) -> Result<(), Shortage> {
+    pub(crate) fn check(&self, client: &Client, count: usize) -> Result<(), Shortage> {
         let ((user, own), earlier) = (self.holdings(client), count.saturating_sub(1));
         let free = self.free.saturating_sub(earlier);
         admit(free, user.saturating_add(earlier), own.saturating_add(earlier))
     }
 
-    fn take(&mut self, client: &Client, count: usize) {
+    pub(crate) fn take(&mut self, client: &Client, count: usize) {
         self.free -= count;
         *self.users.entry(client.user.clone()).or_default() += count;
         *self.clients.entry(client.clone()).or_default() += count;
     }
 
-    fn release(&mut self, client: &Client, count: usize) {
+    pub(crate) fn release(&mut self, client: &Client, count: usize) {
         self.free += count;
         subtract(&mut self.users, &client.user, count);
         subtract(&mut self.clients, client, count);
@@ -258,12 +286,7 @@ impl FairSemaphore {
     }
 
     fn reject(&self, state: &mut State, client: &Client, shortage: Shortage) -> LimitReached {
-        let share_of = match shortage {
-            Shortage::Capacity => None,
-            Shortage::UserShare => Some(client.user.clone()),
-            Shortage::ClientShare => Some(client.to_string()),
-        };
-        let error = LimitReached { limit: self.limit, share_of };
+        let error = shortage.explain(self.limit, client);
         state.last_rejection = Some((Instant::now(), error.clone()));
         error
     }

@@ -6,6 +6,7 @@ pub mod clock;
 pub mod fair_share;
 pub mod http;
 pub mod listener;
+pub mod memory;
 pub mod mtls;
 pub mod origin;
 pub mod shutdown;

@@ -4,6 +4,8 @@
 //! clients, and tracks every connection task. Each request has these extensions:
 //!
 //! - [`ClientAddress`], the client's address after trusted proxies;
+//! - the connection's memory [`Account`](crate::memory::Account), to which handlers charge what
+//!   they buffer, and which they assign to the client that they authenticate;
 //! - `ConnectInfo<SocketAddr>`, the address of the TCP peer;
 //! - with mutual TLS, the peer's [`PublicKey`].
 //!
@@ -21,6 +23,7 @@ pub use connection::configure_socket;
 pub use shares::{Phase, Shares, Slot};
 pub use upload::UploadLimit;
 
+use crate::memory::MemoryBudget;
 use crate::shutdown::{Shutdown, failpoint, supervise};
 use crate::tls::ServerCertificate;
 use axum::Router;
@@ -88,6 +91,8 @@ pub struct ListenerSettings {
     pub upload: Option<UploadLimit>,
     /// Proxies whose `X-Forwarded-For` header is used.
     pub trusted_proxies: TrustedProxies,
+    /// The budget to which connections are charged.
+    pub memory: MemoryBudget,
 }
 
 impl Default for ListenerSettings {
@@ -98,6 +103,7 @@ impl Default for ListenerSettings {
             send_timeout: Some(Duration::from_mins(1)),
             upload: Some(UploadLimit::default()),
             trusted_proxies: TrustedProxies::default(),
+            memory: MemoryBudget::process(),
         }
     }
 }

@@ -26,6 +26,7 @@ use trued_router::ssh::SshListener;
 use trued_router::{Router, RouterSettings};
 use trued_rpc::{AgentClient, CallError};
 use trued_runtime::clock::SyncedClock;
+use trued_runtime::memory::MemoryBudget;
 use trued_runtime::shutdown::Shutdown;
 use trued_runtime::telemetry::metrics::Metrics;
 use trued_runtime::telemetry::metrics::router::RouterMetrics;
@@ -133,6 +134,7 @@ impl RouterInputs<'_> {
         let lfs = lfs_settings(config, &db, &fleet.fleet_id, clock).await?;
         let agents = AgentClient::new(credentials)?.with_clock(clock);
         let rng = Arc::new(Rng::new(credentials::random_seed()?));
+        MemoryBudget::process().set_capacity(config.router.client_memory);
         let coordinator = push::PushCoordinator {
             database: db.clone(),
             agents: agents.clone(),
@@ -147,6 +149,7 @@ impl RouterInputs<'_> {
             route_cache: OnceLock::new(),
             health_tracker: OnceLock::new(),
             queues: trued_replication::push::PushQueues::default(),
+            memory: MemoryBudget::process(),
             metrics: router_metrics.pushes(),
             rng: Arc::clone(&rng),
             tasks: shutdown.clone(),
@@ -220,6 +223,7 @@ fn router_settings(config: &RouterConfig, name: &str, max_utilization: i64) -> R
         name: name.to_owned(),
         rack: config.rack.clone(),
         max_concurrent_requests: config.max_concurrent_requests,
+        memory: MemoryBudget::process(),
         deadline: config.deadline,
         per_try_timeout: config.per_try_timeout.min(config.deadline),
         hedge_listings: config.hedge_listings,

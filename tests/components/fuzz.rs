@@ -200,7 +200,9 @@ fn push_command_lists() {
                 input.chunks(size).map(|piece| Ok(bytes::Bytes::copy_from_slice(piece))).collect();
             let body = futures::stream::iter(pieces);
             let mut body = PktLineReader::new(Box::pin(body));
-            let parsed = futures::executor::block_on(commands::read(&mut body, format, bounds));
+            let mut memory = trued_runtime::memory::Account::default().empty();
+            let parsing = commands::read(&mut body, format, bounds, &mut memory);
+            let parsed = futures::executor::block_on(parsing);
             accepted |= matches!(parsed, Ok(commands::ParsedRequest::Push(_)));
         }
         accepted

@@ -224,6 +224,7 @@ async fn fleet(scratch: ScratchDatabase, agent_count: usize) -> PushFleet {
         route_cache: OnceLock::new(),
         health_tracker: OnceLock::new(),
         queues: trued_replication::push::PushQueues::default(),
+        memory: trued_runtime::memory::MemoryBudget::process(),
         metrics: PushMetrics::default(),
         rng: Arc::new(Rng::new(1)),
         tasks: Shutdown::new(),

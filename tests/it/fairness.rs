@@ -1,9 +1,11 @@
-//! Checks that a client that holds every connection and request it can does not stop other clients.
+//! Checks that a client that holds all the connections, requests and memory that it can does not
+//! stop other clients.
 
 use crate::push::wait_for_identical_refs;
 use crate::router::{git_client, output_text};
 use crate::support::engine::TestDatabase;
 use crate::support::fleet::TestFleet;
+use crate::support::process::Process;
 use crate::support::source::{git, small};
 use crate::support::{secs, wait_until};
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
@@ -64,11 +66,76 @@ fn health(fleet: &TestFleet) -> Vec<(String, i64)> {
     ["fs-1", "fs-2", "fs-3"].map(state).into()
 }
 
-#[test]
-fn greedy_client_does_not_stop_others_at_any_stage() {
+fn raise_file_limit() {
     let maximum = getrlimit(Resource::Nofile).maximum;
     assert!(maximum.is_none_or(|files| files >= 16_000), "this test needs `ulimit -Hn 16000`");
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).expect("raise file limit");
+}
+
+fn peak_memory_mib(process: &Process) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", process.pid())).expect("read");
+    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("VmHWM");
+    line.trim().trim_end_matches(" kB").parse::<u64>().expect("number") >> 10
+}
+
+/// Returns a POST request that lacks the last byte of its body.
+fn unfinished(host: &str, path: &str, content_type: &str, body: &str) -> String {
+    format!(
+        "POST {path} HTTP/1.1\r\nHost: {host}\r\nContent-Type: {content_type}\r\n\
+         Content-Length: {}\r\n\r\n{body}",
+        body.len() + 1
+    )
+}
+
+#[test]
+fn unfinished_requests_keep_the_router_and_the_controller_below_one_gibibyte() {
+    raise_file_limit();
+    let directory = tempfile::tempdir().expect("create directory");
+    let store = tempfile::tempdir().expect("create directory");
+    let engine = TestDatabase::sqlite(directory.path());
+    let settings = format!(
+        "[router]\nanonymous_reads = true\nanonymous_writes = true\n[lfs]\nurl = \"{}\"\n",
+        store.path().display()
+    );
+    let mut fleet = TestFleet::start(directory.path(), &engine.url, 3, &settings);
+    let source = small(directory.path(), "thing", 1);
+    fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
+    let (router, metrics) = fleet.add_router("rt-1", &[]);
+
+    let command = format!("{} {} refs/heads/{}", "0".repeat(40), "1".repeat(40), "x".repeat(4_000));
+    let commands = format!("{:04x}{command}", command.len() + 4).repeat(1_000);
+    let content_type = "application/x-git-receive-pack-request";
+    let push = unfinished(&router, "/thing.git/git-receive-pack", content_type, &commands);
+    let mut held: Vec<_> = (0..20).map(|_| attack(&router, &push)).collect();
+    let path = "/thing.git/info/lfs/objects/batch";
+    let batch = unfinished(&router, path, "application/json", &" ".repeat(255 << 10));
+    held.extend((0..5_000).map(|_| attack(&router, &batch)));
+
+    let url = format!("http://{router}/thing.git");
+    git(&source, &["commit", "-q", "--allow-empty", "-m", "new"]);
+    for arguments in [["clone", "-q", &url, "../clone"], ["push", "-q", &url, "main"]] {
+        let output = git_client(&source, &arguments);
+        assert!(output.status.success(), "{}\n{}", output_text(&output), fleet.logs());
+    }
+    let exported = get(&metrics, "/metrics");
+    assert!(exported.contains("trued_client_memory_refusals_total"), "{exported}");
+    assert!(!exported.contains("trued_client_memory_refusals_total 0"), "{exported}");
+    let peak = peak_memory_mib(&fleet.routers[0]);
+    assert!(peak < 1_024, "the router reached {peak} MiB");
+    held.clear();
+
+    let api = fleet.url.trim_start_matches("http://");
+    let form = "x".repeat((1 << 20) - 1);
+    let login = unfinished(api, "/login", "application/x-www-form-urlencoded", &form);
+    held.extend((0..1_100).map(|_| attack(api, &login)));
+    fleet.run_ok(&["repo", "list"]);
+    let peak = peak_memory_mib(fleet.controller.as_ref().expect("controller"));
+    assert!(peak < 1_024, "the controller reached {peak} MiB");
+}
+
+#[test]
+fn greedy_client_does_not_stop_others_at_any_stage() {
+    raise_file_limit();
     let directory = tempfile::tempdir().expect("create directory");
     let engine = TestDatabase::sqlite(directory.path());
     let mut fleet = TestFleet::start(directory.path(), &engine.url, 3, SETTINGS);

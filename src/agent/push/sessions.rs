@@ -2,7 +2,7 @@
 
 use super::PushSettings;
 use super::{FinishedPush, FinishedPushes, PushRecord};
-use crate::server::limit_error;
+use crate::server::{limit_error, memory_error};
 use crate::storage::StagedObjects;
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -18,11 +18,17 @@ use trued_model::traffic::OperationOutcome;
 use trued_model::wire::push::{FinishResponse, IngestRequest, IngestResponse};
 use trued_model::wire::{RpcError, RpcErrorCode};
 use trued_runtime::fair_share::{FairPermit, FairSemaphore};
+use trued_runtime::memory::{MemoryBudget, Reservation};
 
 /// Interval between checks for expired sessions.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(30);
 /// How long a pack upload waits for a permit.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Memory in bytes for all copies of a command, without its name.
+const COMMAND_MEMORY: usize = 512;
+/// Number of copies of a ref name that may exist at once.
+const NAME_COPIES: usize = 4;
 
 /// All push sessions of this agent.
 #[derive(Debug)]
@@ -44,6 +50,7 @@ struct PushSession {
     state: SessionState,
     record: Arc<PushRecord>,
     _permit: FairPermit,
+    _memory: Reservation,
 }
 
 /// The stage that a push has reached, in life cycle order.
@@ -125,7 +132,7 @@ impl PushSessions {
     ///
     /// # Errors
     /// Returns `Busy` at the session limit, or `OverShare` if the client has reached its share of
-    /// sessions or uploads. Finished pushes do not count.
+    /// sessions, uploads or memory. Finished pushes do not count.
     pub(crate) fn begin(
         &self,
         id: RepositoryId,
@@ -142,10 +149,23 @@ impl PushSessions {
             .and_then(|()| self.session_permits.try_acquire(&request.client))
             .inspect_err(|_| record.set_outcome(OperationOutcome::Shed))
             .map_err(|error| limit_error(&error))?;
+        let commands = request.commands.iter();
+        let needed = commands.map(|command| COMMAND_MEMORY + NAME_COPIES * command.name.0.len());
+        let memory = MemoryBudget::process()
+            .reserve(&request.client, needed.sum())
+            .inspect_err(|_| record.set_outcome(OperationOutcome::Shed))
+            .map_err(|error| memory_error(&error))?;
         // IDs are unique across restarts, so a late caller cannot reach another push.
         let ingest = format!("{:x}-{:x}", self.start, self.next_id.fetch_add(1, Ordering::Relaxed));
         let state = SessionState::Announced(Arc::new(request));
-        let session = PushSession { id, since: Instant::now(), state, record, _permit: permit };
+        let session = PushSession {
+            id,
+            since: Instant::now(),
+            state,
+            record,
+            _permit: permit,
+            _memory: memory,
+        };
         self.sessions.lock().insert(ingest.clone(), session);
         Ok(IngestResponse { ingest, pushed })
     }

@@ -9,6 +9,7 @@ use futures::StreamExt as _;
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::time::Instant;
 use trued_runtime::body::{ByteStream, drain, with_idle_timeout};
+use trued_runtime::memory::{MemoryError, Reservation};
 
 /// Maximum request size in bytes, before and after decompression: over a million wants and haves.
 const MAX_REQUEST: usize = 128 << 20;
@@ -16,8 +17,6 @@ const MAX_REQUEST: usize = 128 << 20;
 const MAX_BUFFERED: usize = 1 << 20;
 /// Maximum time for buffering. The caller needs the response headers before its own timeout.
 const BUFFER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Bytes decompressed at a time. They expand by a factor of about 1,000 at most.
-const CHUNK_SIZE: usize = 4 * 1024;
 /// Maximum pause in a request body. Longer than the router's limit for its client.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -40,8 +39,12 @@ pub(super) struct RequestBody {
 }
 
 impl RequestBody {
-    /// Decodes up to [`MAX_BUFFERED`] bytes. An error is reported later, by [`Self::feed`].
-    pub(super) async fn buffer(body: Body, gzip: bool) -> Self {
+    /// Decodes up to [`MAX_BUFFERED`] bytes. An invalid body is reported later, by [`Self::feed`].
+    pub(super) async fn buffer(
+        body: Body,
+        gzip: bool,
+        mut memory: Reservation,
+    ) -> Result<Self, MemoryError> {
         let blocks = with_idle_timeout(body.into_data_stream(), RECEIVE_TIMEOUT);
         let (mut decoder, mut head) = (Decoder::new(blocks, gzip, MAX_REQUEST), Vec::new());
         let deadline = Instant::now() + BUFFER_TIMEOUT;
@@ -49,8 +52,9 @@ impl RequestBody {
             && let Ok(Some(plain)) = tokio::time::timeout_at(deadline, decoder.next()).await
         {
             head.extend_from_slice(&plain);
+            memory.grow_to(head.capacity())?;
         }
-        Self { head: head.into(), decoder }
+        Ok(Self { head: memory.attach(head), decoder })
     }
 
     /// Returns whether [`Self::head`] is the whole request.
@@ -108,15 +112,18 @@ impl Decoder {
             };
             self.pending = block.map_err(|_| BodyError::Incomplete)?;
         }
-        let chunk = self.pending.split_to(self.pending.len().min(CHUNK_SIZE));
-        let plain = match &mut self.gzip {
-            None => chunk.clone(),
-            Some(decoder) => {
-                decoder.write_all(&chunk).map_err(|_| BodyError::Gzip)?;
-                std::mem::take(decoder.get_mut()).into()
-            }
+        let (consumed, plain) = match &mut self.gzip {
+            None => (self.pending.len(), self.pending.clone()),
+            // One write inflates about 32 KiB, however well the data is compressed.
+            Some(decoder) => match decoder.write(&self.pending) {
+                Ok(consumed) if consumed > 0 || self.pending.is_empty() => {
+                    (consumed, std::mem::take(decoder.get_mut()).into())
+                }
+                _ => return Err(BodyError::Gzip),
+            },
         };
-        let size = plain.len().max(chunk.len());
+        self.pending = self.pending.slice(consumed..);
+        let size = plain.len().max(consumed);
         self.remaining = self.remaining.checked_sub(size).ok_or(BodyError::TooLarge)?;
         Ok(plain)
     }
@@ -126,6 +133,8 @@ impl Decoder {
 mod tests {
     use flate2::Compression;
     use flate2::write::GzEncoder;
+    use trued_model::client::Client;
+    use trued_runtime::memory::{Account, MemoryBudget};
 
     use super::*;
 
@@ -133,6 +142,10 @@ mod tests {
         let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
         encoder.write_all(bytes).unwrap();
         encoder.finish().unwrap()
+    }
+
+    async fn buffer(body: Vec<u8>, gzip: bool) -> Result<RequestBody, MemoryError> {
+        RequestBody::buffer(body.into(), gzip, Account::default().empty()).await
     }
 
     async fn inflate(body: &[u8]) -> Result<Vec<u8>, BodyError> {
@@ -155,13 +168,20 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_a_small_valid_request_is_complete() {
         for (size, complete) in [(0, true), (MAX_BUFFERED, true), (2 * MAX_BUFFERED, false)] {
-            let body = RequestBody::buffer(vec![b'x'; size].into(), false).await;
+            let body = buffer(vec![b'x'; size], false).await.unwrap();
             assert_eq!(body.is_complete(), complete, "{size}");
             let mut written = Vec::new();
             body.feed(&mut written).await.unwrap();
             assert_eq!(written.len(), size);
         }
         let truncated = compress(b"0009done\n")[..12].to_vec();
-        assert!(!RequestBody::buffer(truncated.into(), true).await.is_complete());
+        assert!(!buffer(truncated, true).await.unwrap().is_complete());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn inflated_bytes_are_charged() {
+        let memory = MemoryBudget::new(MAX_BUFFERED / 2).account(&Client::default()).empty();
+        let bomb = compress(&vec![0; MAX_BUFFERED]);
+        assert!(RequestBody::buffer(bomb.into(), true, memory).await.is_err());
     }
 }

@@ -14,6 +14,7 @@ use axum::response::{IntoResponse, Response};
 use trued_model::DurationMs;
 use trued_runtime::body::BodyDeadline;
 use trued_runtime::clock;
+use trued_runtime::memory::Reservation;
 
 /// Request and response header that carries the confirmation code.
 pub const HEADER: &str = "trued-confirm";
@@ -30,6 +31,7 @@ pub(super) async fn verify(
     request: Request,
     user: &str,
     secret: &[u8],
+    memory: &mut Reservation,
 ) -> Result<Request, Response> {
     let supplied = request
         .headers()
@@ -41,8 +43,9 @@ pub(super) async fn verify(
         return Ok(request);
     };
     let (parts, body) = request.into_parts();
-    let body =
-        auth::read_body(body, BodyDeadline::default()).await.map_err(ApiError::into_response)?;
+    let body = auth::read_body(body, BodyDeadline::default(), memory)
+        .await
+        .map_err(ApiError::into_response)?;
     let window = clock::now() / CODE_WINDOW;
     let confirmation_code = |window| confirmation_code(secret, user, &parts, &body, window);
     if [window, window - 1]

@@ -60,6 +60,7 @@ async fn build_advertisement(
         return Err(PushError::Unavailable(reason.to_owned()));
     }
     let selection = RefSelection::visible(coordinator.settings.hidden_refs.clone());
+    let account = coordinator.memory.account(client);
     let (mut started, mut is_first) = (Instant::now(), true);
     loop {
         let snapshot = match PushSnapshot::read(coordinator, repository).await {
@@ -80,7 +81,9 @@ async fn build_advertisement(
                 reason
             }));
         }
-        if let Some(advertised) = snapshot.authoritative_refs(coordinator, client, &selection).await
+        let listed = snapshot.charged_refs(coordinator, client, &selection, Some(&account)).await;
+        if let Some(advertised) =
+            listed.map_err(|error| PushError::Unavailable(error.to_string()))?
         {
             // Git reports "Everything up-to-date" from this alone, which acknowledges the refs.
             route_leases::wait_for_outdated(&coordinator.database, repository).await;

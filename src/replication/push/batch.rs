@@ -66,7 +66,7 @@ pub(super) enum QueueStep {
     WaitFor(String),
     /// An earlier push is still open.
     Blocked(BlockingPush),
-    /// The batch failed its vote. Try again alone.
+    /// The batch failed its vote or got no memory. Try again alone.
     RetryAlone,
 }
 
@@ -194,9 +194,13 @@ async fn read_inputs(
     let snapshot = PushSnapshot::read(coordinator, id).await?.ok_or_else(QueueStep::removed)?;
     let selection =
         RefSelection::for_commands(waiters.iter().flat_map(|waiter| &waiter.push.request.commands));
-    match snapshot.authoritative_refs(coordinator, client, &selection).await {
-        Some(current) => Ok((Arc::new(snapshot), current)),
-        None => Err(QueueStep::WaitFor("a replica with the authoritative refs".to_owned())),
+    // The list may be far larger than the commands, because it includes conflicting refs.
+    let account = coordinator.memory.account(client);
+    match snapshot.charged_refs(coordinator, client, &selection, Some(&account)).await {
+        Ok(Some(current)) => Ok((Arc::new(snapshot), current)),
+        Ok(None) => Err(QueueStep::WaitFor("a replica with the authoritative refs".to_owned())),
+        Err(_) if waiters.len() > 1 => Err(QueueStep::RetryAlone),
+        Err(error) => Err(QueueStep::Done(QueueOutcome::Unavailable(error.to_string()))),
     }
 }
 

@@ -8,7 +8,9 @@ use bytes::Bytes;
 use std::collections::BTreeSet;
 use trued_model::checksum::RefTarget;
 use trued_model::fleet::ObjectFormat;
+use trued_model::refname::MAX_REF_NAME_BYTES;
 use trued_model::wire::push::{RefCommand, RefName};
+use trued_runtime::memory::{MemoryError, Reservation};
 
 /// Size limits of a push request.
 #[derive(Debug, Clone, Copy)]
@@ -21,6 +23,16 @@ pub struct RequestLimits {
 
 /// Limit on the total size of a push's options, in bytes on the wire.
 const MAX_OPTION_BYTES: usize = 1 << 20;
+
+// A command or option is reserved once, for all copies that a push makes of it: the queue's, the
+// JSON for each replica and the hook, the decisions, the push log and the report.
+
+/// Memory in bytes for all copies of a command, without its name.
+const COMMAND_MEMORY: usize = 1_536;
+/// Memory in bytes for all copies of an option, without its text.
+const OPTION_MEMORY: usize = 128;
+/// Number of copies of a ref name or an option that may exist at once.
+const TEXT_COPIES: usize = 16;
 
 /// The capabilities requested by the client.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -86,9 +98,12 @@ pub enum CommandsError {
     /// The request exceeds a size limit.
     #[error("{0}")]
     TooLarge(String),
+    /// The client cannot get the memory for its commands. Contains what it has requested so far.
+    #[error("{0}")]
+    Memory(MemoryError, Capabilities),
 }
 
-/// Parses everything before the pack.
+/// Parses everything before the pack. `memory` grows to cover the request until its push ends.
 ///
 /// # Errors
 /// Fails if the request is malformed or too large.
@@ -96,8 +111,9 @@ pub async fn read(
     body: &mut PktLineReader,
     format: ObjectFormat,
     limits: RequestLimits,
+    memory: &mut Reservation,
 ) -> Result<ParsedRequest, CommandsError> {
-    parse_with(body, RequestParser::new(Some(format), limits)).await
+    parse_with(body, RequestParser::new(Some(format), limits, memory)).await
 }
 
 /// Like [`read`], but infers the object format from the request. Used when the repository cannot be
@@ -108,13 +124,14 @@ pub async fn read(
 pub async fn read_any_format(
     body: &mut PktLineReader,
     limits: RequestLimits,
+    memory: &mut Reservation,
 ) -> Result<ParsedRequest, CommandsError> {
-    parse_with(body, RequestParser::new(None, limits)).await
+    parse_with(body, RequestParser::new(None, limits, memory)).await
 }
 
 async fn parse_with(
     body: &mut PktLineReader,
-    mut parser: RequestParser,
+    mut parser: RequestParser<'_>,
 ) -> Result<ParsedRequest, CommandsError> {
     match parser.parse_all(body).await {
         Ok(()) => Ok(parser.finish()),
@@ -136,10 +153,11 @@ async fn next_line(body: &mut PktLineReader) -> Result<Option<Bytes>, CommandsEr
 }
 
 /// Builds a [`ReceivePackRequest`] line by line while enforcing the size limits.
-struct RequestParser {
+struct RequestParser<'a> {
     /// `None` infers the format from the first command.
     format: Option<ObjectFormat>,
     limits: RequestLimits,
+    memory: &'a mut Reservation,
     bytes: usize,
     option_bytes: usize,
     is_first_command: bool,
@@ -156,11 +174,16 @@ enum Rejection {
     WrongFormat { expected: ObjectFormat, found: String },
 }
 
-impl RequestParser {
-    fn new(format: Option<ObjectFormat>, limits: RequestLimits) -> Self {
+impl<'a> RequestParser<'a> {
+    fn new(
+        format: Option<ObjectFormat>,
+        limits: RequestLimits,
+        memory: &'a mut Reservation,
+    ) -> Self {
         Self {
             format,
             limits,
+            memory,
             bytes: 0,
             option_bytes: 0,
             is_first_command: true,
@@ -212,8 +235,23 @@ impl RequestParser {
                 self.limits.commands
             )));
         }
-        self.request.commands.push(parse_command(line, format)?);
+        let command = parse_command(line, format)?;
+        if command.name.0.len() > MAX_REF_NAME_BYTES {
+            return Err(CommandsError::TooLarge(format!(
+                "a ref name may not exceed {MAX_REF_NAME_BYTES} bytes"
+            )));
+        }
+        self.reserve(COMMAND_MEMORY, &command.name.0)?;
+        self.request.commands.push(command);
         Ok(())
+    }
+
+    /// Reserves `fixed` bytes, and the memory for all copies of `text`.
+    fn reserve(&mut self, fixed: usize, text: &[u8]) -> Result<(), CommandsError> {
+        // JSON needs six bytes for a control character.
+        let escaped = text.len() + 5 * text.iter().filter(|byte| byte.is_ascii_control()).count();
+        let reserved = self.memory.grow(fixed + TEXT_COPIES * escaped);
+        reserved.map_err(|error| CommandsError::Memory(error, self.request.capabilities))
     }
 
     /// Returns whether a push certificate has started, so that the remaining lines are its text.
@@ -230,6 +268,7 @@ impl RequestParser {
             )));
         }
         let line = line.strip_suffix(b"\n").unwrap_or(line);
+        self.reserve(OPTION_MEMORY, line)?;
         self.request.options.push(String::from_utf8_lossy(line).into_owned());
         Ok(())
     }
@@ -314,9 +353,15 @@ mod tests {
     use bytes::BytesMut;
     use futures::StreamExt as _;
     use proptest::prelude::*;
+    use trued_model::client::Client;
+    use trued_runtime::memory::{Account, DEFAULT_CAPACITY, MemoryBudget};
 
     const LIMITS: RequestLimits = RequestLimits { commands: 3, bytes: 2_000 };
     const NULL_OID: &str = "0000000000000000000000000000000000000000";
+
+    fn memory() -> Reservation {
+        Account::default().empty()
+    }
 
     fn oid(digit: char) -> String {
         std::iter::repeat_n(digit, 40).collect()
@@ -330,7 +375,7 @@ mod tests {
         }
         text.extend_from_slice(b"PACK");
         let stream = futures::stream::iter([Ok(text.freeze())]).boxed();
-        read(&mut PktLineReader::new(stream), ObjectFormat::Sha1, LIMITS).await
+        read(&mut PktLineReader::new(stream), ObjectFormat::Sha1, LIMITS, &mut memory()).await
     }
 
     #[tokio::test]
@@ -379,7 +424,8 @@ mod tests {
 
     #[test]
     fn push_options_are_limited_only_by_total_size() {
-        let mut parser = RequestParser::new(None, LIMITS);
+        let mut memory = memory();
+        let mut parser = RequestParser::new(None, LIMITS, &mut memory);
         parser.parse_option(b"caf\xe9").unwrap();
         parser.parse_option(&vec![b'x'; 65_000]).unwrap();
         assert_eq!(parser.request.options, ["caf\u{fffd}".to_owned(), "x".repeat(65_000)]);
@@ -409,7 +455,8 @@ mod tests {
             encode(&mut text, format!("{none} {new} refs/heads/b").as_bytes());
             flush(&mut text);
             let mut body = PktLineReader::new(futures::stream::iter([Ok(text.freeze())]).boxed());
-            let ParsedRequest::Push(request) = read_any_format(&mut body, LIMITS).await.unwrap()
+            let ParsedRequest::Push(request) =
+                read_any_format(&mut body, LIMITS, &mut memory()).await.unwrap()
             else {
                 panic!("{length}")
             };
@@ -455,11 +502,27 @@ mod tests {
         );
     }
 
+    #[test]
+    fn largest_push_fits_the_default_budget_twice() {
+        let commands = crate::push::PushSettings::default().max_ref_updates;
+        let budget = MemoryBudget::new(DEFAULT_CAPACITY);
+        let mut reservations = [(); 2].map(|()| budget.account(&Client::default()).empty());
+        for memory in &mut reservations {
+            let limits = RequestLimits { commands, bytes: usize::MAX };
+            let mut parser = RequestParser::new(None, limits, memory);
+            for number in 0..commands {
+                let line = format!("{NULL_OID} {} refs/tags/{number:030}", "a".repeat(40));
+                parser.parse_line(line.as_bytes()).unwrap();
+            }
+        }
+    }
+
     proptest! {
         #[test]
         fn parser_never_panics(line in prop::collection::vec(any::<u8>(), 0..120), format in prop::bool::ANY) {
             let format = if format { ObjectFormat::Sha1 } else { ObjectFormat::Sha256 };
-            let mut parser = RequestParser::new(Some(format), LIMITS);
+            let mut memory = memory();
+            let mut parser = RequestParser::new(Some(format), LIMITS, &mut memory);
             let _ = parser.parse_line(&line);
             let _ = parser.parse_option(&line);
         }

@@ -20,6 +20,12 @@ const CHUNK_SIZE: usize = 64 * 1024;
 /// Chunks buffered per replica.
 const BUFFERED_CHUNKS: usize = 8;
 
+/// Returns the bytes that a fan-out buffers. Replicas share the chunks, including those that wait
+/// in the HTTP client, but each connection has its own TLS buffers.
+pub(super) const fn memory_for(replicas: usize) -> usize {
+    (2 * BUFFERED_CHUNKS + 2 * replicas) * CHUNK_SIZE
+}
+
 /// The sending side of one replica's stream.
 pub(super) struct ReplicaSink {
     id: FileserverId,

@@ -3,11 +3,11 @@
 use super::batch::{self, QueueOutcome};
 use super::commands::{self, CommandsError, ParsedRequest, ReceivePackRequest, RequestLimits};
 use super::commit::CommitOutcome;
-use super::fanout::{FanoutError, ReplicaSink, fan_out};
+use super::fanout::{self, FanoutError, ReplicaSink, fan_out};
 use super::pktline::{PacketError, PktLineReader};
 use super::policy::pre_receive::HookResult;
 use super::queue::QueuedPush;
-use super::report::{StatusReport, keepalive, side_band_message};
+use super::report::{StatusReport, keepalive, sanitize_reason, side_band_message};
 use super::snapshot::PushSnapshot;
 use super::upload::{PackUpload, StagedReplicas, UploadError, discard_staged};
 use super::waiting;
@@ -28,6 +28,7 @@ use trued_model::goal::GoalEvent;
 use trued_model::push::{RejectReason, quorum};
 use trued_model::wire::push::{RefCommand, RefName};
 use trued_runtime::body::{ByteStream, drain, drain_up_to};
+use trued_runtime::memory::{Reservation, hold};
 
 pub(super) mod first_push;
 
@@ -41,6 +42,8 @@ const OUTCOME_OVERLOADED: &str = "overloaded";
 const CLIENT_GONE_MESSAGE: &str = "the client disconnected";
 /// Size budget per command, enough for the packet header, two object IDs and a long name.
 const BYTES_PER_COMMAND: usize = 512;
+/// Memory in bytes for inflating a request and splitting it into lines.
+const PARSER_MEMORY: usize = 384 * 1024;
 /// Extra lifetime of the hook's grant to read objects, to allow for clock skew.
 const CLOCK_SKEW_ALLOWANCE: Duration = Duration::from_secs(30);
 
@@ -68,21 +71,25 @@ async fn receive(
         Ok(None) => return Err(PushError::NotFound),
         Err(error) => {
             tracing::warn!(error = &error as &dyn std::error::Error, "cannot route push");
-            return reject_unavailable(coordinator, DATABASE_DOWN_MESSAGE, body).await;
+            return reject_unavailable(coordinator, &context.client, DATABASE_DOWN_MESSAGE, body)
+                .await;
         }
     };
+    let mut memory = reserve_parser(coordinator, &context.client)?;
     let mut reader = PktLineReader::new(body);
     let parsed = match commands::read(
         &mut reader,
         snapshot.repository.object_format,
         request_limits(coordinator),
+        &mut memory,
     )
     .await
     {
         Ok(parsed) => parsed,
-        Err(error) => return Err(reject_unparsable(coordinator, reader, &error).await),
+        Err(error) => return reject_unparsable(coordinator, reader, &error, memory).await,
     };
-    match parsed {
+    let memory = Arc::new(memory);
+    let result = match parsed {
         ParsedRequest::Probe => Ok(PushResult::complete("0000")),
         ParsedRequest::Rejected(request, reason) => Ok(drain_and_reject(
             coordinator,
@@ -93,8 +100,27 @@ async fn receive(
         )
         .await),
         ParsedRequest::Push(request) => {
-            push(coordinator, &snapshot, request, reader.rest(), &context.client, started).await
+            push(coordinator, &snapshot, request, reader.rest(), &context.client, started, &memory)
+                .await
         }
+    };
+    result.map(|result| result.holding(memory))
+}
+
+/// Starts the reservation that covers a push until its task has ended and its report is sent.
+fn reserve_parser(
+    coordinator: &PushCoordinator,
+    client: &Client,
+) -> Result<Reservation, PushError> {
+    coordinator.memory.reserve(client, PARSER_MEMORY).map_err(|error| {
+        coordinator.metrics.rejected_early(OUTCOME_OVERLOADED);
+        PushError::Unavailable(error.to_string())
+    })
+}
+
+impl PushResult {
+    fn holding(self, memory: impl Send + 'static) -> Self {
+        Self { report: hold(self.report, memory) }
     }
 }
 
@@ -105,12 +131,14 @@ async fn receive(
 /// Fails if the request is invalid or interrupted.
 pub async fn reject_unavailable(
     coordinator: &PushCoordinator,
+    client: &Client,
     reason: &str,
     body: ByteStream,
 ) -> Result<PushResult, PushError> {
     let started = Instant::now();
+    let mut memory = reserve_parser(coordinator, client)?;
     let mut reader = PktLineReader::new(body);
-    match commands::read_any_format(&mut reader, request_limits(coordinator)).await {
+    match commands::read_any_format(&mut reader, request_limits(coordinator), &mut memory).await {
         Ok(ParsedRequest::Probe) => Ok(PushResult::complete("0000")),
         Ok(ParsedRequest::Push(request) | ParsedRequest::Rejected(request, _)) => {
             Ok(drain_and_reject(
@@ -120,9 +148,10 @@ pub async fn reject_unavailable(
                 (OUTCOME_UNAVAILABLE, reason),
                 started,
             )
-            .await)
+            .await
+            .holding(memory))
         }
-        Err(error) => Err(reject_unparsable(coordinator, reader, &error).await),
+        Err(error) => reject_unparsable(coordinator, reader, &error, memory).await,
     }
 }
 
@@ -131,25 +160,40 @@ fn request_limits(coordinator: &PushCoordinator) -> RequestLimits {
     RequestLimits { commands, bytes: (commands * BYTES_PER_COMMAND).max(64 * BYTES_PER_COMMAND) }
 }
 
-/// Counts and converts a parse error. Drains the body first unless the connection broke.
+/// Counts and reports a parse error. Drains the body first unless the connection broke.
 async fn reject_unparsable(
     coordinator: &PushCoordinator,
     reader: PktLineReader,
     error: &CommandsError,
-) -> PushError {
-    coordinator.metrics.rejected_early(OUTCOME_REJECTED);
+    mut memory: Reservation,
+) -> Result<PushResult, PushError> {
+    // The commands are gone, and a push that competed with them for memory can now finish.
+    memory.shrink_to(PARSER_MEMORY);
+    let is_refused = matches!(error, CommandsError::Memory(..));
+    coordinator.metrics.rejected_early(if is_refused {
+        OUTCOME_OVERLOADED
+    } else {
+        OUTCOME_REJECTED
+    });
     let push_error = match error {
+        // Git does not show the body of an HTTP error, so use a status report if possible.
+        CommandsError::Memory(_, capabilities) if capabilities.report => {
+            drain_up_to(reader.rest(), coordinator.settings.max_pack_size).await;
+            let report = StatusReport::rejected(std::iter::empty(), &error.to_string());
+            return Ok(PushResult::complete(report.encode(*capabilities)));
+        }
+        CommandsError::Memory(..) => PushError::Unavailable(error.to_string()),
         CommandsError::TooLarge(_) => PushError::TooLarge(error.to_string()),
         CommandsError::Malformed(_)
         | CommandsError::Packets(PacketError::Malformed | PacketError::Truncated) => {
             PushError::Malformed(error.to_string())
         }
         CommandsError::Packets(PacketError::Interrupted(cause)) => {
-            return PushError::from_body(cause);
+            return Err(PushError::from_body(cause));
         }
     };
     drain(reader.rest()).await;
-    push_error
+    Err(push_error)
 }
 
 fn ref_names(request: &ReceivePackRequest) -> impl Iterator<Item = RefName> {
@@ -180,6 +224,7 @@ async fn push(
     rest: ByteStream,
     client: &Client,
     started: Instant,
+    memory: &Arc<Reservation>,
 ) -> Result<PushResult, PushError> {
     let mut rejected = policy::reject_protected(&request.commands, &coordinator.settings.protected);
     rejected.extend(policy::reject_hidden(&request.commands, &coordinator.settings.hidden_refs));
@@ -228,6 +273,15 @@ async fn push(
             return Ok(drain_and_reject(coordinator, rest, &request, rejection, started).await);
         }
     };
+    drop(permitted);
+    let _buffers = match coordinator.memory.reserve(client, fanout::memory_for(sinks.len())) {
+        Ok(buffers) => buffers,
+        Err(error) => {
+            upload.abort(coordinator);
+            let rejection = (OUTCOME_OVERLOADED, &*error.to_string());
+            return Ok(drain_and_reject(coordinator, rest, &request, rejection, started).await);
+        }
+    };
     let settings = &coordinator.settings;
     let rest = if request.has_pack() { rest } else { futures::stream::empty().boxed() };
     let bytes = match fan_out(rest, sinks, settings.stall_timeout, settings.max_pack_size).await {
@@ -271,7 +325,7 @@ async fn push(
         bytes,
         started,
     };
-    Ok(PushResult { report: task.start() })
+    Ok(PushResult { report: task.start(Arc::clone(memory)) })
 }
 
 /// Starts the upload on a quorum of replicas. The error is a metric outcome and a reason.
@@ -405,8 +459,9 @@ pub(super) struct FinishedPush {
 }
 
 impl PushTask {
-    /// Spawns the task and returns the response stream.
-    fn start(self) -> ByteStream {
+    /// Spawns the task and returns the response stream. The task keeps `memory`, because it
+    /// outlives a client that disconnects.
+    fn start(self, memory: Arc<Reservation>) -> ByteStream {
         let (sender, receiver) = mpsc::channel::<Bytes>(4);
         let (coordinator, capabilities, keepalive_interval) = (
             Arc::clone(&self.coordinator),
@@ -415,6 +470,7 @@ impl PushTask {
         );
         let disconnected = CancellationToken::new();
         let work = async move {
+            let _memory = memory;
             let result = {
                 let mut work = std::pin::pin!(self.run(disconnected.clone()));
                 loop {
@@ -588,10 +644,11 @@ fn build_result(
     validated: Vec<(RefName, Option<String>)>,
 ) -> FinishedPush {
     let reject_all = |reason: &str| -> Vec<(RefName, Option<String>)> {
+        let reason = sanitize_reason(reason);
         validated
             .iter()
             .map(|(name, rejection)| {
-                (name.clone(), rejection.clone().or_else(|| Some(reason.to_owned())))
+                (name.clone(), rejection.clone().or_else(|| Some(reason.clone())))
             })
             .collect()
     };

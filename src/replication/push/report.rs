@@ -30,10 +30,14 @@ impl StatusReport {
         Self { unpack: Some(reason.to_owned()), refs }
     }
 
-    /// Builds a report that rejects every ref for the same reason.
+    /// Builds a report that rejects every ref for the same reason. Without refs, git shows a reason
+    /// only if it is that of the pack.
     #[must_use]
     pub fn rejected(names: impl Iterator<Item = RefName>, reason: &str) -> Self {
-        Self { unpack: None, refs: names.map(|name| (name, Some(reason.to_owned()))).collect() }
+        // A hook's reason is much longer than what is sent, and there may be 100,000 copies.
+        let reason = sanitize_reason(reason);
+        let refs: Vec<_> = names.map(|name| (name, Some(reason.clone()))).collect();
+        Self { unpack: refs.is_empty().then_some(reason), refs }
     }
 
     /// Encodes the end of the response according to the client's capabilities.
@@ -80,7 +84,7 @@ impl StatusReport {
 }
 
 /// Truncates a reason to one short line.
-fn sanitize_reason(reason: &str) -> String {
+pub(super) fn sanitize_reason(reason: &str) -> String {
     reason
         .trim()
         .chars()

@@ -12,12 +12,17 @@ use trued_model::fleet::{Repository, quorum};
 use trued_model::id::RepositoryId;
 use trued_model::push::RefListing;
 use trued_model::wire::push::RefSelection;
+use trued_rpc::CallError;
+use trued_runtime::memory::{Account, MemoryError, Reservation};
 
 /// Delay before also requesting the refs from the next replica.
 const HEDGE_DELAY: Duration = Duration::from_secs(1);
 
 /// How long to wait for this router to record a push that a replica has already committed.
 const COMMIT_WAIT: Duration = Duration::from_millis(500);
+
+/// Bytes of memory per byte of a ref list: the parsed list, and its text or its advertisement.
+const LISTING_OVERHEAD: usize = 5;
 
 /// A repository and its replicas, as currently recorded in the database.
 #[derive(Debug, Clone)]
@@ -38,6 +43,7 @@ pub(super) struct AuthoritativeRefs {
     pub(super) base: Checksum,
     /// The selected refs.
     pub(super) listing: RefListing,
+    _memory: Option<Reservation>,
 }
 
 impl PushSnapshot {
@@ -75,7 +81,20 @@ impl PushSnapshot {
         client: &Client,
         selection: &RefSelection,
     ) -> Option<AuthoritativeRefs> {
-        self.repository.checksum?;
+        self.charged_refs(coordinator, client, selection, None).await.ok().flatten()
+    }
+
+    /// Like [`Self::authoritative_refs`], and charges the list to `account`.
+    pub(super) async fn charged_refs(
+        &self,
+        coordinator: &PushCoordinator,
+        client: &Client,
+        selection: &RefSelection,
+        account: Option<&Account>,
+    ) -> Result<Option<AuthoritativeRefs>, MemoryError> {
+        if self.repository.checksum.is_none() {
+            return Ok(None);
+        }
         let first = usize::try_from(coordinator.rng.next() % self.writable.len().max(1) as u64)
             .unwrap_or(0);
         let replicas = self.writable.iter().cycle().skip(first).take(self.writable.len());
@@ -83,16 +102,20 @@ impl PushSnapshot {
             replicas.partition(|replica| coordinator.is_offline(replica));
         let mut replicas = others.into_iter().chain(offline);
         let mut calls = FuturesUnordered::new();
+        let mut refusal = None;
         loop {
+            // Another replica's list would be refused too, but one that is under way may succeed.
+            let next = replicas.next().filter(|_| refusal.is_none());
             calls.extend(
-                replicas
-                    .next()
-                    .map(|replica| self.list_refs(coordinator, client, replica, selection)),
+                next.map(|replica| {
+                    self.list_refs(coordinator, client, replica, selection, account)
+                }),
             );
             match tokio::time::timeout(HEDGE_DELAY, calls.next()).await {
-                Ok(Some(Some(refs))) => return Some(refs),
-                Ok(None) => return None,
-                Ok(Some(None)) | Err(_) => {}
+                Ok(Some(Ok(Some(refs)))) => return Ok(Some(refs)),
+                Ok(Some(Err(error))) => refusal = Some(error),
+                Ok(None) => return refusal.map_or(Ok(None), Err),
+                Ok(Some(Ok(None))) | Err(_) => {}
             }
         }
     }
@@ -104,27 +127,37 @@ impl PushSnapshot {
         client: &Client,
         replica: &PushReplica,
         selection: &RefSelection,
-    ) -> Option<AuthoritativeRefs> {
+        account: Option<&Account>,
+    ) -> Result<Option<AuthoritativeRefs>, MemoryError> {
         let (id, format) = (self.repository.id, self.repository.object_format);
         let (to, timeout) = (&replica.endpoint, coordinator.settings.list_refs_timeout);
-        let listed =
-            coordinator.agents.select_refs(to, id, format, client, selection, timeout).await;
-        let (base, listing) = listed
-            .inspect_err(|error| {
-                let error = error as &dyn std::error::Error;
-                tracing::info!(error, fileserver.name = to.name, "cannot list refs of replica");
-            })
-            .ok()?;
-        if self.repository.checksum == Some(base) {
-            return Some(AuthoritativeRefs { version: self.repository.version, base, listing });
+        let log = |error: &CallError| {
+            let error = error as &dyn std::error::Error;
+            tracing::info!(error, fileserver.name = to.name, "cannot list refs of replica");
+        };
+        let response = coordinator.agents.request_refs(to, id, client, selection, timeout).await;
+        let Ok(unread) = response.inspect_err(log) else { return Ok(None) };
+        let needed = unread.size().saturating_mul(LISTING_OVERHEAD);
+        let memory = account.map(|account| account.reserve(needed)).transpose()?;
+        let Ok((base, listing)) = unread.read(format).await.inspect_err(log) else {
+            return Ok(None);
+        };
+        let Some(version) = self.version_with(coordinator, base).await else {
+            tracing::debug!(fileserver.name = to.name, "replica is not at the expected version");
+            return Ok(None);
+        };
+        Ok(Some(AuthoritativeRefs { version, base, listing, _memory: memory }))
+    }
+
+    /// Returns the repository's version, if `checksum` is the authoritative one.
+    async fn version_with(&self, coordinator: &PushCoordinator, checksum: Checksum) -> Option<i64> {
+        if self.repository.checksum == Some(checksum) {
+            return Some(self.repository.version);
         }
         // On a busy repository, the replica has usually committed a later push.
+        let id = self.repository.id;
         coordinator.queues.wait_for_commit(id, COMMIT_WAIT).await;
         let latest = repositories::by_id(&coordinator.database, id).await.ok().flatten()?;
-        if latest.checksum != Some(base) {
-            tracing::debug!(fileserver.name = to.name, "replica is not at the expected version");
-            return None;
-        }
-        Some(AuthoritativeRefs { version: latest.version, base, listing })
+        (latest.checksum == Some(checksum)).then_some(latest.version)
     }
 }

@@ -252,6 +252,7 @@ pub fn coordinator(database: Database) -> PushCoordinator {
         route_cache: OnceLock::new(),
         health_tracker: OnceLock::new(),
         queues: super::PushQueues::default(),
+        memory: trued_runtime::memory::MemoryBudget::process(),
         metrics: PushMetrics::default(),
         rng: Arc::new(Rng::new(1)),
         tasks: Shutdown::new(),

@@ -484,13 +484,46 @@ on_each_engine! {
         let request_body =
             body(request(CAPABILITIES, &[create("refs/heads/x"), create("refs/heads/y")], b"PACK"));
         let text =
-            read(reject_unavailable(&fleet.coordinator, "not now", request_body).await).await;
+            read(reject_unavailable(&fleet.coordinator, &Client::default(), "not now", request_body).await).await;
         let expected = ["unpack ok", "ng refs/heads/x not now", "ng refs/heads/y not now"];
         assert_eq!(lines(&text), expected);
         let probe =
-            reject_unavailable(&fleet.coordinator, "not now", body(Bytes::from_static(b"0000")))
+            reject_unavailable(&fleet.coordinator, &Client::default(), "not now", body("0000".into()))
                 .await;
         assert_eq!(read(probe).await, b"0000", "otherwise git would not send the real request");
+    }
+
+    async fn commands_are_charged_until_the_report_is_read(scratch) {
+        let mut fleet = fleet(scratch, 3).await;
+        let memory = trued_runtime::memory::MemoryBudget::new(16 << 20);
+        Arc::get_mut(&mut fleet.coordinator).unwrap().memory = memory.clone();
+        let names: Vec<_> = (0..100).map(|n| format!("refs/heads/{n:04000}")).collect();
+        let commands: Vec<_> = names.iter().map(|name| create(name)).collect();
+        let body = request(CAPABILITIES, &commands, b"PACKx");
+        let unread = send(&fleet, body.clone()).await;
+        let refused = lines(&read(send(&fleet, body.clone()).await).await);
+        assert!(
+            refused[0].ends_with("share of the memory for clients; try again later"),
+            "{:.200}", refused.concat()
+        );
+        read(unread).await;
+        assert!(fleet.coordinator.tasks.finish(Duration::from_mins(1)).await);
+        assert_eq!(memory.used(), 0);
+    }
+
+    async fn ref_name_that_git_cannot_store_is_rejected_at_once(scratch) {
+        let fleet = fleet(scratch, 3).await;
+        let name = format!("refs/heads/{}", "x".repeat(65_000));
+        let report = push(&fleet, &[create(&name)]).await;
+        assert_eq!(report, ["unpack a ref name may not exceed 4096 bytes"]);
+    }
+
+    async fn advertisement_needs_memory_for_its_refs(scratch) {
+        let mut fleet = fleet(scratch, 3).await;
+        Arc::get_mut(&mut fleet.coordinator).unwrap().memory =
+            trued_runtime::memory::MemoryBudget::new(100);
+        let result = advertise(&fleet.coordinator, fleet.repository.id, &Client::default(), 0).await;
+        assert!(result.unwrap_err().to_string().contains("of the server's memory"));
     }
 
     async fn rejected_push_is_fully_drained(scratch) {

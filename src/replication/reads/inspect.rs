@@ -73,16 +73,17 @@ fn packets(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replay::ReplayBudget;
     use trued_runtime::body::BodyDeadline;
+    use trued_runtime::memory::Account;
 
     #[tokio::test]
     async fn server_options_are_not_logged() {
         let sent = b"0014command=ls-refs\n0019server-option=secret\n00010009peel\n000000";
         let block = Ok::<_, std::io::Error>(bytes::Bytes::from_static(sent));
-        let (request, budget) = (GitReadOptions::default(), ReplayBudget::default());
+        let request = GitReadOptions::default();
         let (blocks, deadline) = (futures::stream::iter([block]), BodyDeadline::default());
-        let body = ReplayableBody::buffer(Box::pin(blocks), &budget, &request.client, 99, deadline);
+        let body =
+            ReplayableBody::buffer(Box::pin(blocks), Account::default().empty(), 99, deadline);
         assert_eq!(
             describe(&request, Some(&body.await.unwrap())),
             ["command=ls-refs", "server-option=[redacted]", "0001", "peel", "0000"]

@@ -1,49 +1,37 @@
 //! Decompresses the body of a push.
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use flate2::write::GzDecoder;
-use futures::{StreamExt as _, stream};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use std::io::{self, Write as _};
 use trued_runtime::body::ByteStream;
 
-/// Compressed bytes to inflate at a time. They expand by a factor of about 1,000 at most.
-const INFLATE_CHUNK_SIZE: usize = 4 * 1024;
-
-/// Decompresses a gzip body incrementally, with bounded memory.
+/// Decompresses a gzip body incrementally, in blocks of about 32 KiB.
 pub(super) fn decompress(compressed: ByteStream) -> ByteStream {
-    let compressed = compressed.flat_map(|block| {
-        let chunks: Vec<io::Result<Bytes>> = match block {
-            Ok(block) => {
-                let starts = (0..block.len()).step_by(INFLATE_CHUNK_SIZE);
-                starts
-                    .map(|at| Ok(block.slice(at..block.len().min(at + INFLATE_CHUNK_SIZE))))
-                    .collect()
-            }
-            Err(error) => vec![Err(error)],
-        };
-        stream::iter(chunks)
-    });
-    let state = Some((compressed.boxed(), GzDecoder::new(Vec::new())));
-    stream::unfold(state, async |state| {
-        let (mut compressed, mut gzip) = state?;
-        loop {
-            let (text, more) = match compressed.next().await {
-                Some(Ok(chunk)) => (
-                    gzip.write_all(&chunk).map(|()| Bytes::from(std::mem::take(gzip.get_mut()))),
-                    true,
-                ),
-                Some(Err(error)) => (Err(error), false),
-                None => {
-                    (gzip.try_finish().map(|()| Bytes::from(std::mem::take(gzip.get_mut()))), false)
-                }
-            };
-            let failed = text.is_err();
-            if more && !failed && text.as_ref().is_ok_and(Bytes::is_empty) {
+    let state = Some((compressed, Bytes::new(), GzDecoder::new(Vec::new())));
+    stream::try_unfold(state, |state| async move {
+        let Some((mut compressed, mut pending, mut gzip)) = state else { return Ok(None) };
+        while gzip.get_ref().is_empty() {
+            if pending.is_empty() {
+                let Some(block) = compressed.try_next().await? else {
+                    return Ok(Some((gzip.finish()?.into(), None)));
+                };
+                pending = block;
                 continue;
             }
-            return Some((text, (more && !failed).then_some((compressed, gzip))));
+            // One write fills the decoder's buffer once. `write_all` would inflate the whole block,
+            // to a thousand times its size.
+            match gzip.write(&pending)? {
+                0 => return Err(io::Error::other("data follows the end of the gzip stream")),
+                consumed => pending.advance(consumed),
+            }
         }
+        // A small request can inflate for seconds without ever waiting for the network.
+        tokio::task::coop::consume_budget().await;
+        let text = Bytes::from(std::mem::take(gzip.get_mut()));
+        Ok(Some((text, Some((compressed, pending, gzip)))))
     })
+    .fuse()
     .boxed()
 }
 
@@ -62,6 +50,16 @@ mod tests {
             all.extend_from_slice(&chunk?);
         }
         Ok(all)
+    }
+
+    #[tokio::test]
+    async fn bomb_is_inflated_in_small_blocks() {
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
+        encoder.write_all(&vec![0; 8 << 20]).unwrap();
+        let body = stream::iter([Ok(Bytes::from(encoder.finish().unwrap()))]).boxed();
+        let sizes: Vec<_> = decompress(body).map(|block| block.unwrap().len()).collect().await;
+        assert_eq!(sizes.iter().sum::<usize>(), 8 << 20);
+        assert!(sizes.iter().all(|size| *size <= 128 << 10), "{sizes:?}");
     }
 
     #[tokio::test]

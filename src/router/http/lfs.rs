@@ -1,7 +1,7 @@
 //! Git LFS over HTTP: converts requests for the Git service, and its results to responses.
 //!
 //! The body of a batch request states whether it reads or writes, so it is read before the request
-//! is authorized. Its size and duration are limited.
+//! is authorized. Its size and duration are limited, and it is charged to the connection.
 
 use std::net::IpAddr;
 
@@ -14,6 +14,7 @@ use serde::Deserialize;
 use tower::ServiceExt as _;
 use trued_object_store::lfs::LfsObject;
 use trued_runtime::body::{BodyDeadline, into_stream};
+use trued_runtime::memory::{Account, Reservation};
 
 use super::{HttpFrontend, parse_credentials, responses};
 use crate::authorize::{Access, ClientCredentials};
@@ -76,31 +77,37 @@ pub(super) async fn handle(
     frontend: &HttpFrontend,
     target: (String, LfsEndpoint),
     address: IpAddr,
+    connection: Account,
     parts: &Parts,
     body: Body,
 ) -> Response {
-    serve(frontend, target, address, parts, body).await.unwrap_or_else(LfsError::response)
+    serve(frontend, target, address, connection, parts, body)
+        .await
+        .unwrap_or_else(LfsError::response)
 }
 
 async fn serve(
     frontend: &HttpFrontend,
     (name, endpoint): (String, LfsEndpoint),
     address: IpAddr,
+    connection: Account,
     parts: &Parts,
     body: Body,
 ) -> Result<Response, LfsError> {
     let headers = &parts.headers;
+    // Covers a batch, and then its parsed form, which is smaller.
+    let mut memory = connection.empty();
     let call = match (endpoint, &parts.method) {
         // git-lfs stops verifying locks after a 501. The response is the same for every name.
         _ if !frontend.serves_lfs || matches!(endpoint, LfsEndpoint::Locks) => {
             // Closing the connection with unread data could reset it before the client has read
             // the response.
-            let _ = read_body(body).await;
+            let _ = read_body(body, &mut memory).await;
             let locks = "Git LFS file locking is not supported by this server";
             let message = if frontend.serves_lfs { locks } else { DISABLED_MESSAGE };
             return Err(LfsError(StatusCode::NOT_IMPLEMENTED, message.to_owned()));
         }
-        (LfsEndpoint::Batch, &Method::POST) => parse_batch(&read_body(body).await?)?,
+        (LfsEndpoint::Batch, &Method::POST) => parse_batch(&read_body(body, &mut memory).await?)?,
         (LfsEndpoint::Object(object), &Method::PUT) => LfsCall::Upload(object, into_stream(body)),
         (LfsEndpoint::Object(object), &Method::GET) => {
             LfsCall::Download(object, resume_offset(headers, object.size))
@@ -121,8 +128,15 @@ async fn serve(
         },
     };
     let call = GitCall::Lfs(LfsRequest { token, base_url: base_url(frontend, headers), call });
-    let request =
-        GitRequest { name, credentials, address, protocol: None, route_override: None, call };
+    let request = GitRequest {
+        name,
+        credentials,
+        address,
+        connection,
+        protocol: None,
+        route_override: None,
+        call,
+    };
     let body = frontend.service.clone().oneshot(request).await?.body;
     let Some((offset, size)) = download else {
         return Ok(responses::streamed(JSON_TYPE, body));
@@ -136,7 +150,7 @@ async fn serve(
     Ok((StatusCode::PARTIAL_CONTENT, range, response).into_response())
 }
 
-async fn read_body(body: Body) -> Result<Vec<u8>, LfsError> {
+async fn read_body(body: Body, memory: &mut Reservation) -> Result<Vec<u8>, LfsError> {
     let (mut chunks, mut deadline) = (into_stream(body), BodyDeadline::default());
     let incomplete = || LfsError(StatusCode::BAD_REQUEST, "the request is incomplete".to_owned());
     let mut content = Vec::new();
@@ -145,6 +159,7 @@ async fn read_body(body: Body) -> Result<Vec<u8>, LfsError> {
         if content.len() > MAX_JSON_BYTES {
             return Err(batch_too_large());
         }
+        memory.grow_to(content.capacity()).map_err(GitError::from)?;
     }
     Ok(content)
 }
@@ -213,6 +228,9 @@ impl LfsError {
         let Self(status, message) = self;
         let body = serde_json::json!({ "message": message }).to_string();
         let mut response = (status, [(header::CONTENT_TYPE, JSON_TYPE)], body).into_response();
+        if status == StatusCode::SERVICE_UNAVAILABLE {
+            response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("5"));
+        }
         if status == StatusCode::UNAUTHORIZED {
             let challenge = HeaderValue::from_static("Basic realm=\"git\"");
             response.headers_mut().insert("lfs-authenticate", challenge);

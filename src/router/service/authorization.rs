@@ -55,7 +55,8 @@ impl Authorization {
     }
 
     async fn check(&self, request: GitRequest) -> Result<AuthorizedRequest, Rejection> {
-        let GitRequest { name, credentials, address, protocol, route_override, call } = request;
+        let GitRequest { name, credentials, address, connection, protocol, route_override, call } =
+            request;
         let (access, credentials) = (call.access(), credentials.as_ref());
         let target = GitRequestTarget::new(name, call.endpoint())
             .ok_or(Rejection::refused(GitError::NotFound))?;
@@ -98,6 +99,7 @@ impl Authorization {
         match decision {
             AuthDecision::Allowed(user) => {
                 let client = Client::new(&user, address);
+                connection.assign(&client)?;
                 let context = RequestContext { target, client, protocol, route_override };
                 Ok(AuthorizedRequest { context, route, call })
             }

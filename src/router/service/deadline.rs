@@ -93,6 +93,7 @@ mod tests {
             name: "a".to_owned(),
             credentials: None,
             address: [127, 0, 0, 1].into(),
+            connection: trued_runtime::memory::Account::default(),
             protocol: None,
             route_override: None,
             call: GitCall::Push(stream::iter([Ok(Bytes::from_static(b"pack"))]).boxed()),

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use trued_replication::push::PushCoordinator;
 use trued_replication::reads::ReadRouter;
-use trued_replication::replay::ReplayBudget;
 use trued_runtime::telemetry::metrics::router::RouterMetrics;
 
 use super::authorization::AuthorizedRequest;
@@ -25,7 +24,6 @@ pub(crate) struct Dispatcher {
     pub(crate) reads: Arc<ReadRouter>,
     pub(crate) push_coordinator: Arc<PushCoordinator>,
     pub(crate) metrics: Arc<RouterMetrics>,
-    pub(crate) replay_budget: ReplayBudget,
     pub(crate) lfs: Option<Arc<LfsSettings>>,
 }
 
@@ -65,7 +63,7 @@ impl Dispatcher {
             }
             (Ok(None), _) => Err(Rejection::refused(GitError::NotFound)),
             (Err(DatabaseDown), GitCall::Push(body)) => {
-                self.reject_push(LOOKUP_FAILED_MESSAGE, body).await
+                self.reject_push(&context, LOOKUP_FAILED_MESSAGE, body).await
             }
             (Err(DatabaseDown), _) => Err(Rejection::unavailable(LOOKUP_FAILED_MESSAGE)),
         }

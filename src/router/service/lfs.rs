@@ -12,6 +12,7 @@ use trued_object_store::StoreError;
 use trued_object_store::lfs::LfsObject;
 use trued_replication::push::CreationFailure;
 use trued_runtime::body::{ByteStream, with_idle_timeout};
+use trued_runtime::memory::hold;
 
 use super::authorization::RequestContext;
 use super::{Dispatcher, GitError, GitResponse};
@@ -21,6 +22,11 @@ use crate::route_cache::NAME_ESCAPES;
 
 /// Concurrent store lookups for one batch.
 const CONCURRENT_LOOKUPS: usize = 16;
+/// Memory in bytes for one lookup, which may need a connection to the store.
+const LOOKUP_MEMORY: usize = 32 * 1024;
+/// How long an upload waits for memory, because git-lfs starts eight at once. It gives up after
+/// 30 s without progress.
+const UPLOAD_MEMORY_TIMEOUT: Duration = Duration::from_secs(20);
 /// A download fails if the store sends nothing for this long.
 const STORE_IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 
@@ -85,12 +91,15 @@ impl Dispatcher {
         let token = token.sign(&lfs.key);
         // `.git` is not appended, because `NAME.git` may be another repository.
         let url = format!("{base_url}/{}/info/lfs", utf8_percent_encode(&route.name, NAME_ESCAPES));
+        let (memory, client) = (&self.settings.memory, &context.client);
         let response = match call {
             LfsCall::Authenticate(_) => {
                 let header = json!({ "Authorization": format!("Bearer {token}") });
                 json!({ "href": url, "header": header, "expires_in": expires_in })
             }
             LfsCall::Batch(_, objects) => {
+                let lookups = objects.len().min(CONCURRENT_LOOKUPS);
+                let _buffers = memory.reserve(client, lookups * LOOKUP_MEMORY)?;
                 let action = json!({ "header": { TOKEN_HEADER: token }, "expires_in": expires_in });
                 let entry = |(object, stored)| {
                     batch_entry(lfs, access, object, stored, &url, action.clone())
@@ -100,23 +109,29 @@ impl Dispatcher {
                 json!({ "transfer": "basic", "objects": objects })
             }
             LfsCall::Download(object, offset) => {
+                let buffers =
+                    memory.reserve(client, lfs.store.url().download_memory(object.size))?;
                 let (size, body) = lfs.store.download(route.id, &object.oid, offset).await?;
                 if size != object.size {
                     return Err(GitError::NotFound);
                 }
-                return Ok(GitResponse::streaming(with_idle_timeout(body, STORE_IDLE_TIMEOUT)));
+                let body = with_idle_timeout(body, STORE_IDLE_TIMEOUT);
+                return Ok(GitResponse::streaming(hold(body, buffers)));
             }
             LfsCall::Upload(object, body) => {
                 if let Some(message) = size_violation(lfs, &object) {
                     return Err(GitError::InvalidRequest(message));
                 }
+                let needed = lfs.store.url().upload_memory(object.size);
+                let _buffers = memory.reserve_within(client, needed, UPLOAD_MEMORY_TIMEOUT).await?;
                 lfs.store.upload(route.id, &object, body).await?;
                 let marked = backups::mark_changed(&self.creator.database, route.id).await;
                 marked.map_err(|error| database_down(&error))?;
                 json!({})
             }
         };
-        Ok(GitResponse::buffered(response.to_string().into()))
+        // The spare capacity of the string would not be charged.
+        Ok(GitResponse::buffered(response.to_string().into_bytes().into_boxed_slice().into()))
     }
 
     /// Returns the repository, if it accepts the operation. An upload may create it, because

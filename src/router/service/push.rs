@@ -38,7 +38,7 @@ impl Dispatcher {
         body: ByteStream,
     ) -> Result<GitResponse, Rejection> {
         if self.route_cache.is_database_down() {
-            return self.reject_push(READ_ONLY_MESSAGE, body).await;
+            return self.reject_push(&context, READ_ONLY_MESSAGE, body).await;
         }
         let context = PushContext { repository, client: context.client };
         let result = receive_pack(&self.push_coordinator, &context, body).await?;
@@ -48,10 +48,12 @@ impl Dispatcher {
     /// Drains a push and reports that pushes are unavailable.
     pub(super) async fn reject_push(
         &self,
+        context: &RequestContext,
         reason: &str,
         body: ByteStream,
     ) -> Result<GitResponse, Rejection> {
-        let result = reject_unavailable(&self.push_coordinator, reason, body).await?;
+        let result =
+            reject_unavailable(&self.push_coordinator, &context.client, reason, body).await?;
         Ok(GitResponse::streaming(result.report))
     }
 

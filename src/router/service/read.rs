@@ -39,8 +39,7 @@ impl Dispatcher {
     ) -> Result<GitResponse, Rejection> {
         let replay = ReplayableBody::buffer(
             body,
-            &self.replay_budget,
-            &context.client,
+            self.settings.memory.account(&context.client).empty(),
             MAX_REPLAY_BYTES,
             BodyDeadline::default(),
         )

@@ -7,6 +7,7 @@ use futures::{StreamExt as _, stream};
 use trued_model::wire::read::ReadService;
 use trued_replication::push::PushError;
 use trued_runtime::body::ByteStream;
+use trued_runtime::memory::{Account, MemoryError};
 
 use super::LfsRequest;
 use crate::authorize::{Access, ClientCredentials};
@@ -20,6 +21,8 @@ pub struct GitRequest {
     pub credentials: Option<ClientCredentials>,
     /// The client's IPv4 address or IPv6 network.
     pub address: IpAddr,
+    /// The memory of the client's connection. The service assigns it to the authorized user.
+    pub connection: Account,
     /// The requested protocol: `version=0`, `version=1` or `version=2`.
     pub protocol: Option<&'static str>,
     /// A signed routing override, not yet verified.
@@ -123,4 +126,10 @@ pub enum GitError {
     /// A push or its advertisement failed.
     #[error(transparent)]
     Push(#[from] PushError),
+}
+
+impl From<MemoryError> for GitError {
+    fn from(error: MemoryError) -> Self {
+        Self::Unavailable(error.to_string())
+    }
 }

@@ -8,6 +8,7 @@ use tower::ServiceExt as _;
 use tracing::Instrument as _;
 use trued_replication::push::PushError;
 use trued_runtime::fair_share::LimitReached;
+use trued_runtime::memory::MemoryError;
 use trued_runtime::telemetry::metrics::PushMetrics;
 use trued_runtime::telemetry::metrics::router::RouterMetrics;
 
@@ -39,6 +40,12 @@ impl Rejection {
 impl From<LimitReached> for Rejection {
     fn from(reached: LimitReached) -> Self {
         Self { error: GitError::Unavailable(reached.to_string()), outcome: Some("overloaded") }
+    }
+}
+
+impl From<MemoryError> for Rejection {
+    fn from(error: MemoryError) -> Self {
+        Self { error: error.into(), outcome: Some("overloaded") }
     }
 }
 

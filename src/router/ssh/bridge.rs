@@ -19,13 +19,14 @@ use tower::ServiceExt as _;
 use trued_model::wire::read::ReadService;
 use trued_replication::push::pktline::{self, Packet, PktLineReader};
 use trued_runtime::body::ByteStream;
+use trued_runtime::memory::{Account, MemoryError};
 
 use crate::authorize::{Access, ClientCredentials};
 use crate::service::{GitCall, GitError, GitRequest, GitResponse, GitService, LfsCall, LfsRequest};
 use input::{Input, MAX_WAIT};
 
 /// The exit status of a failed session. Git uses it for fatal errors.
-const FAILURE_STATUS: u32 = 128;
+pub(super) const FAILURE_STATUS: u32 = 128;
 /// Maximum number of protocol 2 commands, or of forwarded negotiation rounds, in one session.
 const MAX_ROUNDS: usize = 256;
 /// Maximum bytes of client input that a session keeps in memory.
@@ -56,6 +57,8 @@ pub(crate) struct Session {
     pub(crate) name: String,
     pub(crate) credentials: Option<ClientCredentials>,
     pub(crate) address: IpAddr,
+    /// The connection's account, to which the state of the session is charged.
+    pub(crate) memory: Account,
     pub(crate) protocol: Option<&'static str>,
     pub(crate) route_override: Option<String>,
     /// The value of `router.url`.
@@ -71,6 +74,8 @@ pub(crate) struct Session {
 enum SessionError {
     #[error(transparent)]
     Service(#[from] GitError),
+    #[error(transparent)]
+    Memory(#[from] MemoryError),
     #[error("access denied: the SSH key or certificate is unknown, expired or revoked")]
     Unauthenticated,
     #[error("access denied: the client is anonymous; connect as `git@` with a registered SSH key")]
@@ -236,6 +241,7 @@ impl Bridge<'_> {
             name: self.session.name.clone(),
             credentials: self.session.credentials.clone(),
             address: self.session.address,
+            connection: self.session.memory.clone(),
             protocol: self.session.protocol,
             route_override: self.session.route_override.clone(),
             call,

@@ -6,11 +6,11 @@ use super::connection::Connection;
 use crate::authorize::ClientCredentials;
 use russh::server::Msg;
 use russh::{Channel, ChannelMsg, ChannelReadHalf};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::io::{AsyncWriteExt as _, DuplexStream};
 use trued_runtime::listener::ClientAddress;
+use trued_runtime::memory::{MemoryError, Reservation};
 
 /// SSH's code for the standard error stream.
 const STDERR: u32 = 1;
@@ -18,6 +18,10 @@ const STDERR: u32 = 1;
 const INPUT_BUFFER: usize = 128 * 1024;
 /// Once the bridge has consumed this much of a push, the client gets a larger window.
 const LARGE_PUSH_BYTES: usize = 4 * INPUT_BUFFER;
+/// Input in bytes that the memory of every channel covers.
+const SMALL_INPUT: usize = 16 * 1024;
+/// Memory in bytes for more input: russh's window, [`INPUT_BUFFER`] and the bridge's buffers.
+const INPUT_MEMORY: usize = 768 * 1024;
 /// Longer values of variables are ignored.
 const MAX_VARIABLE_BYTES: usize = 4_096;
 
@@ -55,13 +59,19 @@ pub(super) async fn serve(connection: Arc<Connection>, login: Login, channel: Ch
             let (sink, stdin) = tokio::io::duplex(INPUT_BUFFER);
             let stdout = Box::pin(writer.make_writer());
             let run = bridge::run(server.service.clone(), session, stdin, stdout, &mut stderr);
-            let status = tokio::select! {
-                status = Box::pin(run) => status,
-                never = forward_input(&connection, reader, sink, is_push) => match never {},
+            let mut memory = connection.memory.empty();
+            let (status, refusal) = tokio::select! {
+                status = Box::pin(run) => (status, None),
+                Err(error) = forward_input(&connection, reader, sink, &mut memory, is_push) => {
+                    (bridge::FAILURE_STATUS, Some(format!("fatal: {error}")))
+                }
             };
             server.metrics.count_command(if status == 0 { "succeeded" } else { "failed" });
             let fell_back = login.credentials.is_none() && !login.rejections.is_empty();
-            (status, (status != 0 && fell_back).then(|| login.explain_rejections()))
+            (
+                status,
+                refusal.or_else(|| (status != 0 && fell_back).then(|| login.explain_rejections())),
+            )
         }
         Err(refusal) => {
             drop(reader);
@@ -112,6 +122,7 @@ async fn read_request(
         name,
         credentials: login.credentials.clone(),
         address: ClientAddress(connection.address).network(),
+        memory: connection.memory.clone(),
         protocol,
         route_override,
         base_url: connection.server.settings.url.clone(),
@@ -135,16 +146,20 @@ async fn forward_input(
     connection: &Connection,
     mut reader: ChannelReadHalf,
     mut sink: DuplexStream,
+    memory: &mut Reservation,
     is_push: bool,
-) -> Infallible {
+) -> Result<(), MemoryError> {
     let mut forwarded = 0_usize;
     while let Some(message) = reader.wait().await {
         match message {
             ChannelMsg::Data { data } => {
+                forwarded = forwarded.saturating_add(data.len());
+                if forwarded > SMALL_INPUT {
+                    memory.grow_to(INPUT_MEMORY)?;
+                }
                 if sink.write_all(&data).await.is_err() {
                     break;
                 }
-                forwarded = forwarded.saturating_add(data.len());
                 if is_push && forwarded >= LARGE_PUSH_BYTES {
                     connection.is_uploading.store(true, Ordering::Relaxed);
                 }
@@ -153,6 +168,5 @@ async fn forward_input(
             _ => {}
         }
     }
-    drop((reader, sink));
-    std::future::pending().await
+    Ok(())
 }

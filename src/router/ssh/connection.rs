@@ -11,6 +11,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use trued_runtime::listener::{self, Phase, Slot};
+use trued_runtime::memory::Account;
 
 /// Time allowed for authentication, including a user's confirmation of the host key.
 const LOGIN_TIMEOUT: Duration = Duration::from_mins(1);
@@ -20,6 +21,10 @@ const IDLE_TIMEOUT: Duration = Duration::from_mins(5);
 /// socket first could discard that output.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Memory of a connection in bytes. russh allocates up to 256 KiB as soon as a client announces a
+/// packet, even before the key exchange. Output needs as much again.
+const CONNECTION_MEMORY: usize = 512 * 1024;
+
 /// Why a connection ended.
 #[derive(Debug, thiserror::Error)]
 enum CloseReason {
@@ -27,7 +32,7 @@ enum CloseReason {
     Client,
     #[error(transparent)]
     Protocol(russh::Error),
-    #[error("displaced by a new connection at the connection limit")]
+    #[error("displaced at the limit on connections or memory")]
     Displaced,
     #[error("the client did not authenticate in time")]
     LoginTimeout,
@@ -41,6 +46,9 @@ enum CloseReason {
 pub(super) struct Connection {
     pub(super) server: Arc<Server>,
     pub(super) address: IpAddr,
+    /// Covers the connection and its channels. It belongs to the address until a command is
+    /// authorized, because only then is the key's user known.
+    pub(super) memory: Account,
     /// Cancelled when the client has authenticated.
     pub(super) authenticated: CancellationToken,
     /// Whether the router has accepted the start of a large push.
@@ -53,11 +61,14 @@ pub(super) struct Connection {
 /// Serves a connection until it closes. Its commands are then cancelled.
 pub(super) async fn serve(server: Arc<Server>, stream: TcpStream, peer: SocketAddr, slot: Slot) {
     let Some(login) = server.logins.admit_address(peer.ip()) else { return };
+    let memory = slot.open_account(&server.settings.memory, &stream, peer);
+    let Ok(_buffers) = memory.reserve(CONNECTION_MEMORY) else { return };
     listener::configure_socket(&stream, Some(server.settings.send_timeout));
     server.metrics.adjust_connections(1);
     let connection = Arc::new(Connection {
         server: Arc::clone(&server),
         address: peer.ip().to_canonical(),
+        memory,
         authenticated: CancellationToken::new(),
         is_uploading: AtomicBool::new(false),
         commands: watch::Sender::new(0),

@@ -11,16 +11,19 @@ use russh::keys::{Certificate, HashAlg, PublicKey};
 use russh::server::{
     Auth, ChannelOpenHandle, Handler, Msg, PublicKeyOffer, Response, Session, VerifiedPublicKey,
 };
-use russh::{Channel, ChannelId, ChannelOpenFailure, Error, MethodKind, MethodSet, Pty};
+use russh::{Channel, ChannelId, ChannelOpenFailure, Error, MethodKind, MethodSet, Pty, Sig};
 use std::collections::HashMap;
 use std::fmt::Write as _;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio_util::task::AbortOnDropHandle;
 use trued_model::git_token::ANONYMOUS_USER;
+use trued_runtime::memory::{MemoryError, Reservation};
 
 /// Bytes that a client may send ahead during a large push. OpenSSH uses the same window.
 const UPLOAD_WINDOW: u32 = 2 * 1024 * 1024;
+/// Memory of a channel in bytes: its task, and as much input as an ordinary fetch has.
+const CHANNEL_MEMORY: usize = 96 * 1024;
 /// No more reasons are listed beyond this length, because OpenSSH truncates a message at 1 KiB.
 const MAX_REJECTION_BYTES: usize = 600;
 
@@ -28,12 +31,34 @@ const MAX_REJECTION_BYTES: usize = 600;
 pub(super) struct ClientHandler {
     connection: Arc<Connection>,
     login: Login,
-    channels: HashMap<ChannelId, AbortOnDropHandle<()>>,
+    channels: HashMap<ChannelId, OpenChannel>,
+    /// Covers an [`UPLOAD_WINDOW`] for every channel, because russh has one window size for all.
+    /// `None` while the connection has the initial window.
+    upload_windows: Option<Reservation>,
+}
+
+struct OpenChannel {
+    task: AbortOnDropHandle<()>,
+    memory: Reservation,
 }
 
 impl ClientHandler {
     pub(super) fn new(connection: Arc<Connection>) -> Self {
-        Self { connection, login: Login::default(), channels: HashMap::new() }
+        Self { connection, login: Login::default(), channels: HashMap::new(), upload_windows: None }
+    }
+
+    fn reserve_channel(&mut self) -> Result<Reservation, MemoryError> {
+        if let Some(windows) = &mut self.upload_windows {
+            windows.grow_to((self.channels.len() + 1) * UPLOAD_WINDOW as usize)?;
+        }
+        self.connection.memory.reserve(CHANNEL_MEMORY)
+    }
+
+    /// Charges the text of a request to its channel. russh queues it outside the window, and it
+    /// stays there while the channel is blocked. A refusal closes the connection.
+    fn reserve_request(&mut self, id: ChannelId, bytes: usize) -> Result<(), Error> {
+        let Some(channel) = self.channels.get_mut(&id) else { return Ok(()) };
+        channel.memory.grow(bytes).map_err(|error| std::io::Error::other(error).into())
     }
 
     fn allows_anonymous(&self) -> bool {
@@ -150,13 +175,21 @@ impl Handler for ClientHandler {
         reply: ChannelOpenHandle,
         _session: &mut Session,
     ) -> Result<(), Error> {
-        reply.accept().await;
         // russh does not report the end of a channel that the router closed first.
-        self.channels.retain(|_, task| !task.is_finished());
+        self.channels.retain(|_, channel| !channel.task.is_finished());
+        let memory = match self.reserve_channel() {
+            Ok(memory) => memory,
+            Err(error) => {
+                let code = ChannelOpenFailure::ResourceShortage.code();
+                reply.reject(ChannelOpenFailure::Other { code, reason: error.to_string() }).await;
+                return Ok(());
+            }
+        };
+        reply.accept().await;
         let id = channel.id();
         let serve = channel::serve(Arc::clone(&self.connection), self.login.clone(), channel);
         let task = self.connection.server.tasks.tasks().spawn(Box::pin(serve));
-        self.channels.insert(id, AbortOnDropHandle::new(task));
+        self.channels.insert(id, OpenChannel { task: AbortOnDropHandle::new(task), memory });
         Ok(())
     }
 
@@ -166,7 +199,18 @@ impl Handler for ClientHandler {
     }
 
     fn adjust_window(&mut self, _id: ChannelId, current: u32) -> u32 {
-        if self.connection.is_uploading.load(Ordering::Relaxed) { UPLOAD_WINDOW } else { current }
+        // Without the memory, the push continues with the small window.
+        if self.upload_windows.is_none()
+            && self.connection.is_uploading.swap(false, Ordering::Relaxed)
+        {
+            let needed = self.channels.len() * UPLOAD_WINDOW as usize;
+            self.upload_windows = self.connection.memory.reserve(needed).ok();
+        }
+        if self.upload_windows.is_some() { UPLOAD_WINDOW } else { current }
+    }
+
+    async fn signal(&mut self, id: ChannelId, signal: Sig, _: &mut Session) -> Result<(), Error> {
+        self.reserve_request(id, if let Sig::Custom(name) = signal { name.len() } else { 0 })
     }
 
     /// Clients have no use for this stream, and it would let them inflate russh's buffers.
@@ -186,19 +230,21 @@ impl Handler for ClientHandler {
     async fn env_request(
         &mut self,
         id: ChannelId,
-        _name: &str,
-        _value: &str,
+        name: &str,
+        value: &str,
         session: &mut Session,
     ) -> Result<(), Error> {
+        self.reserve_request(id, name.len() + value.len())?;
         session.channel_success(id)
     }
 
     async fn exec_request(
         &mut self,
         id: ChannelId,
-        _command: &[u8],
+        command: &[u8],
         session: &mut Session,
     ) -> Result<(), Error> {
+        self.reserve_request(id, command.len())?;
         session.channel_success(id)
     }
 
@@ -209,16 +255,17 @@ impl Handler for ClientHandler {
     async fn subsystem_request(
         &mut self,
         id: ChannelId,
-        _name: &str,
+        name: &str,
         session: &mut Session,
     ) -> Result<(), Error> {
+        self.reserve_request(id, name.len())?;
         session.channel_success(id)
     }
 
     async fn pty_request(
         &mut self,
         id: ChannelId,
-        _terminal: &str,
+        terminal: &str,
         _columns: u32,
         _rows: u32,
         _width: u32,
@@ -226,6 +273,7 @@ impl Handler for ClientHandler {
         _modes: &[(Pty, u32)],
         session: &mut Session,
     ) -> Result<(), Error> {
+        self.reserve_request(id, terminal.len())?;
         session.channel_failure(id)
     }
 
@@ -233,11 +281,12 @@ impl Handler for ClientHandler {
         &mut self,
         id: ChannelId,
         _single_connection: bool,
-        _protocol: &str,
-        _cookie: &str,
+        protocol: &str,
+        cookie: &str,
         _screen: u32,
         session: &mut Session,
     ) -> Result<(), Error> {
+        self.reserve_request(id, protocol.len() + cookie.len())?;
         session.channel_failure(id)
     }
 

@@ -56,6 +56,10 @@ struct Fixture {
 impl Fixture {
     /// Starts a server that knows the keys [`ANN`] and [`BOB`].
     async fn start(allows_anonymous: bool) -> Self {
+        Self::start_with(RouterSettings { allows_anonymous, ..crate::tests::settings() }).await
+    }
+
+    async fn start_with(settings: RouterSettings) -> Self {
         let scratch = ScratchDatabase::sqlite().await.unwrap();
         for (seed, user) in [(ANN, "ann"), (BOB, "bob")] {
             let new = NewSshKey {
@@ -77,7 +81,7 @@ impl Fixture {
         let (address, shutdown) = (listener.local_addr().unwrap(), Shutdown::new());
         shutdown.spawn_once(serve(
             SshListener { listener, host_keys: HostKeys::from_seed(&[0; 32]) },
-            Arc::new(RouterSettings { allows_anonymous, ..crate::tests::settings() }),
+            Arc::new(settings),
             0,
             service,
             Arc::new(Authorizer::new(None, None).with_tokens(new_cache(scratch.database()))),
@@ -249,6 +253,34 @@ async fn closing_the_channel_or_connection_cancels_the_request() {
     let (_channel, (_, mut reply)) = fixture.fetch(&client).await;
     client.disconnect(russh::Disconnect::ByApplication, "", "").await.unwrap();
     reply.closed().await;
+}
+
+#[tokio::test]
+async fn connections_and_queued_requests_are_charged() {
+    let memory = trued_runtime::memory::MemoryBudget::new(8 << 20);
+    let mut fixture =
+        Fixture::start_with(RouterSettings { memory, ..crate::tests::settings() }).await;
+    let ann = fixture.log_in(ANN).await;
+    let (channel, (request, mut reply)) = fixture.fetch(&ann).await;
+    let user = trued_model::client::Client::new("ann", request.address);
+    request.connection.assign(&user).unwrap();
+
+    let mut silent = Vec::new();
+    for _ in 0..20 {
+        silent.push(tokio::net::TcpStream::connect(fixture.address).await.unwrap());
+    }
+    let mut rest = Vec::new();
+    let closed = tokio::io::AsyncReadExt::read_to_end(&mut silent[0], &mut rest);
+    let _ = tokio::time::timeout(Duration::from_secs(30), closed).await.expect("still open");
+    let bob = fixture.log_in(BOB).await;
+    assert_eq!(fixture.identity(&bob).await, Some(fingerprint(BOB)));
+    assert!(!reply.is_closed());
+
+    let flood = async {
+        while channel.set_env(false, "X", "y".repeat(30_000)).await.is_ok() {}
+        reply.closed().await;
+    };
+    tokio::time::timeout(Duration::from_secs(30), flood).await.expect("still connected");
 }
 
 #[tokio::test]

@@ -246,3 +246,28 @@ async fn links_use_the_public_url_or_the_headers_of_a_proxy() {
         lfs.router.close().await;
     }
 }
+
+#[tokio::test]
+async fn unfinished_batches_displace_each_other_and_not_a_new_client() {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    let memory = MemoryBudget::new(8 << 20);
+    let settings = RouterSettings { memory, max_concurrent_requests: 100, ..settings() };
+    let fixture = LfsFixture::start(None, settings).await;
+    let request = format!(
+        "POST /team/it/info/lfs/objects/batch HTTP/1.1\r\nContent-Length: 250000\r\n\r\n{}",
+        " ".repeat(249_000)
+    );
+    let mut flood = Vec::new();
+    for _ in 0..40 {
+        let address = fixture.router.url.trim_start_matches("http://");
+        let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
+        let _ = stream.write_all(request.as_bytes()).await;
+        flood.push(stream);
+    }
+    assert!(flood[0].read_u8().await.is_err(), "it must be closed before its body times out");
+    let url = format!("{}/team/it/info/lfs/objects/batch", fixture.router.url);
+    let batch = json!({ "operation": "upload", "objects": [object(CONTENT)] });
+    let request = trued_runtime::testing::http_client().post(url).bearer_auth(&fixture.writer);
+    assert!(entry(request.json(&batch)).await["actions"]["upload"].is_object());
+}

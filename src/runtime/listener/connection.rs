@@ -2,15 +2,18 @@
 
 use super::shares::{Phase, Slot};
 use super::{Server, Transport};
+use crate::memory::{Account, MemoryError, Reservation};
 use crate::mtls::certificate_key;
 use axum::body::Body;
 use axum::extract::ConnectInfo;
-use axum::http::{HeaderValue, Request, Response, header};
+use axum::http::{HeaderValue, Request, Response, StatusCode, header};
+use axum::response::IntoResponse as _;
 use bytes::Bytes;
 use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
 use hyper::server::conn::http1::Builder;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use parking_lot::Mutex;
 use rustix::net::sockopt;
 use std::collections::HashSet;
 use std::convert::Infallible;
@@ -39,6 +42,12 @@ const TRUSTED_IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 const SEND_BUFFER: usize = 256 * 1024;
 /// Encrypted bytes that may wait for room in the socket. Every slow reader holds this much memory.
 const TLS_SEND_BUFFER: usize = 32 * 1024;
+/// Memory of a connection in bytes: its task, a request's headers and a small response.
+const CONNECTION_MEMORY: usize = 2 * MAX_HEADER_BYTES;
+/// Further memory of a TLS connection in bytes. A handshake message may have 64 KiB.
+const TLS_MEMORY: usize = 64 * 1024;
+/// Size in bytes up to which the headers or the body of a response need no memory of their own.
+const SMALL_RESPONSE: usize = 16 * 1024;
 
 /// Why a connection ended early.
 #[derive(Debug, thiserror::Error)]
@@ -47,7 +56,7 @@ enum ConnectionError {
     Handshake(io::Error),
     #[error(transparent)]
     Http(hyper::Error),
-    #[error("displaced by a new connection at the connection limit")]
+    #[error("displaced at the limit on connections or memory")]
     Displaced,
     #[error("the peer's key is no longer trusted")]
     Revoked,
@@ -58,6 +67,9 @@ struct Connection {
     server: Arc<Server>,
     peer: SocketAddr,
     slot: Slot,
+    account: Account,
+    /// Covers the large responses that have not been flushed yet.
+    unsent: Mutex<Reservation>,
     /// Number of live [`RequestGuard`]s.
     requests: AtomicUsize,
 }
@@ -80,7 +92,17 @@ pub(super) async fn serve(
     slot: Slot,
 ) {
     configure_socket(&stream, server.settings.send_timeout);
-    let connection = Arc::new(Connection { server, peer, slot, requests: AtomicUsize::new(0) });
+    let account = slot.open_account(&server.settings.memory, &stream, peer);
+    let tls_memory = if matches!(server.transport, Transport::Plain) { 0 } else { TLS_MEMORY };
+    let Ok(_buffers) = account.reserve(CONNECTION_MEMORY + tls_memory) else { return };
+    let connection = Arc::new(Connection {
+        server,
+        peer,
+        slot,
+        unsent: Mutex::new(account.empty()),
+        account,
+        requests: AtomicUsize::new(0),
+    });
     let result = tokio::select! {
         biased;
         () = connection.slot.displaced() => Err(ConnectionError::Displaced),
@@ -112,7 +134,7 @@ impl Connection {
                 let key = peer_key(&stream).map_err(ConnectionError::Handshake)?;
                 let mut trusted = trusted.clone();
                 if trusted.borrow_and_update().contains(&key) {
-                    self.slot.trust(key);
+                    self.trust(key);
                 }
                 tokio::select! {
                     biased;
@@ -121,6 +143,30 @@ impl Connection {
                 }
             }
         }
+    }
+
+    fn trust(&self, key: PublicKey) {
+        self.slot.trust(key);
+        self.account.exempt();
+    }
+
+    /// Charges a complete response until it is flushed, because the client may read it slowly. The
+    /// handler of a streamed response reserves its own buffers.
+    fn reserve_response(&self, response: &mut Response<Body>) -> Result<(), MemoryError> {
+        let headers: usize = response.headers().values().map(HeaderValue::len).sum();
+        if headers > SMALL_RESPONSE {
+            // hyper's buffer for headers never shrinks.
+            response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+        }
+        let body = usize::try_from(response.body().size_hint().lower()).unwrap_or(usize::MAX);
+        self.unsent.lock().grow(headers.saturating_add(body).saturating_sub(SMALL_RESPONSE))
+    }
+
+    /// Records that every response has been flushed.
+    fn become_idle(&self) {
+        self.slot.set_phase(Phase::Waiting);
+        self.unsent.lock().shrink_to(0);
+        self.account.unassign();
     }
 
     async fn handshake<'a>(
@@ -150,7 +196,7 @@ impl Connection {
     ) {
         while trusted.changed().await.is_ok() {
             if trusted.borrow_and_update().contains(&key) {
-                self.slot.trust(key);
+                self.trust(key);
             } else if self.slot.is_trusted() {
                 return;
             }
@@ -216,18 +262,24 @@ impl RequestGuard {
         request: Request<Incoming>,
         key: Option<PublicKey>,
     ) -> Result<Response<GuardedBody>, Infallible> {
-        let Connection { server, peer, slot, .. } = &*self.0;
+        let Connection { server, peer, slot, account, .. } = &*self.0;
         let mut request = request.map(|body| match server.settings.upload {
             Some(limit) if !slot.is_trusted() => limit.apply(Body::new(body)),
             _ => Body::new(body),
         });
         let client = server.settings.trusted_proxies.client_address(peer.ip(), request.headers());
         request.extensions_mut().insert(client);
+        request.extensions_mut().insert(account.clone());
         request.extensions_mut().insert(ConnectInfo(*peer));
         if let Some(key) = key {
             request.extensions_mut().insert(key);
         }
         let mut response = server.routes.clone().call(request).await?;
+        if let Err(error) = self.0.reserve_response(&mut response) {
+            let retry = [(header::RETRY_AFTER, "5")];
+            response =
+                (StatusCode::SERVICE_UNAVAILABLE, retry, format!("{error}\n")).into_response();
+        }
         // A key with neither trust nor a valid grant has no reason to keep its connection.
         if key.is_some() && !slot.is_trusted() && response.status().is_client_error() {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
@@ -309,7 +361,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for TrackedStream<S> {
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut self.stream).poll_flush(cx))?;
         if self.connection.requests.load(Ordering::Relaxed) == 0 {
-            self.connection.slot.set_phase(Phase::Waiting);
+            self.connection.become_idle();
         }
         Poll::Ready(Ok(()))
     }

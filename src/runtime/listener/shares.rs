@@ -4,11 +4,13 @@
 //! party that holds the most. Every operation takes logarithmic time, so a flood is cheap.
 
 use super::ClientAddress;
+use crate::memory::{Account, MemoryBudget, Origin};
 use parking_lot::Mutex;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 use trued_model::key::PublicKey;
 
@@ -204,9 +206,24 @@ pub struct Slot {
 }
 
 impl Slot {
-    /// Completes when the connection must close because another one took its slot.
+    /// Completes when the connection must close because another one took its slot or its memory.
     pub async fn displaced(&self) {
         self.displaced.cancelled().await;
+    }
+
+    /// Opens the memory account of the connection in this slot.
+    #[must_use]
+    pub fn open_account(
+        &self,
+        budget: &MemoryBudget,
+        stream: &TcpStream,
+        peer: SocketAddr,
+    ) -> Account {
+        let origin = Origin {
+            address: ClientAddress(peer.ip()).network(),
+            listener: stream.local_addr().map_or(0, |local| local.port()),
+        };
+        budget.connection(origin, self.displaced.clone())
     }
 
     pub(super) fn phase(&self) -> Phase {

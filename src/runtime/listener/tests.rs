@@ -1,6 +1,7 @@
 //! Tests over real sockets. Each client has its own loopback address.
 
 use super::*;
+use crate::memory::Account;
 use crate::mtls::Identity;
 use axum::Extension;
 use axum::body::Body;
@@ -48,11 +49,19 @@ impl TestServer {
             }
             Ok::<_, String>("received")
         };
+        let log_in = async move |account: Extension<Account>| {
+            account
+                .assign(&trued_model::client::Client::new("ann", [127, 0, 0, 2].into()))
+                .unwrap();
+            endless().await
+        };
         let routes = Router::new()
             .route("/", get(async |client: Extension<ClientAddress>| client.0.to_string()))
             .route("/key", get(async |key: Extension<PublicKey>| key.0.to_string()))
             .route("/forbidden", get(async || StatusCode::FORBIDDEN))
             .route("/endless", get(endless))
+            .route("/large", get(async || vec![b'x'; 2 << 20]))
+            .route("/login", get(log_in))
             .route("/upload", post(upload));
         let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (address, tasks) = (socket.local_addr().unwrap(), Shutdown::new());
@@ -145,6 +154,23 @@ async fn one_address_may_use_every_connection_until_another_connects() {
     assert!(send(&mut server.connect(3).await, "GET / HTTP/1.1").await.ends_with("127.0.0.3"));
     let interrupted = tokio::time::timeout(TIMEOUT, running[CAPACITY - 1].read_u8()).await.unwrap();
     assert_eq!(interrupted.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
+}
+
+#[tokio::test]
+async fn unread_responses_are_bounded_in_bytes_and_displace_no_authenticated_request() {
+    let memory = MemoryBudget::new(16 << 20);
+    let settings = ListenerSettings { connections: 100, memory: memory.clone(), ..settings() };
+    let server = TestServer::start(Transport::Plain, settings).await;
+    let mut authenticated = server.connect(2).await;
+    send(&mut authenticated, "GET /login HTTP/1.1").await;
+    let mut flood = server.flood(&b"GET /large HTTP/1.1\r\n\r\n".repeat(4)).await;
+    for stream in &mut flood {
+        let _ = stream.read_u8().await;
+    }
+    assert!(memory.used() < 9 << 20);
+    closed(&mut flood[0]).await;
+    assert!(send(&mut server.connect(2).await, "GET / HTTP/1.1").await.ends_with("127.0.0.2"));
+    assert_eq!(authenticated.try_read(&mut [0]).unwrap_err().kind(), io::ErrorKind::WouldBlock);
 }
 
 #[tokio::test]

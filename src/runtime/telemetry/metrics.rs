@@ -7,6 +7,7 @@
 pub mod agent;
 pub mod classic;
 pub mod loops;
+pub(crate) mod memory;
 pub mod router;
 pub mod ssh;
 pub mod traffic;
@@ -333,6 +334,7 @@ fn register<M: Metric + Clone>(name: &str, help: &str, registry: &mut Registry, 
 impl Default for Metrics {
     fn default() -> Self {
         let mut registry = Registry::with_prefix("trued");
+        memory::export(&mut registry);
         Self {
             goals: GoalMetrics::new(&mut registry),
             repairs: RepairMetrics::new(&mut registry),

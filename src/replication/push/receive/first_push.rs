@@ -3,7 +3,7 @@
 
 use super::{
     OUTCOME_REJECTED, OUTCOME_UNAVAILABLE, drain_and_reject, push, reject_unparsable,
-    request_limits,
+    request_limits, reserve_parser,
 };
 use crate::push::commands::{self, ParsedRequest, ReceivePackRequest};
 use crate::push::pktline::PktLineReader;
@@ -44,8 +44,11 @@ pub async fn receive_first_push(
     create: impl Future<Output = Result<RepositoryId, CreationFailure>>,
 ) -> Result<PushResult, PushError> {
     let started = Instant::now();
+    let mut memory = reserve_parser(coordinator, client)?;
     let mut reader = PktLineReader::new(body);
-    let parsed = commands::read(&mut reader, ObjectFormat::Sha1, request_limits(coordinator)).await;
+    let parsed =
+        commands::read(&mut reader, ObjectFormat::Sha1, request_limits(coordinator), &mut memory)
+            .await;
     let (request, rejection) = match parsed {
         Ok(ParsedRequest::Probe) => return Ok(PushResult::complete("0000")),
         Ok(ParsedRequest::Rejected(request, reason)) => (request, Some(reason)),
@@ -55,8 +58,9 @@ pub async fn receive_first_push(
                           neither protected nor hidden";
             (request, Some(reason.to_owned()))
         }
-        Err(error) => return Err(reject_unparsable(coordinator, reader, &error).await),
+        Err(error) => return reject_unparsable(coordinator, reader, &error, memory).await,
     };
+    let memory = Arc::new(memory);
     let mut rest = reader.rest();
     let created = if let Some(reason) = rejection {
         Err(CreationFailure::Rejected(reason))
@@ -78,8 +82,8 @@ pub async fn receive_first_push(
             Ok(Some(snapshot)) if snapshot.repository.object_format == ObjectFormat::Sha1 => {
                 let span =
                     tracing::info_span!("router.push", repository.id = %id, pusher = client.user);
-                let result = push(coordinator, &snapshot, request, rest, client, started);
-                return result.instrument(span).await;
+                let result = push(coordinator, &snapshot, request, rest, client, started, &memory);
+                return result.instrument(span).await.map(|result| result.holding(memory));
             }
             Ok(_) => (OUTCOME_REJECTED, "the repository changed concurrently: try again".into()),
             Err(error) => {
@@ -90,7 +94,9 @@ pub async fn receive_first_push(
         Err(CreationFailure::Rejected(reason)) => (OUTCOME_REJECTED, reason),
         Err(CreationFailure::Unavailable(reason)) => (OUTCOME_UNAVAILABLE, reason),
     };
-    Ok(drain_and_reject(coordinator, rest, &request, (outcome, &reason), started).await)
+    Ok(drain_and_reject(coordinator, rest, &request, (outcome, &reason), started)
+        .await
+        .holding(memory))
 }
 
 /// Whether any command could succeed in an empty repository.

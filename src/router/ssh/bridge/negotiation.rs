@@ -11,13 +11,16 @@ use futures::{StreamExt as _, stream};
 use trued_model::wire::read::ReadService;
 use trued_replication::push::pktline::{self, Packet, PacketError, PktLineReader};
 use trued_runtime::body::ByteStream;
+use trued_runtime::memory::Reservation;
 
 use super::input::Input;
 use super::{Bridge, MAX_ROUNDS, MAX_STATE_BYTES, SessionError, next_packet};
 use crate::service::GitResponse;
 
+/// Bytes of memory per byte of a line: the line, its place in a set, and its copy in a request.
+const LINE_OVERHEAD: usize = 4;
+
 /// The state of a negotiation.
-#[derive(Default)]
 struct Negotiation {
     /// The client's first message, encoded: wants, shallow commits, depth and filter.
     wants: Bytes,
@@ -32,11 +35,20 @@ struct Negotiation {
     acknowledged: bool,
     /// Bytes received from the client.
     received: usize,
+    memory: Reservation,
 }
 
 /// Serves everything that follows the advertisement.
 pub(super) async fn serve(bridge: &mut Bridge<'_>, mut input: Input) -> Result<(), SessionError> {
-    let mut negotiation = Negotiation::default();
+    let mut negotiation = Negotiation {
+        wants: Bytes::new(),
+        multi_ack: false,
+        shallow_list: None,
+        replayed: BTreeSet::new(),
+        acknowledged: false,
+        received: 0,
+        memory: bridge.session.memory.empty(),
+    };
     if negotiation.read_wants(&mut input).await? {
         negotiation.send_shallow_list(bridge).await?;
     }
@@ -67,7 +79,9 @@ impl Negotiation {
             Packet::Data(line) => Some(line),
             Packet::Flush => None,
         };
-        self.received += 4 + line.as_ref().map_or(0, Bytes::len);
+        let length = 4 + line.as_ref().map_or(0, Bytes::len);
+        self.memory.grow(LINE_OVERHEAD * length)?;
+        self.received += length;
         if self.received > MAX_STATE_BYTES {
             return Err(SessionError::InvalidRequest(format!(
                 "the negotiation exceeds {} MiB; fetch fewer refs or use Git protocol 2",
@@ -116,7 +130,7 @@ impl Negotiation {
         let GitResponse { body, failed, .. } =
             bridge.read(ReadService::UploadPack, request).await?;
         let mut response = PktLineReader::new(body);
-        let list = read_shallow_list(bridge, &mut response).await?;
+        let list = read_shallow_list(bridge, &mut response, &mut self.memory).await?;
         let mut reply = BytesMut::new();
         for line in &list {
             pktline::encode(&mut reply, line);
@@ -138,10 +152,11 @@ impl Negotiation {
         let GitResponse { body, failed, .. } =
             bridge.read(ReadService::UploadPack, request).await?;
         let mut response = PktLineReader::new(body);
-        if let Some(expected) = &self.shallow_list
-            && *expected != read_shallow_list(bridge, &mut response).await?
-        {
-            return Err(SessionError::ShallowListChanged);
+        if let Some(expected) = &self.shallow_list {
+            let mut memory = bridge.session.memory.empty();
+            if *expected != read_shallow_list(bridge, &mut response, &mut memory).await? {
+                return Err(SessionError::ShallowListChanged);
+            }
         }
         let (mut reply, mut common) = (BytesMut::new(), Vec::new());
         let is_error = loop {
@@ -218,6 +233,7 @@ fn is_acknowledgement(line: &[u8]) -> bool {
 async fn read_shallow_list(
     bridge: &mut Bridge<'_>,
     response: &mut PktLineReader,
+    memory: &mut Reservation,
 ) -> Result<Vec<Bytes>, SessionError> {
     let mut list = Vec::new();
     while let Packet::Data(line) = next_packet(response).await? {
@@ -227,6 +243,7 @@ async fn read_shallow_list(
             bridge.send(&packet).await?;
             return Err(SessionError::Reported);
         }
+        memory.grow(LINE_OVERHEAD * line.len())?;
         list.push(line);
     }
     // All `shallow` lines still precede the `unshallow` lines, as the protocol requires.

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::{Arc, OnceLock};
 
 use axum::body::Body;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use trued_runtime::body::{ByteStream, into_stream};
 use trued_runtime::listener::UploadLimit;
@@ -14,25 +14,31 @@ use super::scanner::PushScanner;
 use super::{Bridge, MAX_STATE_BYTES, SessionError};
 use crate::service::{GitCall, GitResponse};
 
+/// Memory of a [`PushScanner`] in bytes.
+const SCANNER_MEMORY: usize = 96 * 1024;
+
 /// Serves everything that follows the advertisement.
 pub(super) async fn serve(bridge: &mut Bridge<'_>, mut input: Input) -> Result<(), SessionError> {
+    let _scanner_memory = bridge.session.memory.reserve(SCANNER_MEMORY)?;
     let mut scanner = Box::new(PushScanner::new(bridge.session.max_inflated_size));
     // Git compresses objects after it has sent the commands. Starting the request only with the
     // pack keeps that pause from holding a permit and an upload on each replica.
-    let mut head = BytesMut::new();
+    let mut head = Vec::new();
+    let mut head_memory = bridge.session.memory.empty();
     while !scanner.is_complete() && !scanner.has_pack_started() && head.len() < MAX_STATE_BYTES {
         let result = scan(scanner, input.bytes().await?).await;
         let block;
         (scanner, block) =
             result.map_err(|error| SessionError::InvalidRequest(error.to_string()))?;
         head.extend_from_slice(&block);
+        head_memory.grow_to(head.capacity())?;
     }
     // A shallow clone lists its shallow commits even if it has nothing to push.
     if scanner.is_complete() && !scanner.has_commands() {
         return Ok(());
     }
     let failure = Arc::new(OnceLock::new());
-    let request = request_body(head.freeze(), scanner, input, Arc::clone(&failure));
+    let request = request_body(head_memory.attach(head), scanner, input, Arc::clone(&failure));
     match bridge.call(GitCall::Push(request)).await {
         Ok(GitResponse { body, failed, .. }) => bridge.relay(body, failed).await,
         Err(error) => Err(failure.get().cloned().map_or(error, SessionError::InvalidRequest)),

@@ -24,6 +24,7 @@ fn session(program: Program, name: &str, protocol: Option<&'static str>) -> Sess
         name: name.to_owned(),
         credentials: None,
         address: [127, 0, 0, 1].into(),
+        memory: Account::default(),
         protocol,
         route_override: None,
         base_url: String::new(),
@@ -404,6 +405,22 @@ async fn only_protocol_2_accepts_requests_beyond_the_state_limit() {
 
     let transcript = scripted(fetch(None), &lines, responses(&["0000"])).await;
     assert!(transcript.stderr.contains("exceeds 8 MiB"), "{}", transcript.stderr);
+}
+
+#[tokio::test(start_paused = true)]
+async fn wants_and_commands_are_charged_to_the_connection() {
+    let budget = trued_runtime::memory::MemoryBudget::new(1 << 20);
+    for (program, line) in [
+        (Program::UploadPack, format!("want {OID}")),
+        (Program::ReceivePack, format!("{OID} {OID} refs/heads/a")),
+    ] {
+        let memory = budget.account(&trued_model::client::Client::default());
+        let session = Session { memory, ..session(program, "origin", None) };
+        let input = packet(&line).repeat(20_000);
+        let transcript = scripted(session, &input, responses(&["0000"])).await;
+        assert!(transcript.stderr.contains("memory"), "{}", transcript.stderr);
+        assert_eq!(budget.used(), 0);
+    }
 }
 
 #[tokio::test(start_paused = true)]

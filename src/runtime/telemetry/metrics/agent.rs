@@ -12,6 +12,7 @@ use super::traffic::TrafficMetrics;
 #[must_use]
 pub fn text(status: Option<&AgentStatus>) -> String {
     let mut registry = Registry::with_prefix("trued");
+    super::memory::export(&mut registry);
     let is_ready = status.is_some_and(|status| status.self_test_error.is_none());
     register("agent_ready", "1 while the agent passes its self-test", &mut registry, gauge())
         .set(i64::from(is_ready));
