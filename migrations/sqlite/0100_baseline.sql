@@ -29,6 +29,7 @@ INSERT INTO fleet_settings (id, default_replication_factor) VALUES (1, 3);
 
 -- Named integers:
 --   repository_id                        highest repository ID allocated
+--   repository_id_origin                 repository IDs are milliseconds since this time (2025-01-01)
 --   repositories, replicas, fileservers  row counts, maintained by triggers
 --   replicas@<fileserver ID>             replicas per fileserver, maintained by triggers
 --   scan_after, scan_until, scan_at      ID range and start time of the background scan's batch
@@ -40,7 +41,8 @@ CREATE TABLE counters (
     value BIGINT NOT NULL    -- current value
 );
 INSERT INTO counters (name, value) VALUES
-    ('repository_id', 0), ('repositories', 0), ('replicas', 0), ('fileservers', 0),
+    ('repository_id', 0), ('repository_id_origin', 1735689600000),
+    ('repositories', 0), ('replicas', 0), ('fileservers', 0),
     ('scan_after', 0), ('scan_until', 0), ('scan_at', 0), ('scan_drift', 0),
     ('population_corrections', 0);
 
@@ -192,7 +194,7 @@ CREATE TABLE components (
 
 -- API tokens. Only hashes are stored.
 CREATE TABLE tokens (
-    name       TEXT PRIMARY KEY,                 -- actor name in the audit log, never reused
+    name       TEXT PRIMARY KEY,                 -- actor name in the audit log
     hash       BLOB NOT NULL UNIQUE,             -- SHA-256 of the token
     role       TEXT NOT NULL CHECK (role IN ('viewer', 'operator', 'admin')),  -- access level
     created_at BIGINT NOT NULL,                  -- creation time
@@ -204,7 +206,7 @@ CREATE TABLE tokens (
 
 -- Tokens with which components join the fleet. Only hashes are stored.
 CREATE TABLE join_tokens (
-    name       TEXT PRIMARY KEY,           -- token name, never reused
+    name       TEXT PRIMARY KEY,           -- token name
     hash       BLOB NOT NULL UNIQUE,       -- SHA-256 of the token
     role       TEXT NOT NULL CHECK (role IN ('controller', 'worker', 'router', 'agent')),  -- role that may join
     uses       BIGINT NOT NULL DEFAULT 0,  -- components that have joined
@@ -217,7 +219,7 @@ CREATE TABLE join_tokens (
 
 -- Tokens of Git clients. Only hashes are stored.
 CREATE TABLE git_tokens (
-    name        TEXT PRIMARY KEY,       -- token name, never reused
+    name        TEXT PRIMARY KEY,       -- token name
     hash        BLOB NOT NULL UNIQUE,   -- SHA-256 of the token
     user_name   TEXT NOT NULL,          -- user recorded for pushes
     permissions TEXT NOT NULL,          -- read and write repository patterns
@@ -279,7 +281,7 @@ CREATE TABLE debug_rules (
 -- Web UI sessions. Expired rows are deleted at the next login.
 CREATE TABLE sessions (
     hash       BLOB PRIMARY KEY,                 -- SHA-256 of the cookie value
-    token      TEXT NOT NULL REFERENCES tokens (name),  -- token used to log in
+    token      TEXT NOT NULL REFERENCES tokens (name) ON DELETE CASCADE,  -- token used to log in
     expires_at BIGINT NOT NULL                   -- expiry
 );
 
@@ -303,12 +305,14 @@ CREATE TABLE audit_log (
     reason  TEXT,                             -- operator's reason
     detail  TEXT                              -- old and new values
 );
+-- An expired or revoked token is kept while the log attributes changes to it.
+CREATE INDEX audit_log_by_actor ON audit_log (actor);
 
 -- == Repositories and replicas ==
 
 -- Repositories, with the authoritative version and checksum of their refs.
 CREATE TABLE repositories (
-    id                  BIGINT PRIMARY KEY,               -- allocated from counters, never reused
+    id                  BIGINT PRIMARY KEY,               -- derived from the clock, never reused
     name                TEXT NOT NULL UNIQUE,             -- name in URLs, or @<id> after removal
     kind                TEXT NOT NULL DEFAULT 'repository',  -- reserved, always repository
     object_format       TEXT NOT NULL DEFAULT 'sha1'      -- Git hash algorithm
@@ -582,7 +586,8 @@ CREATE TABLE pushes (
 CREATE UNIQUE INDEX pushes_one_open ON pushes (repository_id) WHERE state = 'open';
 CREATE INDEX pushes_batched ON pushes (repository_id) WHERE state = 'batched';
 CREATE INDEX pushes_by_repository ON pushes (repository_id, id);
-CREATE INDEX pushes_by_closed ON pushes (closed_at) WHERE closed_at IS NOT NULL;
+CREATE INDEX pushes_by_closed ON pushes (closed_at, id) WHERE closed_at IS NOT NULL;
+CREATE INDEX pushes_by_pusher ON pushes (pusher, closed_at, id) WHERE closed_at IS NOT NULL;
 
 -- Webhooks that get push events. Controllers add rows, and only an operator deletes them.
 CREATE TABLE push_subscriptions (

@@ -1,31 +1,31 @@
-//! Operations that read a repository's push log and undo a push.
+//! Operations that read the push log of a repository or of the whole fleet.
+
+pub mod undo;
 
 use super::error::AdminError;
-use super::fileservers::record_audit;
 use super::history::HistoryQuery;
 use super::pagination::truncate_page;
-use super::refs::find_active;
 use super::repositories::find;
 use super::state::Admin;
+use futures::future::join_all;
 use serde::Deserialize;
-use trued_api_types::{
-    LoggedRefChange, PushDetails, PushList, RefChange, UndoPushRequest, UndoPushResponse,
-};
-use trued_db::pushes::{self, LogFilter, PushRecord};
+use std::collections::{BTreeMap, BTreeSet};
+use trued_api_types::{LoggedRefChange, PushDetails, PushList, RefChange};
+use trued_db::pushes::{self, CommandFilter, FleetLogFilter, LogFilter, PushRecord};
+use trued_db::repositories;
+use trued_model::Timestamp;
 use trued_model::checksum::RefTarget;
-use trued_model::humanize::format_count;
 use trued_model::id::RepositoryId;
-use trued_model::operator::Operator;
-use trued_model::push::{RejectReason, UNDO_RETENTION_DAYS, UndoError, UndoOrder};
-use trued_model::wire::push::{RefCommand, RefName};
+use trued_model::wire::push::RefCommand;
 use utoipa::ToSchema;
 
-/// Pushes that one request searches for a ref.
+/// Pushes that one request searches for a ref, a user or a time.
 const MAX_SEARCHED_PUSHES: i64 = 1_000;
 /// Updates per request that are checked for being forced. Each costs a git process.
 const MAX_ANCESTRY_CHECKS: usize = 500;
-/// Refs that an error names.
-const MAX_NAMED_REFS: usize = 50;
+/// Pushes per page if their updates may be in different repositories, which are all checked at
+/// once, or if all their updates are read to find the forced ones.
+const MAX_CHECKED_PUSHES: i64 = 50;
 
 /// Filter and pagination parameters of the push log.
 #[derive(Debug, Clone, Default, Deserialize, ToSchema)]
@@ -34,75 +34,199 @@ pub struct PushLogQuery {
     /// Return only updates of this ref: a branch, a full ref name or `HEAD`.
     #[serde(rename = "ref")]
     ref_name: Option<String>,
+    /// Return only the pushes of this user.
+    user: Option<String>,
+    /// Return only pushes that finished at or after this time, in Unix milliseconds.
+    since: Option<Timestamp>,
+    /// Return only pushes that finished before this time, in Unix milliseconds.
+    until: Option<Timestamp>,
+    /// Return only deletions and updates that were forced or could not be checked.
+    #[serde(default)]
+    forced: bool,
     /// Return only this push, with all of its ref updates.
     push: Option<i64>,
-    /// Return only pushes with an ID below this one.
+    /// Return only pushes older than the one with this ID.
     before: Option<i64>,
     /// Maximum number of pushes to return.
     limit: Option<i64>,
 }
 
-/// Lists a repository's pushes, newest first, and marks forced updates.
+impl PushLogQuery {
+    fn command_filter(&self) -> CommandFilter {
+        let ref_name = self.ref_name.clone().map(|name| {
+            if name == "HEAD" || name.starts_with("refs/") {
+                name
+            } else {
+                format!("refs/heads/{name}")
+            }
+        });
+        let limit = match (self.push, self.forced) {
+            (Some(_), _) => CommandFilter::ALL.limit,
+            // The extra update stays unchecked, so a push with more is never taken for harmless.
+            (None, true) => i64::try_from(MAX_ANCESTRY_CHECKS + 1).unwrap_or(i64::MAX),
+            (None, false) => CommandFilter::FIRST.limit,
+        };
+        CommandFilter { ref_name, existing_only: self.forced, limit }
+    }
+
+    const fn is_selective(&self) -> bool {
+        self.ref_name.is_some()
+            || self.user.is_some()
+            || self.since.is_some()
+            || self.until.is_some()
+    }
+
+    fn matches(&self, push: &PushRecord) -> bool {
+        let at = push.closed_at.unwrap_or(push.opened_at);
+        (self.ref_name.is_none() || !push.commands.is_empty())
+            && self.user.as_ref().is_none_or(|user| *user == push.pusher)
+            && self.since.is_none_or(|since| at >= since)
+            && self.until.is_none_or(|until| at < until)
+    }
+}
+
+/// Lists the pushes to the named repository or to all, newest first, and marks forced updates.
 ///
 /// # Errors
-/// Fails if the repository does not exist, or on a database error.
-pub async fn list(admin: &Admin, name: &str, query: PushLogQuery) -> Result<PushList, AdminError> {
-    let id = find(admin, name).await?.id;
-    let mut list = page(admin, id, query).await?;
-    let (mut changes, mut updates) = (Vec::new(), Vec::new());
-    for change in list.pushes.iter_mut().flat_map(|push| &mut push.refs) {
-        let is_object = |value: &&String| !value.starts_with("refs/");
-        if let Some(old) = change.old.as_ref().filter(is_object)
-            && let Some(new) = change.new.as_ref().filter(is_object)
-            && change.forced.is_none()
-            && updates.len() < MAX_ANCESTRY_CHECKS
-        {
-            updates.push((old.clone(), new.clone()));
-            changes.push(change);
+/// Fails if the repository does not exist, the period is empty, or on a database error.
+pub async fn list(
+    admin: &Admin,
+    name: Option<&str>,
+    mut query: PushLogQuery,
+) -> Result<PushList, AdminError> {
+    let repository = match name {
+        Some(name) => Some(find(admin, name).await?.id),
+        None => None,
+    };
+    let forced_only = query.forced;
+    if repository.is_none() {
+        query.limit = query.limit.map(|limit| limit.min(MAX_CHECKED_PUSHES));
+    }
+    let mut list = page(admin, repository, query).await?;
+    if forced_only {
+        end_page_at_check_limit(&mut list);
+    }
+    mark_forced(admin, &mut list.pushes).await;
+    if forced_only {
+        for push in &mut list.pushes {
+            push.refs.retain(|change| {
+                change.new.is_none() || change.forced == Some(true) || unchecked(change).is_some()
+            });
+        }
+        list.pushes.retain(|push| !push.refs.is_empty());
+    }
+    Ok(list)
+}
+
+/// Returns the old and new object of an update that only a replica can classify.
+fn unchecked(change: &LoggedRefChange) -> Option<(&str, &str)> {
+    let is_object = |value: &&str| !value.starts_with("refs/");
+    let old = change.old.as_deref().filter(is_object)?;
+    let new = change.new.as_deref().filter(is_object)?;
+    change.forced.is_none().then_some((old, new))
+}
+
+/// Leaves the pushes whose updates exceed this request's checks to the next page.
+fn end_page_at_check_limit(list: &mut PushList) {
+    let mut checks = 0;
+    let fitting = list.pushes.iter().take_while(|push| {
+        checks += push.refs.iter().filter_map(unchecked).count();
+        checks <= MAX_ANCESTRY_CHECKS
+    });
+    let kept = fitting.count().max(1);
+    if kept < list.pushes.len() {
+        list.pushes.truncate(kept);
+        list.next = list.pushes.last().map(|push| push.id);
+    }
+}
+
+/// Asks one replica of each repository which updates were forced.
+async fn mark_forced(admin: &Admin, pushes: &mut [PushDetails]) {
+    let mut by_repository: BTreeMap<RepositoryId, Vec<&mut LoggedRefChange>> = BTreeMap::new();
+    let mut remaining = MAX_ANCESTRY_CHECKS;
+    for push in pushes {
+        let changes = push.refs.iter_mut().filter(|change| unchecked(change).is_some());
+        for change in changes.take(remaining) {
+            by_repository.entry(push.repository_id).or_default().push(change);
+            remaining -= 1;
         }
     }
-    if !updates.is_empty() {
-        let found = (admin.hooks.find_forced)(id, updates).await;
+    let mut checks = Vec::new();
+    for (id, changes) in &by_repository {
+        let updates = changes.iter().filter_map(|change| unchecked(change));
+        let updates = updates.map(|(old, new)| (old.to_owned(), new.to_owned())).collect();
+        checks.push((admin.hooks.find_forced)(*id, updates));
+    }
+    let results = join_all(checks).await;
+    for (changes, found) in by_repository.into_values().zip(results) {
         for (change, forced) in changes.into_iter().zip(found) {
             change.forced = forced;
         }
     }
-    Ok(list)
 }
 
 /// Like [`list`], but reads only the database, so most updates are not marked.
 ///
 /// # Errors
-/// Fails on a database error.
+/// Fails if the period is empty, or on a database error.
 pub async fn page(
     admin: &Admin,
-    id: RepositoryId,
+    repository: Option<RepositoryId>,
     query: PushLogQuery,
 ) -> Result<PushList, AdminError> {
+    let since = query.since.unwrap_or(0);
+    let until = query.until.unwrap_or(Timestamp::MAX);
+    if since >= until {
+        return Err(AdminError::bad_request("the period is empty: since must be before until"));
+    }
     let paging = HistoryQuery { before: query.before, limit: query.limit };
-    let ref_name = query.ref_name.map(|name| {
-        if name == "HEAD" || name.starts_with("refs/") {
-            name
-        } else {
-            format!("refs/heads/{name}")
-        }
-    });
-    let searched = if ref_name.is_some() { MAX_SEARCHED_PUSHES } else { paging.limit() };
-    let filter = match query.push {
-        Some(push) => LogFilter::one(push),
-        None => LogFilter::page(paging.before(), searched + 1),
+    let searched = if query.forced {
+        MAX_CHECKED_PUSHES
+    } else if query.ref_name.is_some() || (repository.is_some() && query.is_selective()) {
+        MAX_SEARCHED_PUSHES
+    } else {
+        paging.limit()
     };
-    let filter = LogFilter { ref_name, ..filter };
-    let (mut rows, more) = truncate_page(pushes::read_log(&admin.db, id, &filter).await?, searched);
-    let unsearched = rows.last().filter(|_| more).map(|row| row.id);
-    rows.retain(|row| filter.ref_name.is_none() || !row.commands.is_empty());
+    let ids = match (repository, query.push) {
+        (Some(id), Some(push)) => pushes::search_log(&admin.db, id, &LogFilter::one(push)).await?,
+        (Some(id), None) => {
+            let filter = LogFilter::page(paging.before(), searched + 1);
+            pushes::search_log(&admin.db, id, &filter).await?
+        }
+        (None, Some(push)) => vec![push],
+        (None, None) => {
+            let filter = FleetLogFilter {
+                pusher: query.user.as_deref(),
+                since,
+                until,
+                before: query.before,
+                limit: searched + 1,
+            };
+            pushes::search_fleet_log(&admin.db, &filter).await?
+        }
+    };
+    let (ids, more) = truncate_page(ids, searched);
+    let mut rows = pushes::read(&admin.db, &ids, &query.command_filter()).await?;
+    let passed_since = rows.last().and_then(|row| row.closed_at).is_some_and(|at| at < since);
+    let unsearched = ids.last().copied().filter(|_| more && !passed_since);
+    rows.retain(|row| query.matches(row));
     let (rows, more) = truncate_page(rows, paging.limit());
     let next = rows.last().filter(|_| more).map(|row| row.id).or(unsearched);
-    let pushes = rows.into_iter().map(push_details).collect();
+    let names = repository_names(admin, &rows).await?;
+    let pushes = rows.into_iter().map(|row| push_details(row, &names)).collect();
     Ok(PushList { now: admin.db.now().await?, pushes, next })
 }
 
-fn push_details(row: PushRecord) -> PushDetails {
+async fn repository_names(
+    admin: &Admin,
+    pushes: &[PushRecord],
+) -> Result<BTreeMap<RepositoryId, String>, AdminError> {
+    let ids: BTreeSet<_> = pushes.iter().map(|push| push.repository_id).collect();
+    let rows = repositories::by_ids(&admin.db, &Vec::from_iter(ids)).await?;
+    Ok(rows.into_iter().map(|row| (row.id, row.name)).collect())
+}
+
+fn push_details(row: PushRecord, names: &BTreeMap<RepositoryId, String>) -> PushDetails {
     let logged = |command| {
         let RefChange { name, old, new } = ref_change(command);
         // As in git, any change of an existing tag is forced.
@@ -113,6 +237,8 @@ fn push_details(row: PushRecord) -> PushDetails {
     };
     PushDetails {
         id: row.id,
+        repository_id: row.repository_id,
+        repository: names.get(&row.repository_id).cloned().unwrap_or_default(),
         state: row.state,
         base_version: row.base_version,
         router: row.router,
@@ -134,92 +260,5 @@ fn ref_change(command: RefCommand) -> RefChange {
         name: command.name.to_string(),
         old: command.old.map(target_name),
         new: command.new.map(target_name),
-    }
-}
-
-/// Reverts a committed push in one atomic update.
-///
-/// # Errors
-/// Fails if the push is not in the log, a ref has moved since, the objects are gone, too few
-/// replicas can vote, or on a database error.
-pub async fn undo(
-    admin: &Admin,
-    operator: Operator,
-    name: &str,
-    request: UndoPushRequest,
-) -> Result<UndoPushResponse, AdminError> {
-    let repository = find_active(admin, name).await?;
-    let UndoPushRequest { push, skip_moved, reason, dry_run } = request;
-    let filter = push.map_or_else(LogFilter::latest, LogFilter::one);
-    let filter = LogFilter { committed_only: true, ..filter };
-    let Some(row) = pushes::read_log(&admin.db, repository.id, &filter).await?.pop() else {
-        let id = push.map_or_else(String::new, |id| format!(" {id}"));
-        let message = format!("the log of {} has no committed push{id}", repository.name);
-        let hint = format!("`trued repo log` lists the pushes of {UNDO_RETENTION_DAYS} days");
-        return Err(AdminError::not_found(message).hint(hint));
-    };
-    let subject = format!("push {} of {}", row.id, repository.name);
-    super::prunes::check_undo(admin, repository.id, row.base_version, &subject).await?;
-    let actor = operator.name.clone();
-    let order = UndoOrder { actor, pushed: row.commands, skip_moved, dry_run };
-    let result = (admin.hooks.undo)(repository.id, order).await;
-    let result = result.map_err(|error| explain(&subject, error));
-    if !dry_run {
-        // Audit failures too: the update may have been committed despite the error.
-        let detail = serde_json::json!({
-            "id": repository.id,
-            "push": row.id,
-            "refs": result.as_ref().ok().map(|plan| plan.updates.len()),
-            "error": result.as_ref().err().map(ToString::to_string),
-        });
-        record_audit(admin, &operator, "repo.undo", &repository.name, reason.as_deref(), detail)
-            .await?;
-    }
-    let plan = result?;
-    let count = format_count(plan.updates.len(), "ref");
-    let message = match (plan.updates.is_empty(), dry_run) {
-        (true, _) => format!("{subject} has no ref left to revert"),
-        (false, true) => format!("undoing {subject} would revert {count}"),
-        (false, false) => format!("undid {subject}: reverted {count}"),
-    };
-    Ok(UndoPushResponse {
-        message,
-        changed: !dry_run && !plan.updates.is_empty(),
-        push: row.id,
-        pusher: row.pusher,
-        pushed_at: row.opened_at,
-        refs: plan.updates.into_iter().map(ref_change).collect(),
-        skipped: plan.skipped.iter().map(ToString::to_string).collect(),
-    })
-}
-
-fn explain(subject: &str, error: UndoError) -> AdminError {
-    let refused = |why: String| AdminError::refused(format!("cannot undo {subject}: {why}"));
-    match error {
-        UndoError::Moved(names) => refused(format!("refs have moved since: {}", name_list(&names)))
-            .hint("undo the later pushes first, or pass --skip-moved to revert the other refs"),
-        UndoError::Invalid(name, reason @ RejectReason::CurrentBranch) => {
-            refused(format!("{name}: {reason}"))
-                .hint("point HEAD at another branch with `trued repo set-head`")
-        }
-        UndoError::Invalid(name, reason) => refused(format!("{name}: {reason}")),
-        UndoError::ObjectsGone(names) => refused(format!(
-            "no replica has the earlier objects, which have expired or were purged: {}",
-            name_list(&names)
-        ))
-        .hint("push them again from a clone, or restore a backup"),
-        UndoError::ReplicaUnreachable => {
-            refused("no reachable replica has the earlier objects".to_owned())
-                .hint("they may have expired or been purged; try again when all replicas respond")
-        }
-        UndoError::Update(error) => refused(error.to_string()),
-    }
-}
-
-fn name_list(names: &[RefName]) -> String {
-    let shown: Vec<_> = names.iter().take(MAX_NAMED_REFS).map(ToString::to_string).collect();
-    match names.len() - shown.len() {
-        0 => shown.join(", "),
-        more => format!("{} and {more} more", shown.join(", ")),
     }
 }

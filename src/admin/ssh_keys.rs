@@ -57,7 +57,7 @@ pub async fn add(
     let permissions = Permissions { read, write };
     check_credential(&user, &permissions, ttl_ms)?;
     let fingerprint = &key.fingerprint;
-    if let Some(existing) = ssh_keys::by_fingerprint(&admin.db, fingerprint).await? {
+    if let Some(existing) = ssh_keys::authenticate(&admin.db, fingerprint).await? {
         let message = format!("SSH key {fingerprint} already belongs to {}", existing.user_name);
         return Err(AdminError::refused(message)
             .hint(format!("to change it, first run `trued ssh-key remove {fingerprint}`")));

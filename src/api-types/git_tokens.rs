@@ -8,7 +8,7 @@ use utoipa::ToSchema;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CreateGitTokenRequest {
-    /// Token name. It can never be reused.
+    /// Token name. It is taken until the token has expired or was revoked, and is deleted.
     pub name: String,
     /// User recorded for pushes; null means the token name.
     #[serde(default)]

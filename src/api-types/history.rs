@@ -3,6 +3,7 @@
 use super::{AttemptRow, RefChange};
 use serde::{Deserialize, Serialize};
 use trued_model::Timestamp;
+use trued_model::id::RepositoryId;
 use utoipa::ToSchema;
 
 /// A page of finished attempts.
@@ -21,7 +22,7 @@ pub struct FinishedAttemptList {
 pub struct PushList {
     /// Time of the request.
     pub now: Timestamp,
-    /// Pushes, newest first. A page of one ref's updates may be short even if another follows.
+    /// Pushes, newest first. A filtered page may be short even if another follows.
     pub pushes: Vec<PushDetails>,
     /// Value of `before` for the next page; null on the last page.
     pub next: Option<i64>,
@@ -32,6 +33,10 @@ pub struct PushList {
 pub struct PushDetails {
     /// Push ID.
     pub id: i64,
+    /// ID of the repository.
+    pub repository_id: RepositoryId,
+    /// Its current name, or `@ID` if it was removed.
+    pub repository: String,
     /// `open`, `committed` or `aborted`.
     pub state: String,
     /// Repository version that the push is based on.
@@ -102,6 +107,67 @@ pub struct UndoPushResponse {
     pub refs: Vec<RefChange>,
     /// Refs that are left unchanged because they have moved since.
     pub skipped: Vec<String>,
+}
+
+/// Request to revert pushes to any repositories.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct UndoPushesRequest {
+    /// IDs of up to 1,000 pushes to up to 100 repositories. The pushes to one repository are
+    /// reverted together, so send them in one request.
+    pub pushes: Vec<i64>,
+    /// Revert a repository's other refs even if some have moved since.
+    #[serde(default)]
+    pub skip_moved: bool,
+    /// Reason for the audit log.
+    #[serde(default)]
+    pub reason: Option<String>,
+    /// Report the outcomes without applying them.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+impl UndoPushesRequest {
+    /// Maximum number of pushes in a request.
+    pub const MAX_PUSHES: usize = 1_000;
+    /// Maximum number of repositories in a request.
+    pub const MAX_REPOSITORIES: usize = 100;
+}
+
+/// The result or preview of undoing several pushes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct UndoPushesResponse {
+    /// Whether any ref was changed.
+    pub changed: bool,
+    /// One entry per push, grouped by repository and newest first within it.
+    pub pushes: Vec<PushUndoResult>,
+}
+
+/// What an undo did to one push, or would do in a dry run.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct PushUndoResult {
+    /// Push ID.
+    pub push: i64,
+    /// Repository name; null if the log has no such push.
+    pub repository: Option<String>,
+    /// The outcome.
+    pub outcome: UndoOutcome,
+    /// The refs that were reverted or skipped, or the cause of the failure.
+    pub message: String,
+}
+
+/// The outcome of undoing one push among several.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum UndoOutcome {
+    /// All of its refs are reverted.
+    Reverted,
+    /// Its refs already have their earlier values.
+    Unchanged,
+    /// Some or all of its refs have moved since and are left alone. The others are reverted.
+    Skipped,
+    /// The undo was refused or could not be confirmed. Repeating it is safe.
+    Failed,
 }
 
 /// A page of the audit log.

@@ -9,7 +9,7 @@ use utoipa::ToSchema;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CreateJoinTokenRequest {
-    /// Token name. It identifies the token in the audit log and cannot be reused.
+    /// Token name. It identifies the token in the audit log.
     pub name: String,
     /// Role of the components that it admits.
     pub role: Role,

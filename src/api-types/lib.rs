@@ -59,7 +59,8 @@ pub use goals::{GoalDiffRow, LintWarning, QueryPlan, SuppressedWarning, TableSca
 pub use health::{HealthCode, HealthReport, MuteRequest, MutedCode};
 pub use history::{
     AuditList, AuditLogEntry, FinishedAttemptList, LoggedRefChange, PushDetails, PushList,
-    UndoPushRequest, UndoPushResponse,
+    PushUndoResult, UndoOutcome, UndoPushRequest, UndoPushResponse, UndoPushesRequest,
+    UndoPushesResponse,
 };
 pub use join::{
     CreateJoinTokenRequest, CreateJoinTokenResponse, JoinRequest, JoinTokenDetails, JoinTokenList,

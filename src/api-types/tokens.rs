@@ -9,7 +9,7 @@ use utoipa::ToSchema;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CreateTokenRequest {
-    /// Token name. It identifies the user in the audit log and can never be reused.
+    /// Token name. It identifies the user in the audit log, and must differ from all listed ones.
     pub name: String,
     /// Role that the token grants.
     pub role: OperatorRole,

@@ -169,15 +169,22 @@ pub async fn require_role(
     request: Request,
     next: Next,
 ) -> Response {
-    if operator.has_role(required) {
-        return next.run(request).await;
+    match check_role(&operator, required) {
+        Ok(()) => next.run(request).await,
+        Err(error) => error.into_response(),
     }
-    ApiError::forbidden(format!(
+}
+
+/// Rejects a user whose role is below `required`.
+pub(crate) fn check_role(operator: &Operator, required: OperatorRole) -> Result<(), ApiError> {
+    if operator.has_role(required) {
+        return Ok(());
+    }
+    Err(ApiError::forbidden(format!(
         "{} has the role {}; this request requires {required}",
         operator.name, operator.role
     ))
-    .hint("create a token with that role: `trued token create`")
-    .into_response()
+    .hint("create a token with that role: `trued token create`"))
 }
 
 /// Identifies the user by bearer token, session cookie or loopback connection, in that order.

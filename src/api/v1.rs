@@ -14,7 +14,7 @@ use trued_model::operator::OperatorRole::{Admin, Operator, Viewer};
 pub fn routes() -> RouteTable {
     let routes = add_fleet_routes(add_goal_routes(add_work_routes(RouteTable::default())));
     add_access_routes(add_policy_routes(add_purge_routes(add_repository_routes(
-        add_mirror_routes(routes),
+        add_mirror_routes(add_push_log_routes(routes)),
     ))))
 }
 
@@ -168,20 +168,14 @@ fn add_repository_routes(routes: RouteTable) -> RouteTable {
             "Get a repository with its replicas",
             repositories::show,
         )
-        .get(
-            "/repositories/{name}/pushes",
-            Viewer,
-            "List a repository's pushes, newest first",
-            push_log::list,
-        )
-        .post("/repositories/{name}/undo", Operator, "Revert a push", push_log::undo)
         .put(
             "/repositories/{name}/replication-factor",
             Operator,
             "Set a repository's replication factor",
             repositories::set_replication_factor,
         )
-        .put("/repositories/{name}/name", Operator, "Rename a repository", removals::rename)
+        // Git tokens and SSH keys grant access by name.
+        .put("/repositories/{name}/name", Admin, "Rename a repository", removals::rename)
         .put("/repositories/{name}/head", Operator, "Point HEAD at another branch", refs::set_head)
         .post(
             "/repositories/{name}/refs",
@@ -212,7 +206,7 @@ fn add_repository_routes(routes: RouteTable) -> RouteTable {
         .post(
             "/repositories/{name}/undelete",
             Operator,
-            "Restore a removed repository",
+            "Restore a removed repository; a new name requires admin",
             removals::undelete,
         )
         .post(
@@ -230,6 +224,19 @@ fn add_repository_routes(routes: RouteTable) -> RouteTable {
             imports::finish,
         )
         .post("/imports/{id}/abandon", Operator, "Abandon an unfinished import", imports::abandon)
+}
+
+fn add_push_log_routes(routes: RouteTable) -> RouteTable {
+    routes
+        .get(
+            "/repositories/{name}/pushes",
+            Viewer,
+            "List a repository's pushes, newest first",
+            push_log::list,
+        )
+        .post("/repositories/{name}/undo", Operator, "Revert a push", push_log::undo)
+        .get("/pushes", Viewer, "List the pushes to all repositories", push_log::list_all)
+        .post("/pushes/undo", Operator, "Revert pushes to any repositories", push_log::undo_many)
 }
 
 fn add_mirror_routes(routes: RouteTable) -> RouteTable {

@@ -38,7 +38,7 @@ pub use goal::{GoalCommand, GoalOverrideArgs, GoalSubcommand, NewGoalArgs};
 pub use join::{InitArgs, JoinArgs, JoinTokenCommand, JoinTokenSubcommand};
 pub use mirror::{MirrorCommand, MirrorSettingsArgs, MirrorSubcommand};
 pub use purge::PurgeUnreachableArgs;
-pub use push_log::{PushLogArgs, UndoArgs};
+pub use push_log::{PushLogArgs, PushSelectionArgs, UndoArgs};
 pub use quota::{AccountArgs, QuotaCommand, QuotaSubcommand};
 pub use resources::{
     AcceptEmptyArgs, ChangeArgs, ComponentCommand, ComponentRoleArg, ComponentSubcommand,
@@ -547,7 +547,7 @@ pub struct TokenCommand {
 pub enum TokenSubcommand {
     /// Create a token and print it. The token is shown only once and is not stored.
     Create {
-        /// Token name. It identifies the holder in the audit log and cannot be reused.
+        /// Token name. It identifies the holder in the audit log, and must not be listed yet.
         name: String,
         /// Role: viewer (read-only), operator (make changes) or admin (manage fleet membership and
         /// access).
@@ -590,7 +590,7 @@ pub enum GitTokenSubcommand {
     ///
     /// In patterns, * matches within one path segment and ** across segments.
     Create {
-        /// Token name. It cannot be reused.
+        /// Token name. It must differ from those in `trued git-token list`.
         name: String,
         /// User recorded for pushes. Defaults to the token name.
         #[arg(long, value_name = "USER")]

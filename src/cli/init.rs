@@ -95,7 +95,7 @@ async fn controllers(db: &Database) -> anyhow::Result<Vec<Component>> {
 
 /// Creates an admin token, and a join token for each role.
 async fn create_tokens(db: &Database) -> anyhow::Result<Tokens> {
-    // Names cannot be reused, and an interrupted run may have taken some.
+    // An interrupted run may have taken some names.
     let suffix = credentials::random_seed()? % 1_000_000;
     let name = |role: &str| format!("init-{role}-{suffix:06}");
     let (operator, mut tokens) = (Operator::local(), Tokens::new());

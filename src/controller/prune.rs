@@ -119,6 +119,15 @@ fn retention_for(retention: &Retention, history: HistoryTable) -> Duration {
         HistoryTable::Audit => retention.audit_log,
         HistoryTable::Observations => OBSERVATION_RETENTION,
         HistoryTable::Traffic => retention.traffic,
+        // The audit log keeps the record of these.
+        HistoryTable::ApiTokens
+        | HistoryTable::GitTokens
+        | HistoryTable::JoinTokens
+        | HistoryTable::SshKeys
+        | HistoryTable::Sessions
+        | HistoryTable::Pauses
+        | HistoryTable::QuotaOverrides
+        | HistoryTable::DebugRules => Duration::ZERO,
     }
 }
 

@@ -1,6 +1,4 @@
 //! Tokens of Git clients. Only hashes are stored.
-//!
-//! Names are never reused, so that each audit log entry refers to one token.
 use super::tokens::USAGE_UPDATE_INTERVAL_MS;
 use super::transaction::{Tx, within};
 use super::{Database, DatabaseError, Result, SqlContext, on, on_writer};
@@ -8,7 +6,7 @@ use sqlx::types::Json;
 use trued_model::permissions::Permissions;
 use trued_model::{DurationMs, Timestamp};
 
-/// Maximum number of tokens, including revoked ones.
+/// Maximum number of valid tokens.
 const MAX_TOKENS: i64 = 100_000;
 
 /// Token metadata for display.
@@ -65,14 +63,21 @@ pub struct ValidCredential {
 /// Creates a token and returns its expiry time.
 ///
 /// # Errors
-/// Fails if the name was used before or the token limit is reached, or on a database error.
+/// Fails if the name is taken or the token limit is reached, or on a database error.
 pub async fn create(db: &Database, new: &NewGitToken<'_>) -> Result<Option<Timestamp>> {
     let mut tx = Tx::begin(db).await?;
     let created: Option<Option<Timestamp>> = within!(&mut tx, c => sqlx::query_scalar(
-        "/* git_tokens::create */ INSERT INTO git_tokens (name, hash, user_name, permissions, \
-         created_at, created_by, expires_at) SELECT $1, $2, $3, $4, now, $5, now + $6 FROM clock \
-         WHERE (SELECT count(*) FROM git_tokens) < $7 ON CONFLICT (name) DO NOTHING \
-         RETURNING expires_at",
+        r"/* git_tokens::create */
+          INSERT INTO git_tokens (name, hash, user_name, permissions, created_at, created_by,
+                                  expires_at)
+          SELECT $1, $2, $3, $4, now, $5, now + $6
+            FROM clock
+           WHERE (SELECT count(*)
+                    FROM git_tokens
+                   WHERE revoked_at IS NULL
+                     AND (expires_at IS NULL OR expires_at > clock.now)) < $7
+              ON CONFLICT (name) DO NOTHING
+          RETURNING expires_at",
     )
     .bind(new.name).bind(new.hash.as_slice()).bind(new.user).bind(Json(new.permissions))
     .bind(new.created_by).bind(new.ttl).bind(MAX_TOKENS).fetch_optional(c).await)
@@ -83,9 +88,9 @@ pub async fn create(db: &Database, new: &NewGitToken<'_>) -> Result<Option<Times
     }
     drop(tx);
     Err(DatabaseError::Rejected(if by_name(db, new.name).await?.is_some() {
-        format!("Git token name {} was already used and cannot be reused", new.name)
+        format!("Git token name {} is already used; choose another", new.name)
     } else {
-        format!("the limit of {MAX_TOKENS} Git tokens is reached; reuse existing tokens")
+        format!("the limit of {MAX_TOKENS} valid Git tokens is reached; revoke unused tokens")
     }))
 }
 

@@ -1,4 +1,4 @@
-//! Prunes history by age: oldest first, by index, in bounded transactions.
+//! Prunes history by age, oldest first, and rows that have expired. Transactions are bounded.
 use super::{Database, Result, SqlContext, on, on_writer};
 use trued_model::Timestamp;
 
@@ -19,11 +19,27 @@ pub enum HistoryTable {
     Observations,
     /// Per-minute traffic totals.
     Traffic,
+    /// API tokens that have expired or were revoked, once no audit entry names them as its actor.
+    ApiTokens,
+    /// Git tokens that have expired or were revoked.
+    GitTokens,
+    /// Join tokens that have expired or were revoked.
+    JoinTokens,
+    /// Expired SSH keys.
+    SshKeys,
+    /// Expired browser sessions.
+    Sessions,
+    /// Expired pauses and mutes.
+    Pauses,
+    /// Expired quota overrides.
+    QuotaOverrides,
+    /// Expired debug rules.
+    DebugRules,
 }
 
 impl HistoryTable {
     /// All variants.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 15] = [
         Self::Findings,
         Self::Attempts,
         Self::Evaluations,
@@ -31,6 +47,14 @@ impl HistoryTable {
         Self::Audit,
         Self::Observations,
         Self::Traffic,
+        Self::ApiTokens,
+        Self::GitTokens,
+        Self::JoinTokens,
+        Self::SshKeys,
+        Self::Sessions,
+        Self::Pauses,
+        Self::QuotaOverrides,
+        Self::DebugRules,
     ];
 
     /// Returns a human-readable name.
@@ -44,12 +68,20 @@ impl HistoryTable {
             Self::Audit => "audit log entries",
             Self::Observations => "observations",
             Self::Traffic => "traffic totals",
+            Self::ApiTokens => "API tokens",
+            Self::GitTokens => "Git tokens",
+            Self::JoinTokens => "join tokens",
+            Self::SshKeys => "SSH keys",
+            Self::Sessions => "sessions",
+            Self::Pauses => "pauses and mutes",
+            Self::QuotaOverrides => "quota overrides",
+            Self::DebugRules => "debug rules",
         }
     }
 }
 
 /// Deletes up to `limit` of the oldest rows before `before` and returns their number. Age is
-/// measured from the end time, from the start time for evaluations, or else from the write time.
+/// measured from the end or expiry, from the start for evaluations, or else from the write time.
 ///
 /// # Errors
 /// Fails on a database error.
@@ -59,7 +91,14 @@ pub async fn prune(
     before: Timestamp,
     limit: i64,
 ) -> Result<u64> {
-    let sql = match history {
+    let sql = prune_statement(history);
+    on_writer!(db, p => sqlx::query(sql).bind(before).bind(limit)
+        .execute(p).await.map(|result| result.rows_affected()))
+    .sql_context("pruning history")
+}
+
+const fn prune_statement(history: HistoryTable) -> &'static str {
+    match history {
         HistoryTable::Findings => {
             "/* history::findings */ DELETE FROM finding_history WHERE id IN \
              (SELECT id FROM finding_history WHERE closed_at < $1 ORDER BY closed_at LIMIT $2)"
@@ -99,10 +138,64 @@ pub async fn prune(
              fileserver_id, dimension, name, bucket FROM traffic_minutes WHERE minute < $1 \
              ORDER BY minute LIMIT $2)"
         }
-    };
-    on_writer!(db, p => sqlx::query(sql).bind(before).bind(limit)
-        .execute(p).await.map(|result| result.rows_affected()))
-    .sql_context("pruning history")
+        // Limits keep the remaining tables small. Where a row can be renewed under its key, the
+        // outer condition spares one that is renewed during the statement.
+        HistoryTable::ApiTokens => {
+            r"/* history::tokens */
+              DELETE FROM tokens
+               WHERE name IN (
+                     SELECT t.name
+                       FROM tokens t
+                      WHERE (t.expires_at < $1 OR t.revoked_at < $1)
+                        AND NOT EXISTS (SELECT 1 FROM audit_log a WHERE a.actor = t.name)
+                      LIMIT $2)"
+        }
+        HistoryTable::GitTokens => {
+            r"/* history::git_tokens */
+              DELETE FROM git_tokens
+               WHERE name IN (
+                     SELECT name FROM git_tokens WHERE expires_at < $1 OR revoked_at < $1 LIMIT $2)"
+        }
+        HistoryTable::JoinTokens => {
+            r"/* history::join_tokens */
+              DELETE FROM join_tokens
+               WHERE name IN (
+                     SELECT name FROM join_tokens WHERE expires_at < $1 OR revoked_at < $1 LIMIT $2)"
+        }
+        HistoryTable::SshKeys => {
+            r"/* history::ssh_keys */
+              DELETE FROM ssh_keys
+               WHERE fingerprint IN (
+                     SELECT fingerprint FROM ssh_keys WHERE expires_at < $1 LIMIT $2)
+                 AND expires_at < $1"
+        }
+        HistoryTable::Sessions => {
+            r"/* history::sessions */
+              DELETE FROM sessions
+               WHERE hash IN (
+                     SELECT hash FROM sessions WHERE expires_at < $1 LIMIT $2)"
+        }
+        HistoryTable::Pauses => {
+            r"/* history::pauses */
+              DELETE FROM pauses
+               WHERE name IN (
+                     SELECT name FROM pauses WHERE until < $1 LIMIT $2)
+                 AND until < $1"
+        }
+        HistoryTable::QuotaOverrides => {
+            r"/* history::quota_overrides */
+              DELETE FROM quota_overrides
+               WHERE (dimension, name) IN (
+                     SELECT dimension, name FROM quota_overrides WHERE expires_at < $1 LIMIT $2)
+                 AND expires_at < $1"
+        }
+        HistoryTable::DebugRules => {
+            r"/* history::debug_rules */
+              DELETE FROM debug_rules
+               WHERE id IN (
+                     SELECT id FROM debug_rules WHERE expires_at < $1 LIMIT $2)"
+        }
+    }
 }
 
 /// Routine history with a shorter retention period. In a large fleet, nearly all rows come from

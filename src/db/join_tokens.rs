@@ -4,7 +4,7 @@ use super::{Database, DatabaseError, Result, SqlContext, components, fileservers
 use trued_model::grant::{Component, Role};
 use trued_model::{DurationMs, Timestamp};
 
-/// Maximum number of join tokens, including expired and revoked ones.
+/// Maximum number of join tokens that are neither expired nor revoked.
 const MAX_TOKENS: i64 = 10_000;
 
 /// A join token without its hash.
@@ -48,14 +48,20 @@ pub struct NewJoinToken<'a> {
 /// Creates a join token and returns its expiry time.
 ///
 /// # Errors
-/// Fails if the name was used before or the token limit is reached, or on a database error.
+/// Fails if the name is taken or the token limit is reached, or on a database error.
 pub async fn create(db: &Database, new: &NewJoinToken<'_>) -> Result<Timestamp> {
     let mut tx = Tx::begin(db).await?;
     let created: Option<Timestamp> = within!(&mut tx, c => sqlx::query_scalar(
-        "/* join_tokens::create */ INSERT INTO join_tokens (name, hash, role, max_uses, \
-         created_at, created_by, expires_at) SELECT $1, $2, $3, $4, now, $5, now + $6 FROM clock \
-         WHERE (SELECT count(*) FROM join_tokens) < $7 ON CONFLICT (name) DO NOTHING \
-         RETURNING expires_at",
+        r"/* join_tokens::create */
+          INSERT INTO join_tokens (name, hash, role, max_uses, created_at, created_by, expires_at)
+          SELECT $1, $2, $3, $4, now, $5, now + $6
+            FROM clock
+           WHERE (SELECT count(*)
+                    FROM join_tokens
+                   WHERE revoked_at IS NULL
+                     AND expires_at > clock.now) < $7
+              ON CONFLICT (name) DO NOTHING
+          RETURNING expires_at",
     )
     .bind(new.name).bind(new.hash.as_slice()).bind(new.role.as_str()).bind(new.max_uses)
     .bind(new.created_by).bind(new.ttl).bind(MAX_TOKENS)
@@ -67,9 +73,9 @@ pub async fn create(db: &Database, new: &NewJoinToken<'_>) -> Result<Timestamp> 
     }
     drop(tx);
     Err(DatabaseError::Rejected(if by_name(db, new.name).await?.is_some() {
-        format!("join token name {} was already used; choose another", new.name)
+        format!("join token name {} is already used; choose another", new.name)
     } else {
-        format!("the limit of {MAX_TOKENS} join tokens is reached")
+        format!("the limit of {MAX_TOKENS} valid join tokens is reached; revoke unused tokens")
     }))
 }
 

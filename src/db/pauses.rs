@@ -1,5 +1,4 @@
-//! Goal pauses and health check mutes. Expired entries are ignored, and deleted when the next one
-//! is written.
+//! Goal pauses and health check mutes. Expired entries are ignored until they are deleted.
 use super::audit::PendingAuditEntry;
 use super::transaction::{Tx, within};
 use super::values::Strings;

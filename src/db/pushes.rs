@@ -33,7 +33,10 @@ pub use adopt::{
     Adoption, adopt, advance_epoch, cancel_superseded_adoption, fence_all, is_database_behind,
     pending_adoption, repositories_ahead_of_database, request_adoption,
 };
-pub use history::{LogFilter, PushRecord, RecentPushCounts, list_history, read_log, recent_counts};
+pub use history::{
+    CommandFilter, FleetLogFilter, LogFilter, PushRecord, RecentPushCounts, list_history, read,
+    recent_counts, search_fleet_log, search_log,
+};
 pub use recovery::{ClaimedPush, close_recovered, expired, mark_undecided, take_over};
 
 mod adopt;

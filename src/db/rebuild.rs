@@ -291,20 +291,24 @@ async fn clear_untracked_flags(tx: &mut Tx, rows: &[ReplicaRow]) -> Result<()> {
         .sql_context("clearing untracked flags")
 }
 
-/// IDs come from agents. A higher one is corrupt, and reserving it could exhaust the ID space.
-const MAX_RESERVED_ID: i64 = 1 << 40;
-
-/// Ensures that no repository ID up to `highest` is allocated again. Ignores an implausible ID.
+/// Ensures that no repository ID up to `highest` is allocated again, even if the clock is wrong.
+///
+/// `highest` comes from an agent. An ID above the Unix time in milliseconds is corrupt and is
+/// ignored, because reserving it could exhaust the ID space.
 ///
 /// # Errors
 /// Fails on a database error.
 pub async fn reserve_ids_through(db: &Database, highest: RepositoryId) -> Result<()> {
-    if !(1..MAX_RESERVED_ID).contains(&highest.0) {
+    if highest.0 < 1 {
         return Ok(());
     }
     super::on_writer!(db, p => sqlx::query(
-        "/* rebuild::reserve_ids_through */ UPDATE counters SET value = $1 \
-         WHERE name = 'repository_id' AND value < $1",
+        r"/* rebuild::reserve_ids_through */
+          UPDATE counters
+             SET value = $1
+           WHERE name = 'repository_id'
+             AND value < $1
+             AND $1 < (SELECT now FROM clock)",
     )
     .bind(highest).execute(p).await.map(drop))
     .sql_context("advancing the repository ID counter")

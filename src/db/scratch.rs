@@ -5,6 +5,8 @@
 //!
 //! Copying a template is much faster than running all migrations, and a test run needs over a
 //! thousand databases.
+//!
+//! Repository IDs count from 1 instead of following the clock, so that tests can name them.
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -106,13 +108,24 @@ async fn template(server: Option<&str>) -> Result<Arc<ScratchLocation>> {
         Some(url) => ScratchLocation::create(url, "template0").await?,
     });
     let database = Database::open(&location.url()).await?;
-    let migrated = database.migrate().await;
+    let migrated = prepare_template(&database).await;
     // A database with open connections cannot be copied, nor can a file with pages still in its
     // log.
     database.close().await;
     migrated?;
     templates.insert(key, Arc::downgrade(&location));
     Ok(location)
+}
+
+async fn prepare_template(db: &Database) -> Result<()> {
+    db.migrate().await?;
+    on_writer!(db, p => sqlx::query(
+        r"/* scratch::consecutive_ids */
+          DELETE FROM counters
+           WHERE name = 'repository_id_origin'",
+    )
+    .execute(p).await.map(drop))
+    .sql_context("preparing a test database")
 }
 
 impl ScratchLocation {

@@ -9,7 +9,7 @@ use trued_model::permissions::Permissions;
 use trued_model::ssh_key::SshPublicKey;
 use trued_model::{DurationMs, Timestamp};
 
-/// Maximum number of keys, including expired ones.
+/// Maximum number of keys that have not expired.
 const MAX_KEYS: i64 = 100_000;
 
 /// A stored key.
@@ -50,18 +50,31 @@ pub struct NewSshKey<'a> {
     pub ttl: Option<DurationMs>,
 }
 
-/// Adds a key.
+/// Adds a key, replacing it if it has expired.
 ///
 /// # Errors
 /// Fails if the key exists or the key limit is reached, or on a database error.
 pub async fn add(db: &Database, new: &NewSshKey<'_>) -> Result<()> {
     let SshPublicKey { fingerprint, algorithm, comment } = new.key;
     let mut tx = Tx::begin(db).await?;
+    within!(&mut tx, c => sqlx::query(
+        r"/* ssh_keys::delete_expired */
+          DELETE FROM ssh_keys
+           WHERE fingerprint = $1
+             AND expires_at <= (SELECT now FROM clock)",
+    )
+    .bind(fingerprint).execute(c).await.map(drop))
+    .sql_context("replacing an expired SSH key")?;
     let added = within!(&mut tx, c => sqlx::query(
-        "/* ssh_keys::add */ INSERT INTO ssh_keys (fingerprint, algorithm, comment, user_name, \
-         permissions, created_at, created_by, expires_at) \
-         SELECT $1, $2, $3, $4, $5, now, $6, now + $7 FROM clock \
-         WHERE (SELECT count(*) FROM ssh_keys) < $8 ON CONFLICT (fingerprint) DO NOTHING",
+        r"/* ssh_keys::add */
+          INSERT INTO ssh_keys (fingerprint, algorithm, comment, user_name, permissions, created_at,
+                                created_by, expires_at)
+          SELECT $1, $2, $3, $4, $5, now, $6, now + $7
+            FROM clock
+           WHERE (SELECT count(*)
+                    FROM ssh_keys
+                   WHERE expires_at IS NULL OR expires_at > clock.now) < $8
+              ON CONFLICT (fingerprint) DO NOTHING",
     )
     .bind(fingerprint).bind(algorithm).bind(comment).bind(new.user).bind(Json(new.permissions))
     .bind(new.created_by).bind(new.ttl).bind(MAX_KEYS)

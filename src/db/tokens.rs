@@ -1,14 +1,14 @@
 //! API tokens and the browser sessions created with them. Only hashes are stored.
 //!
-//! Token names are never reused, because the audit log identifies actors by them.
+//! The audit log identifies actors by token name. An expired or revoked token therefore keeps its
+//! row, and so its name, for as long as the log has changes that it made.
 use super::transaction::{Tx, within};
 use super::values::parse_enum;
 use super::{Database, DatabaseError, Result, SqlContext, on, on_writer};
 use trued_model::operator::{Operator, OperatorRole};
 use trued_model::{DurationMs, Timestamp};
 
-/// Maximum number of tokens, including revoked ones. Stops scripts that create a token per run to
-/// evade expiry.
+/// Maximum number of valid tokens.
 const MAX_TOKENS: i64 = 10_000;
 
 /// Maximum number of sessions per token. Those that expire first are evicted.
@@ -67,9 +67,16 @@ struct TokenOwnerRow {
 pub async fn create(db: &Database, new: &NewToken<'_>) -> Result<Option<Timestamp>> {
     let mut tx = Tx::begin(db).await?;
     let created: Option<Option<Timestamp>> = within!(&mut tx, c => sqlx::query_scalar(
-        "/* tokens::create */ INSERT INTO tokens (name, hash, role, created_at, created_by, \
-         expires_at) SELECT $1, $2, $3, now, $4, now + $5 FROM clock WHERE (SELECT count(*) \
-         FROM tokens) < $6 ON CONFLICT (name) DO NOTHING RETURNING expires_at",
+        r"/* tokens::create */
+          INSERT INTO tokens (name, hash, role, created_at, created_by, expires_at)
+          SELECT $1, $2, $3, now, $4, now + $5
+            FROM clock
+           WHERE (SELECT count(*)
+                    FROM tokens
+                   WHERE revoked_at IS NULL
+                     AND (expires_at IS NULL OR expires_at > clock.now)) < $6
+              ON CONFLICT (name) DO NOTHING
+          RETURNING expires_at",
     )
     .bind(new.name).bind(new.hash.as_slice()).bind(new.role.as_str()).bind(new.created_by).bind(new.ttl).bind(MAX_TOKENS)
     .fetch_optional(c).await)
@@ -81,12 +88,12 @@ pub async fn create(db: &Database, new: &NewToken<'_>) -> Result<Option<Timestam
     drop(tx);
     Err(DatabaseError::Rejected(if by_name(db, new.name).await?.is_some() {
         format!(
-            "token name {} was already used; names identify actors in the audit log and cannot be \
-             reused",
+            "token name {} was already used; names identify actors in the audit log, so choose \
+             another",
             new.name
         )
     } else {
-        format!("the limit of {MAX_TOKENS} tokens is reached; reuse existing tokens")
+        format!("the limit of {MAX_TOKENS} valid tokens is reached; revoke unused tokens")
     }))
 }
 

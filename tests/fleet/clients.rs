@@ -36,6 +36,8 @@ pub struct SharedState {
     pub repositories: usize,
     /// Storage roots of all agents.
     pub roots: Vec<PathBuf>,
+    /// The ID of each repository.
+    ids: Vec<i64>,
     /// Per repository, whether the test has corrupted it. Reads are not checked until it is
     /// repaired.
     pub corrupted: Vec<AtomicBool>,
@@ -59,14 +61,16 @@ impl SharedState {
         routers: Vec<String>,
         ssh: Option<SshAccess>,
         roots: Vec<PathBuf>,
-        repositories: usize,
+        ids: Vec<i64>,
         stale_reads: bool,
     ) -> Self {
+        let repositories = ids.len();
         Self {
             routers,
             ssh,
             repositories,
             roots,
+            ids,
             corrupted: (0..repositories).map(|_| false.into()).collect(),
             stale_reads,
             chains: (0..repositories).map(|_| Mutex::default()).collect(),
@@ -117,7 +121,7 @@ impl SharedState {
     /// Checks directly on disk that a quorum of replicas has a just-acknowledged update.
     fn assert_on_quorum(&self, repository: usize, reference: &str, possible: &BTreeSet<RefValue>) {
         let below_quorum = || {
-            let values = disks::ref_values(&self.roots, repository, reference);
+            let values = disks::ref_values(&self.roots, self.ids[repository], reference);
             let have = values.iter().filter(|value| possible.contains(*value)).count();
             (have < QUORUM).then_some(values)
         };

@@ -3,6 +3,7 @@
 
 use super::corruption::REPLICATION_FACTOR;
 use super::ledger::RefValue;
+use crate::support::up::replica_path;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -11,9 +12,8 @@ use std::process::Command;
 pub const QUORUM: usize = REPLICATION_FACTOR / 2 + 1;
 
 /// Returns the value of a ref in each replica of a repository.
-pub fn ref_values(roots: &[PathBuf], repository: usize, reference: &str) -> Vec<RefValue> {
-    let id = repository + 1;
-    let replicas = roots.iter().map(|root| root.join(format!("repositories/00/{id:02x}/{id}.git")));
+pub fn ref_values(roots: &[PathBuf], id: i64, reference: &str) -> Vec<RefValue> {
+    let replicas = roots.iter().map(|root| root.join(replica_path(id)));
     replicas.filter(|replica| replica.is_dir()).map(|replica| value(&replica, reference)).collect()
 }
 
@@ -112,7 +112,7 @@ fn detects_leftover_files() {
         "# pack-refs with: peeled\naa refs/heads/a\nbb refs/heads/b\n",
     );
     write(&format!("{replica}/refs/heads/b"), "cc\n");
-    let values_of = |name: &str| ref_values(&roots, 6, name);
+    let values_of = |name: &str| ref_values(&roots, 7, name);
     assert_eq!(values_of("refs/heads/a"), [Some("aa".to_owned())]);
     assert_eq!(values_of("refs/heads/b"), [Some("cc".to_owned())]);
     assert_eq!(values_of("refs/heads/c"), [None::<String>]);

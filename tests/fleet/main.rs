@@ -103,7 +103,9 @@ fn nothing_acknowledged_is_lost_whatever_fails() {
     let routers = (0..ROUTERS).map(|router| fleet.clone_url(router, "{}")).collect();
     let roots = (1..=AGENTS).map(|n| fleet.disk(n).join("root")).collect();
     let ssh = require_openssh().then(|| register_ssh_key(&fleet));
-    let state = SharedState::new(routers, ssh, roots, repositories, stale_reads);
+    let ids = fleet.postgres.query("trued", "SELECT id FROM repositories ORDER BY id");
+    let ids = ids.lines().map(|id| id.parse().expect("parse a repository ID")).collect();
+    let state = SharedState::new(routers, ssh, roots, ids, stale_reads);
     // Until all replicas are healthy, not all of them vote on pushes.
     wait_until_healthy(&fleet, &state, secs(120));
     let client_count =

@@ -35,6 +35,7 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("repo set-head", "demo v --reason x --dry-run", 0),
     ("repo set-head", "demo v --reason x", 0),
     ("repo log", "demo", 0),
+    ("repo log", "--user local --since 1h --forced", 0),
     ("repo undo", "demo --yes", 0),
     ("repo undo", "demo 999999 --yes", 2),
     ("repo adopt", "demo --fileserver HOLDER --reason x --yes --dry-run", 0),

@@ -6,10 +6,13 @@ use crate::removal::evaluate_until_met;
 use crate::support::engine::{TestDatabase, postgres_server, psql};
 use crate::support::fleet::TestFleet;
 use crate::support::source::{git, heavy, references, small};
-use crate::support::up::{LocalFleet, assert_healthy, check_healthy};
+use crate::support::up::{LocalFleet, assert_healthy, check_healthy, replica_path};
 use crate::support::{secs, wait_until};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use trued_db::{Database, repositories};
+use trued_model::fleet::ObjectFormat;
+use trued_model::id::FileserverId;
 
 /// Reads every file under a directory, except the agent's self-test files and operation log.
 fn read_tree(directory: &Path, into: &mut BTreeMap<PathBuf, Vec<u8>>) {
@@ -131,7 +134,8 @@ fn database_is_rebuilt_without_changing_disks() {
     // IDs must not be reused, and repairs must use epochs above those that agents have stored.
     let more = small(&sources, "more", 1);
     fleet.run_ok(&["repo", "import", more.to_str().expect("text")]);
-    assert!(fleet.json(&["repo", "show", "more"])["id"].as_i64() > Some(12));
+    let id = |name: &str| fleet.json(&["repo", "show", name])["id"].as_i64();
+    assert!(names.iter().all(|name| id("more") > id(name)));
     std::fs::remove_dir_all(&fleet.replicas("r3")[0].path).expect("removed");
     wait_until("the replica is repaired", secs(90), || {
         check_healthy(&fleet.replicas("r3"), &sources.join("r3"))
@@ -370,8 +374,16 @@ fn partial_import_restarts_when_source_changes() {
     let fleet = TestFleet::start(directory.path(), &engine.url, 3, "");
     let source = small(directory.path(), "changing", 3);
     let args = ["repo", "import", source.to_str().expect("text")];
-    // Block publishing by putting a file at the first repository's path.
-    let blocker = |n: usize| directory.path().join(format!("fs-{n}/repositories/00/01/1.git"));
+    // The command resumes this plan, which makes the repository's ID known beforehand.
+    let id = tokio::runtime::Runtime::new().expect("build runtime").block_on(async {
+        let db = Database::open(&engine.url).await.expect("open database");
+        let on = [1, 2, 3].map(FileserverId);
+        let plan = repositories::plan_import(&db, "changing", ObjectFormat::Sha1, 3, 1, &on).await;
+        db.close().await;
+        plan.expect("plan the import").id.0
+    });
+    // Block publishing by putting a file at the repository's path.
+    let blocker = |n: usize| directory.path().join(format!("fs-{n}")).join(replica_path(id));
     for n in [2, 3] {
         std::fs::create_dir_all(blocker(n).parent().expect("missing parent directory"))
             .expect("made");

@@ -1,6 +1,7 @@
 //! PostgreSQL restarts, dropped sessions, read-only mode, hangs, failover and latency. Health must
 //! report each problem within ten seconds, and work must resume automatically.
 
+use crate::lfs::{assert_content, commit, git, init, require_git_lfs, try_git};
 use crate::router::{git_client, output_text};
 use crate::support::fleet::TestFleet;
 use crate::support::history;
@@ -87,6 +88,79 @@ fn database_outages_are_reported_and_work_resumes() {
     fleet.wait_until_goals_met(60);
     let all = history::attempts(&standby.url());
     history::assert_no_overlapping_attempts(&all);
+}
+
+#[test]
+fn repository_that_a_failover_forgot_keeps_its_id_and_is_recovered() {
+    if !require_git_lfs() {
+        return;
+    }
+    let directory = tempfile::tempdir().expect("create directory");
+    let Some(mut primary) = PostgresServer::start(directory.path(), &[]) else {
+        return trued_runtime::testing::skip("no PostgreSQL server is installed");
+    };
+    let mut standby = primary.standby(directory.path(), &["hot_standby=on"]);
+    let dir = directory.path().join("fleet");
+    let store = dir.join("store");
+    std::fs::create_dir_all(&store).expect("create directory");
+    let url =
+        format!("postgres://postgres@127.0.0.1:{},127.0.0.1:{}/trued", primary.port, standby.port);
+    let settings = format!("{SETTINGS}[lfs]\nurl = \"{}\"\n", store.display());
+    let mut fleet = TestFleet::start(&dir, &url, 2, &settings);
+    let (router, _) = fleet.add_router("rt-1", &[]);
+    let clone_url = |name: &str| format!("http://{router}/{name}.git");
+    // Each repository gets its own fileserver, so that no agent notices a repeated ID.
+    fleet.run_ok(&["fileserver", "quiesce", "fs-2", "--reason", "a test"]);
+    let position = primary.query("postgres", "SELECT pg_current_wal_lsn()");
+    wait_until("the standby has the fleet", secs(30), || {
+        let replayed = format!("SELECT pg_last_wal_replay_lsn() >= '{position}'");
+        if standby.query("postgres", &replayed) == "t" { Ok(()) } else { Err(position.clone()) }
+    });
+    standby.stop();
+
+    fleet.run_ok(&["repo", "create", "first", "--replicas", "1"]);
+    let first = fleet.json(&["repo", "show", "first"])["id"].as_i64();
+    let source = init(&dir);
+    commit(&source, "secret.bin", b"hello");
+    git(&source, &["push", &clone_url("first"), "main"]);
+
+    // Until it resumes, the only agent that knows the ID cannot report it.
+    fleet.agents[0].signal("STOP");
+    primary.stop();
+    standby.launch();
+    standby.promote();
+    let retry = |arguments: &[&str]| {
+        wait_until("the promoted standby accepts the change", secs(90), || {
+            let output = fleet.run(arguments);
+            if output.status.success() { Ok(()) } else { Err(output_text(&output)) }
+        });
+    };
+    retry(&["fileserver", "serve", "fs-2", "--reason", "a test"]);
+    retry(&["fileserver", "weight", "fs-1", "0", "--reason", "a test"]);
+    retry(&["repo", "create", "second", "--replicas", "1"]);
+    fleet.agents[0].signal("CONT");
+    assert!(fleet.json(&["repo", "show", "second"])["id"].as_i64() > first);
+    wait_until("the router accepts a push", secs(60), || {
+        let output = try_git(&source, &["push", "--no-verify", &clone_url("second"), "main"]);
+        if output.status.success() { Ok(()) } else { Err(output_text(&output)) }
+    });
+    let stolen = try_git(&dir, &["clone", &clone_url("second"), "stolen"]);
+    assert!(!stolen.status.success() && output_text(&stolen).contains("secret.bin"));
+
+    wait_until("the forgotten repository is reported", secs(90), || {
+        let codes = fleet.json(&["status"])["health"]["codes"].to_string();
+        if codes.contains("UNKNOWN_REPOSITORY") { Ok(()) } else { Err(codes) }
+    });
+    let credentials = dir.join("ctl-1.json");
+    let credentials = credentials.to_str().expect("text");
+    fleet.run_ok(&["inventory", "import", "--credentials", credentials, "--database-url", &url]);
+    assert_eq!(fleet.json(&["repo", "show", "first"])["id"].as_i64(), first);
+    wait_until("the recovered repository is served", secs(60), || {
+        let output = try_git(&dir, &["ls-remote", &clone_url("first")]);
+        if output.status.success() { Ok(()) } else { Err(output_text(&output)) }
+    });
+    git(&dir, &["clone", &clone_url("first"), "recovered"]);
+    assert_content(&dir.join("recovered/secret.bin"), b"hello");
 }
 
 // Commits block while reads stay fast.

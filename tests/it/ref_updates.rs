@@ -129,10 +129,9 @@ fn import_populates_only_empty_repositories() {
         let planned = up.run_ok(&["repo", "import", path, "--dry-run"]);
         assert!(planned.contains("into the existing empty repository"), "{planned}");
         let populated = up.run_ok(&["repo", "import", path, "--reason", "it moves here"]);
-        assert!(
-            populated.contains("populated thing (repository 1), which was empty: 3 replicas"),
-            "{populated}"
-        );
+        let id = &up.json(&["repo", "show", "thing"])["id"];
+        let expected = format!("populated thing (repository {id}), which was empty: 3 replicas");
+        assert!(populated.contains(&expected), "{populated}");
         assert_eq!(wait_for_identical_refs(|| up.replicas("thing"), 3), references(&source));
         assert!(up.run_ok(&["repo", "import", path]).contains("skipped thing"));
         assert!(up.run_ok(&["audit", "--action", "repo.populate"]).contains("it moves here"));

@@ -208,7 +208,7 @@ fn crash_at(fleet: &mut TestFleet, name: &str, point: &str, victim: Victim) {
 fn intact_replicas(fleet: &TestFleet, name: &str) -> Vec<PathBuf> {
     let source = fleet.directory.join(name);
     let id = fleet.json(&["repo", "show", name])["id"].as_i64().expect("missing id");
-    let relative_path = format!("repositories/{:02x}/{:02x}/{id}.git", (id >> 8) & 255, id & 255);
+    let relative_path = crate::support::up::replica_path(id);
     let paths = (1..=4).map(|n| fleet.directory.join(format!("fs-{n}")).join(&relative_path));
     let is_intact = |path: &PathBuf| {
         path.is_dir()

@@ -162,3 +162,81 @@ fn the_log_marks_forced_updates_and_undo_refuses_moved_refs() {
         assert_eq!(identical_refs(up), empty);
     });
 }
+
+/// Follows "Undo a user's pushes across repositories" in the guide.
+#[test]
+fn one_users_pushes_are_listed_and_undone_across_repositories() {
+    on_engines("undo_many", |up| {
+        let source = small(&up.sources(), "source", 3);
+        let token = |user: &str| {
+            let created = up.json(&["git-token", "create", user, "--write", "*"]);
+            created["token"].as_str().unwrap().to_owned()
+        };
+        let ann = token("ann");
+        let jenkins = token("jenkins");
+        let push = |token: &str, name: &str, tag: &str| {
+            let url = clone_url(up, name);
+            // Git sends a password only after a challenge, which this fleet does not make.
+            let header = format!("http.extraHeader=Authorization: Bearer {token}");
+            let refspec = format!("{tag}:refs/heads/main");
+            git_client_ok(&source, &["-c", &header, "push", "-qf", &url, &refspec]);
+        };
+        let assert_at = |name: &str, tag: &str| {
+            let listed = git(&source, &["ls-remote", &clone_url(up, name), "refs/heads/main"]);
+            assert!(
+                listed.starts_with(&git(&source, &["rev-parse", tag])),
+                "{name} is not at {tag}"
+            );
+        };
+        for (name, tag) in [("twice", "v2"), ("later", "v2"), ("between", "v2"), ("benign", "v0")] {
+            up.run_ok(&["repo", "create", name]);
+            push(&ann, name, tag);
+        }
+        push(&jenkins, "twice", "v1");
+        push(&jenkins, "twice", "v0");
+        push(&jenkins, "later", "v0");
+        push(&ann, "later", "v1");
+        push(&jenkins, "between", "v0");
+        push(&ann, "between", "v1");
+        push(&jenkins, "between", "v0");
+        push(&jenkins, "benign", "v1");
+
+        let column = |list: &Value, field: &str| -> Value {
+            list["pushes"].as_array().unwrap().iter().map(|push| push[field].clone()).collect()
+        };
+        let by_jenkins = ["--user", "jenkins", "--since", "2h"];
+        let log = |more: &[&str]| up.json(&[&["repo", "log"], &by_jenkins[..], more].concat());
+        let forced = json!(["between", "between", "later", "twice", "twice"]);
+        assert_eq!(column(&log(&["--forced"]), "repository"), forced);
+        let page = log(&["--limit", "4"]);
+        assert_eq!(column(&page, "repository"), json!(["benign", "between", "between", "later"]));
+        let rest = log(&["--before", &page["next"].to_string()]);
+        assert_eq!(column(&rest, "repository"), json!(["twice", "twice"]));
+        assert_eq!(column(&log(&["later"]), "pusher"), json!(["jenkins"]));
+        assert_eq!(log(&["--until", "1h"])["pushes"], json!([]));
+        assert_eq!(column(&up.json(&["repo", "log", "--limit", "3"]), "pusher")[2], "ann");
+        assert!(up.run_ok(&["repo", "log"]).contains("REPOSITORY"));
+
+        let undo = |more: &[&str]| {
+            let output = up.run(&[&["repo", "undo", "-o", "json"], &by_jenkins[..], more].concat());
+            let results = serde_json::from_slice(&output.stdout).ok();
+            (output.status.code(), results.map(|results| column(&results, "outcome")))
+        };
+        let expected = json!(["reverted", "reverted", "failed", "failed", "failed"]);
+        assert_eq!(undo(&["--forced", "--dry-run"]), (Some(1), Some(expected.clone())));
+        assert_eq!(undo(&["--forced"]), (Some(2), None), "it needs a confirmation");
+        assert_eq!(up.run(&["repo", "undo", "--user", "jenkins", "--yes"]).status.code(), Some(2));
+        assert_at("twice", "v0");
+
+        assert_eq!(undo(&["--forced", "--yes", "--reason", "stale"]), (Some(1), Some(expected)));
+        for (name, tag) in [("twice", "v2"), ("later", "v1"), ("between", "v0"), ("benign", "v1")] {
+            assert_at(name, tag);
+        }
+        let expected =
+            json!(["unchanged", "unchanged", "skipped", "reverted", "skipped", "reverted"]);
+        assert_eq!(undo(&["--skip-moved", "--yes"]), (Some(0), Some(expected)));
+        for (name, tag) in [("twice", "v2"), ("later", "v1"), ("between", "v1"), ("benign", "v0")] {
+            assert_at(name, tag);
+        }
+    });
+}

@@ -285,3 +285,8 @@ pub fn assert_healthy(replicas: &[ReplicaInfo], source: &Path, replication_facto
         );
     }
 }
+
+/// Returns the path of a repository's replica under an agent's root.
+pub fn replica_path(id: i64) -> String {
+    format!("repositories/{:02x}/{:02x}/{id}.git", (id >> 8) & 255, id & 255)
+}

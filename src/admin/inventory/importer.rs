@@ -1,7 +1,7 @@
 //! Writes the repositories found on disk to the database, one batch at a time.
 
 use super::rebuild::{Conflict, InventoryImportReport, MAX_LISTED_CONFLICTS};
-use super::reconcile::{DiskReplica, RestoreDecision, decide};
+use super::reconcile::{DiskReplica, RestoreDecision, decide, names_with_quorum};
 use super::roll_forward::{Changes, Unscanned, compare};
 use trued_db::audit::AuditEvent;
 use trued_db::rebuild::{self, RestoredRepository};
@@ -45,8 +45,12 @@ impl<'a> Importer<'a> {
         let replicas = repositories::replicas_of(self.db, &ids).await?;
         let (mut unknown, mut contents, mut removals) = (Vec::new(), Vec::new(), Vec::new());
         for (id, disks) in batch {
+            let row = rows.iter().find(|row| row.id == *id);
+            if self.report_shared_id(*id, row, disks).await? {
+                continue;
+            }
             let decision = decide(*id, disks);
-            let Some(row) = rows.iter().find(|row| row.id == *id) else {
+            let Some(row) = row else {
                 unknown.push((*id, disks.as_slice(), decision));
                 continue;
             };
@@ -97,6 +101,36 @@ impl<'a> Importer<'a> {
             }
         }
         Ok(self.report)
+    }
+
+    /// Adds a conflict and returns `true` if the replicas may belong to different repositories.
+    /// Reconciling them would replace the refs of one with those of the other.
+    async fn report_shared_id(
+        &mut self,
+        id: RepositoryId,
+        row: Option<&Repository>,
+        disks: &[DiskReplica],
+    ) -> Result<bool> {
+        let names = names_with_quorum(disks);
+        if names.len() < 2 {
+            return Ok(false);
+        }
+        let mut unexplained = None;
+        for name in names.keys() {
+            let is_current = row.is_some_and(|row| row.name == *name);
+            if !is_current && !repositories::had_name(self.db, id, name).await? {
+                unexplained = Some(name);
+            }
+        }
+        let Some(other) = unexplained else { return Ok(false) };
+        let places: Vec<_> = names
+            .iter()
+            .map(|(name, holders)| format!("{name} on {}", holders.join(", ")))
+            .collect();
+        let message = format!("different repositories may share this ID: {}", places.join("; "));
+        let command = format!("trued repo import DIRECTORY --name {other}");
+        self.add(id, other, &message, Some(command));
+        Ok(true)
     }
 
     /// Drops a name or removal that the database has already superseded.

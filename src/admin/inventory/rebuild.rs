@@ -20,9 +20,6 @@ use trued_model::key::PublicKey;
 const BATCH_SIZE: usize = 200;
 /// Batches between progress reports.
 const PROGRESS_INTERVAL: u64 = 250;
-/// IDs that are skipped if a fileserver was not scanned, because it may store the newest
-/// repositories.
-const UNSEEN_IDS: i64 = 1_000_000;
 /// Maximum number of conflicts in the report.
 pub const MAX_LISTED_CONFLICTS: usize = 10_000;
 
@@ -69,7 +66,7 @@ pub struct InventoryImportReport {
     pub removed: u64,
     /// Number of known repositories that were undeleted.
     pub undeleted: u64,
-    /// Highest repository ID that is reserved.
+    /// Highest repository ID that a scanned fileserver has ever stored.
     pub highest: i64,
     /// Number of conflicts that need an operator.
     pub unresolved: u64,
@@ -110,20 +107,16 @@ pub async fn run(
     let mut disks: Vec<DiskCursor> = targets.into_iter().map(cursor).collect();
     try_join_all(disks.iter_mut().map(|disk| disk.fill(&context.agents))).await?;
 
-    // Reserve the IDs first, so that an interrupted import also protects them.
+    // New IDs must exceed those on disk even if the clock is behind or the import is interrupted.
     let highest = disks.iter().map(|disk| disk.highest).max().unwrap_or_default();
-    let is_complete = unscanned.names.is_empty()
-        && options.gone.is_empty()
-        && disks.len() >= fileservers::active(&context.db).await?.len();
-    let reserved = highest.0.saturating_add(if is_complete { 0 } else { UNSEEN_IDS });
     if !options.dry_run {
-        rebuild::reserve_ids_through(&context.db, RepositoryId(reserved)).await?;
+        rebuild::reserve_ids_through(&context.db, highest).await?;
     }
     let report = InventoryImportReport {
         dry_run: options.dry_run,
         fileservers: disks.iter().map(|disk| disk.target.endpoint.name.clone()).collect(),
         unscanned: unscanned.names.iter().cloned().collect(),
-        highest: reserved,
+        highest: highest.0,
         ..InventoryImportReport::default()
     };
     let mut importer = Importer::new(&context.db, unscanned, options.after, report);

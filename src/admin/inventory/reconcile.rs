@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use trued_db::rebuild::{RestoredReplica, RestoredRepository};
 use trued_model::checksum::Checksum;
 use trued_model::contents::StoredReplica;
+use trued_model::fleet::quorum;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::wire::ReplicaIdentity;
 
@@ -71,6 +72,24 @@ pub(super) fn decide(id: RepositoryId, replicas: &[DiskReplica]) -> RestoreDecis
         replicas,
     };
     RestoreDecision { restored: Some(restored), conflicts }
+}
+
+/// Returns the names that a write quorum of replicas stores, each with its fileservers.
+///
+/// The quorums of one repository intersect. Two such names therefore suggest two repositories with
+/// one ID, as after a replica was copied in by hand.
+pub(super) fn names_with_quorum(replicas: &[DiskReplica]) -> BTreeMap<&str, Vec<&str>> {
+    let mut fileservers: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    let mut with_quorum = BTreeMap::new();
+    for (_, fileserver, on_disk) in replicas {
+        let Some(identity) = &on_disk.identity else { continue };
+        let holders = fileservers.entry(&identity.name).or_default();
+        holders.push(fileserver);
+        if holders.len() >= quorum(identity.replication_factor) as usize {
+            with_quorum.insert(identity.name.as_str(), holders.clone());
+        }
+    }
+    with_quorum
 }
 
 /// Whether the newest marker records a removal. A later push overrides it: the undelete's marker

@@ -1,6 +1,6 @@
 //! HTTP handlers for [`trued_admin::removals`].
 
-use crate::auth::Authenticated;
+use crate::auth::{Authenticated, check_role};
 use crate::error::ApiResult;
 use axum::Json;
 use axum::extract::{Path, State};
@@ -8,6 +8,7 @@ use trued_admin::{Admin, removals};
 use trued_api_types::{
     ChangeResponse, RemoveRepositoryRequest, RenameRepositoryRequest, UndeleteRepositoryRequest,
 };
+use trued_model::operator::OperatorRole;
 
 /// `POST /api/v1/repositories/{name}/remove`
 pub async fn remove(
@@ -26,6 +27,10 @@ pub async fn undelete(
     Path(name): Path<String>,
     Json(request): Json<UndeleteRepositoryRequest>,
 ) -> ApiResult<ChangeResponse> {
+    // Like a rename, a new name changes who can read the repository.
+    if request.name.is_some() {
+        check_role(&operator, OperatorRole::Admin)?;
+    }
     Ok(Json(removals::undelete(&admin, operator, name, request).await?))
 }
 

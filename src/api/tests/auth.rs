@@ -110,6 +110,23 @@ fn viewers_cannot_mutate_and_only_admins_manage_credentials() {
     }
 }
 
+#[tokio::test]
+async fn only_an_admin_gives_a_repository_another_name() {
+    let fixture = fixture().await;
+    let bearer = format!("Bearer {}", fixture.token("ann", "operator").await);
+    let headers = [("content-type", "application/json"), ("authorization", bearer.as_str())];
+    for (method, action, body, expected) in [
+        ("PUT", "name", r#"{"name":"public/x"}"#, StatusCode::FORBIDDEN),
+        ("POST", "undelete", r#"{"name":"public/x"}"#, StatusCode::FORBIDDEN),
+        ("POST", "undelete", "{}", StatusCode::NOT_FOUND),
+    ] {
+        let path = format!("/api/v1/repositories/x/{action}");
+        let response = fixture.send_remote(method, &path, &headers, body).await;
+        assert_eq!(response.status(), expected, "{action} {body}");
+    }
+    fixture.scratch.close().await;
+}
+
 const SSH_KEY: &str =
     "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIKYSOHp2i2Ey3KqgJJRCu7yNkhJWryk/kn0Hhj5og/xa laptop";
 const SSH_FINGERPRINT: &str = "SHA256:gJG4bxt93UoP7SFvaKKaMCxByU6nFByFIep/RXCe1jQ";

@@ -114,7 +114,7 @@ pub async fn show(
         .take()
         .ok_or_else(|| ApiError::not_found("the repository was removed during the request"))?;
     let query = serde_json::json!({ "before": params.before, "limit": MAX_PUSHES_SHOWN });
-    let pushes = push_log::page(&admin, id, parse_query(query)?).await?;
+    let pushes = push_log::page(&admin, Some(id), parse_query(query)?).await?;
     let (open, unknown) = summarize_goals(&report);
     let healthy = repository.replicas.iter().filter(|replica| replica.is_healthy()).count();
     page(&RepositoryPage {

@@ -53,6 +53,8 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("repo list", "trued repo list --behind -o json"),
     ("repo show", "trued repo show team/site"),
     ("repo log", "trued repo log team/site --ref main"),
+    ("repo log", "trued repo log --user jenkins --since 2h --forced"),
+    ("repo undo", "trued repo undo --user jenkins --since 2h --dry-run"),
     ("repo undo", "trued repo undo team/site 4711 --reason 'mirror push from a stale clone'"),
     ("repo set-head", "trued repo set-head team/site main --reason 'master was deleted'"),
     ("repo remove", "trued repo remove team/site --reason 'moved to another fleet'"),

@@ -50,7 +50,7 @@ pub struct JoinTokenCommand {
 pub enum JoinTokenSubcommand {
     /// Create a join token and print it. The token is shown only once and is not stored.
     Create {
-        /// Token name. It identifies the token in the audit log and cannot be reused.
+        /// Token name. It identifies the token in the audit log.
         name: String,
         /// Role of the components that may join: controller, worker, router or agent.
         #[arg(long, value_name = "ROLE")]

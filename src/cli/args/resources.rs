@@ -138,9 +138,9 @@ pub enum RepoSubcommand {
         /// Repository name or ID.
         name: String,
     },
-    /// Show who changed which refs, newest first.
+    /// Show who changed which refs, in one repository or in all, newest first.
     Log(super::PushLogArgs),
-    /// Revert the ref updates of a push, after a preview. The undo is itself logged as a push.
+    /// Revert a push, or a user's pushes in a period, after a preview. The undo is logged too.
     Undo(super::UndoArgs),
     /// Check every object of every replica now. Corrupt replicas are rebuilt automatically.
     Scrub {
@@ -200,7 +200,7 @@ pub enum RepoSubcommand {
     Undelete {
         /// Former repository name, or ID.
         name: String,
-        /// Restore it under this name.
+        /// Restore it under this name. Requires the admin role.
         #[arg(long = "name", value_name = "NAME")]
         new_name: Option<String>,
         /// Reason and dry-run flags.
@@ -208,6 +208,8 @@ pub enum RepoSubcommand {
         change: ChangeArgs,
     },
     /// Rename a repository. Git clients that use the old name are redirected.
+    ///
+    /// Requires the admin role, because access is granted by name.
     Rename {
         /// Repository name or ID.
         name: String,

@@ -54,6 +54,12 @@ impl EventCursor {
 
     async fn evaluation_events(&mut self, db: &Database) -> Result<Vec<FleetEvent>> {
         let last = tally::last_evaluation_id(db).await?;
+        // A database that was rolled back issues the IDs above `last` again.
+        if last < self.evaluation {
+            self.evaluation = last;
+            let known = events::changes(db, last - REREAD_WINDOW, REREAD_WINDOW).await?;
+            self.reported = known.into_iter().map(|item| item.id).collect();
+        }
         let mut events = Vec::new();
         for change in
             events::changes(db, self.evaluation - REREAD_WINDOW, MAX_EVALUATIONS + REREAD_WINDOW)

@@ -257,3 +257,18 @@ async fn failed_poll_loses_no_events() {
     }
     scratch.close().await;
 }
+
+#[tokio::test]
+async fn reports_evaluations_whose_ids_repeat_after_a_rollback() {
+    let scratch = ScratchDatabase::sqlite().await.unwrap();
+    let db = scratch.database();
+    let mut cursor = EventCursor::at_current(db).await.unwrap();
+    for _ in 0..2 {
+        evaluate(db, 2).await;
+        assert_eq!(cursor.new_events(db).await.unwrap().len(), 1);
+        let rollback = "DELETE FROM findings; DELETE FROM evaluations; DELETE FROM sqlite_sequence";
+        with_pool!(db, p => sqlx::raw_sql(rollback).execute(p).await.map(drop)).unwrap();
+        assert_eq!(cursor.new_events(db).await.unwrap(), []);
+    }
+    scratch.close().await;
+}

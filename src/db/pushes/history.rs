@@ -1,10 +1,11 @@
-//! Push history: a repository's pushes for display, and fleet-wide outcome counts that reveal a
-//! high abort rate.
+//! Push history: the log of a repository or of the fleet, and outcome counts that reveal a high
+//! abort rate.
 
 use trued_model::Timestamp;
 use trued_model::id::RepositoryId;
 use trued_model::wire::push::RefCommand;
 
+use crate::values::Ids;
 use crate::{Database, DatabaseError, Result, SqlContext, on};
 
 /// Maximum number of ref updates returned per push of a page. A push may have 100,000.
@@ -15,6 +16,8 @@ const MAX_LISTED_COMMANDS: i64 = 20;
 pub struct PushRecord {
     /// Push ID.
     pub id: i64,
+    /// The repository that was pushed to.
+    pub repository_id: RepositoryId,
     /// `open`, `committed` or `aborted`.
     pub state: String,
     /// The repository version before the push.
@@ -41,6 +44,7 @@ pub struct PushRecord {
 #[derive(sqlx::FromRow)]
 struct PushRecordRow {
     id: i64,
+    repository_id: RepositoryId,
     state: String,
     base_version: i64,
     router: String,
@@ -53,7 +57,26 @@ struct PushRecordRow {
     closed_at: Option<Timestamp>,
 }
 
-/// Selects pushes and their ref updates from a repository's log.
+/// Selects the ref updates of each push. A push that has none left is still returned.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CommandFilter {
+    /// Omits the updates of other refs.
+    pub ref_name: Option<String>,
+    /// Omits the creation of refs.
+    pub existing_only: bool,
+    /// Maximum number of ref updates per push.
+    pub limit: i64,
+}
+
+impl CommandFilter {
+    /// Selects every ref update.
+    pub const ALL: Self = Self { ref_name: None, existing_only: false, limit: i64::MAX };
+    /// Selects as many ref updates as a listing shows.
+    pub const FIRST: Self =
+        Self { ref_name: None, existing_only: false, limit: MAX_LISTED_COMMANDS };
+}
+
+/// Selects pushes from a repository's log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogFilter {
     /// The lowest and the highest push ID.
@@ -62,76 +85,172 @@ pub struct LogFilter {
     pub limit: i64,
     /// Whether to omit open and aborted pushes.
     pub committed_only: bool,
-    /// Omits the updates of other refs. A push that has none left is still returned.
-    pub ref_name: Option<String>,
-    /// Maximum number of ref updates per push.
-    pub max_commands: i64,
 }
 
 impl LogFilter {
-    /// Selects the newest push, with all ref updates.
+    /// Selects the newest push.
     #[must_use]
     pub const fn latest() -> Self {
-        let (ids, max_commands) = ((0, i64::MAX), i64::MAX);
-        Self { ids, limit: 1, committed_only: false, ref_name: None, max_commands }
+        Self { ids: (0, i64::MAX), limit: 1, committed_only: false }
     }
 
-    /// Selects one push, with all ref updates.
+    /// Selects one push.
     #[must_use]
-    pub fn one(id: i64) -> Self {
+    pub const fn one(id: i64) -> Self {
         Self { ids: (id, id), ..Self::latest() }
     }
 
-    /// Selects up to `limit` pushes with IDs below `before`, each with its first ref updates.
+    /// Selects up to `limit` pushes with IDs below `before`.
     #[must_use]
-    pub fn page(before: i64, limit: i64) -> Self {
-        let ids = (0, before.saturating_sub(1));
-        Self { ids, limit, max_commands: MAX_LISTED_COMMANDS, ..Self::latest() }
+    pub const fn page(before: i64, limit: i64) -> Self {
+        Self { ids: (0, before.saturating_sub(1)), limit, committed_only: false }
     }
+}
+
+/// Selects closed pushes from all repositories.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FleetLogFilter<'a> {
+    /// The user who pushed.
+    pub pusher: Option<&'a str>,
+    /// The earliest closing time.
+    pub since: Timestamp,
+    /// The closing time from which pushes are omitted.
+    pub until: Timestamp,
+    /// The last push of the previous page.
+    pub before: Option<i64>,
+    /// Maximum number of pushes.
+    pub limit: i64,
 }
 
 /// Returns a repository's pushes with IDs below `before`, newest first.
 ///
 /// # Errors
-/// See [`read_log`].
+/// See [`read`].
 pub async fn list_history(
     db: &Database,
     repository: RepositoryId,
     before: i64,
     limit: i64,
 ) -> Result<Vec<PushRecord>> {
-    read_log(db, repository, &LogFilter::page(before, limit)).await
+    let ids = search_log(db, repository, &LogFilter::page(before, limit)).await?;
+    read(db, &ids, &CommandFilter::FIRST).await
 }
 
-/// Returns the selected pushes of a repository, newest first.
+/// Returns the IDs of the selected pushes of a repository, newest first.
 ///
 /// # Errors
-/// Fails if a row cannot be decoded, or on a database error.
-pub async fn read_log(
+/// Fails on a database error.
+pub async fn search_log(
     db: &Database,
     repository: RepositoryId,
     filter: &LogFilter,
-) -> Result<Vec<PushRecord>> {
+) -> Result<Vec<i64>> {
+    on!(db, p => sqlx::query_scalar(
+        r"/* pushes::search_log */
+          SELECT id
+            FROM pushes
+           WHERE repository_id = $1
+             AND id BETWEEN $2 AND $3
+             AND (state = 'committed' OR NOT $5)
+           ORDER BY id DESC
+           LIMIT $4",
+    )
+    .bind(repository).bind(filter.ids.0).bind(filter.ids.1).bind(filter.limit)
+    .bind(filter.committed_only).fetch_all(p).await)
+    .sql_context("searching a repository's pushes")
+}
+
+/// Returns the IDs of the selected pushes, the most recently closed first. Reads only one range of
+/// an index, however many repositories and pushes exist.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn search_fleet_log(db: &Database, filter: &FleetLogFilter<'_>) -> Result<Vec<i64>> {
+    let context = "searching the push log";
+    // The exclusive upper bound on `(closed_at, id)`.
+    let mut end = (filter.until, 0);
+    if let Some(before) = filter.before {
+        let closed_at: Option<Timestamp> = on!(db, p => sqlx::query_scalar(
+            r"/* pushes::log_position */
+              SELECT closed_at
+                FROM pushes
+               WHERE id = $1
+                 AND closed_at IS NOT NULL",
+        )
+        .bind(before).fetch_optional(p).await)
+        .sql_context(context)?;
+        let Some(closed_at) = closed_at else {
+            return Err(DatabaseError::Rejected(format!(
+                "cannot list the pushes before {before}: the log has no such finished push"
+            )));
+        };
+        end = end.min((closed_at, before));
+    }
+    let ids = match filter.pusher {
+        Some(pusher) => on!(db, p => sqlx::query_scalar(
+            r"/* pushes::search_by_pusher */
+              SELECT id
+                FROM pushes
+               WHERE pusher = $5
+                 AND closed_at >= $1
+                 AND (closed_at, id) < ($2, $3)
+               ORDER BY closed_at DESC, id DESC
+               LIMIT $4",
+        )
+        .bind(filter.since).bind(end.0).bind(end.1).bind(filter.limit).bind(pusher)
+        .fetch_all(p).await),
+        None => on!(db, p => sqlx::query_scalar(
+            r"/* pushes::search_by_time */
+              SELECT id
+                FROM pushes
+               WHERE closed_at >= $1
+                 AND (closed_at, id) < ($2, $3)
+               ORDER BY closed_at DESC, id DESC
+               LIMIT $4",
+        )
+        .bind(filter.since).bind(end.0).bind(end.1).bind(filter.limit).fetch_all(p).await),
+    };
+    ids.sql_context(context)
+}
+
+/// Returns the pushes with these IDs in the same order, omitting unknown IDs.
+///
+/// # Errors
+/// Fails if a row cannot be decoded, or on a database error.
+pub async fn read(db: &Database, ids: &[i64], commands: &CommandFilter) -> Result<Vec<PushRecord>> {
     let sql = db.engine().sql(
-        "/* pushes::read_log, sqlite */ \
-         SELECT id, state, base_version, router, pusher, recovered_by, undecided, opened_at, \
-         closed_at, (SELECT json_group_array(json(value)) FROM (SELECT value \
-         FROM json_each(commands) WHERE $6 = '' OR value->>'name' = $6 LIMIT $5)) AS commands, \
-         json_array_length(commands) AS changes FROM pushes WHERE repository_id = $1 \
-         AND id BETWEEN $2 AND $3 AND (state = 'committed' OR NOT $7) ORDER BY id DESC LIMIT $4",
-        "/* pushes::read_log, postgres */ \
-         SELECT id, state, base_version, router, pusher, recovered_by, undecided, opened_at, \
-         closed_at, (SELECT CAST(jsonb_agg(value) AS TEXT) FROM (SELECT value \
-         FROM jsonb_array_elements(commands) WHERE $6 = '' OR value->>'name' = $6 LIMIT $5) first) \
-         AS commands, CAST(jsonb_array_length(commands) AS BIGINT) AS changes FROM pushes \
-         WHERE repository_id = $1 AND id BETWEEN $2 AND $3 AND (state = 'committed' OR NOT $7) \
-         ORDER BY id DESC LIMIT $4",
+        r"/* pushes::read, sqlite */
+          SELECT u.id, repository_id, state, base_version, router, pusher, recovered_by, undecided,
+                 opened_at, closed_at, json_array_length(commands) AS changes,
+                 (SELECT json_group_array(json(value))
+                    FROM (SELECT c.value
+                            FROM json_each(u.commands) c
+                           WHERE ($2 = '' OR c.value->>'name' = $2)
+                             AND (c.value->>'old' IS NOT NULL OR NOT $3)
+                           LIMIT $4)) AS commands
+            FROM json_each($1) wanted
+           CROSS JOIN pushes u
+           WHERE u.id = wanted.value
+           ORDER BY wanted.key",
+        r"/* pushes::read, postgres */
+          SELECT u.id, repository_id, state, base_version, router, pusher, recovered_by, undecided,
+                 opened_at, closed_at, CAST(jsonb_array_length(commands) AS BIGINT) AS changes,
+                 (SELECT CAST(jsonb_agg(value) AS TEXT)
+                    FROM (SELECT value
+                            FROM jsonb_array_elements(u.commands)
+                           WHERE ($2 = '' OR value->>'name' = $2)
+                             AND (value->>'old' IS NOT NULL OR NOT $3)
+                           LIMIT $4) AS selected) AS commands
+            FROM unnest(CAST($1 AS BIGINT[])) WITH ORDINALITY AS wanted (id, place)
+            JOIN pushes u ON u.id = wanted.id
+           ORDER BY wanted.place",
     );
-    let ref_name = filter.ref_name.as_deref().unwrap_or_default();
+    let ids = Ids(ids.to_vec());
+    let ref_name = commands.ref_name.as_deref().unwrap_or_default();
     let rows: Vec<PushRecordRow> = on!(db, p => sqlx::query_as(sql)
-        .bind(repository).bind(filter.ids.0).bind(filter.ids.1).bind(filter.limit)
-        .bind(filter.max_commands).bind(ref_name).bind(filter.committed_only).fetch_all(p).await)
-    .sql_context("reading a repository's pushes")?;
+        .bind(&ids).bind(ref_name).bind(commands.existing_only).bind(commands.limit)
+        .fetch_all(p).await)
+    .sql_context("reading pushes")?;
     rows.into_iter().map(decode_row).collect()
 }
 
@@ -143,6 +262,7 @@ fn decode_row(row: PushRecordRow) -> Result<PushRecord> {
     Ok(PushRecord {
         commands: commands.map_err(invalid)?,
         id: row.id,
+        repository_id: row.repository_id,
         state: if row.state == "batched" { "open".to_owned() } else { row.state },
         base_version: row.base_version,
         router: row.router,

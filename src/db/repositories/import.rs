@@ -78,22 +78,8 @@ pub async fn plan_import(
     }
     let context = "planning an import";
     let mut tx = Tx::begin(db).await?;
-    // The counter row serializes concurrent imports of one name. A restored database has an
-    // outdated counter, so also skip every ID known from tombstones or disks.
-    let sql = tx.engine().sql(
-        "/* repositories::next_id, sqlite */ UPDATE counters \
-         SET value = 1 + max(value, (SELECT max(known.id) FROM (SELECT 0 AS id UNION ALL \
-         SELECT max(id) FROM repositories UNION ALL SELECT max(repository_id) FROM tombstones \
-         UNION ALL SELECT max(repository_id) FROM quarantine UNION ALL SELECT max(repository_id) \
-         FROM inventory_drift) AS known)) WHERE name = 'repository_id' RETURNING value",
-        "/* repositories::next_id, postgres */ UPDATE counters \
-         SET value = 1 + GREATEST(value, (SELECT max(known.id) FROM (SELECT max(id) AS id \
-         FROM repositories UNION ALL SELECT max(repository_id) FROM tombstones UNION ALL \
-         SELECT max(repository_id) FROM quarantine UNION ALL SELECT max(repository_id) \
-         FROM inventory_drift) AS known)) WHERE name = 'repository_id' RETURNING value",
-    );
-    let id: RepositoryId =
-        within!(&mut tx, c => sqlx::query_scalar(sql).fetch_one(c).await).sql_context(context)?;
+    // Comes first, because its row lock serializes concurrent imports of one name.
+    let id = allocate_id(&mut tx).await?;
     let existing: Option<ImportRow> = within!(&mut tx, c => sqlx::query_as(
         "/* repositories::import_of_name */ \
          SELECT id, name, object_format, replication_factor, bytes, fileserver_ids FROM imports \
@@ -123,6 +109,45 @@ pub async fn plan_import(
         bytes,
         fileservers,
     })
+}
+
+/// Allocates a repository ID: the milliseconds since `repository_id_origin`.
+///
+/// A restored or failed-over database does not know the IDs that it forgot, but the clock has moved
+/// past them. See `docs/decisions/0017-repository-ids.md`.
+async fn allocate_id(tx: &mut Tx) -> Result<RepositoryId> {
+    let context = "allocating a repository ID";
+    // IDs also exceed every known one, because the clock can stall or step back.
+    let id: RepositoryId = within!(&mut *tx, c => sqlx::query_scalar(
+        r"/* repositories::next_id */
+          UPDATE counters
+             SET value = 1 + (
+                 SELECT max(taken.id)
+                   FROM (SELECT counters.value AS id
+                         UNION ALL SELECT (SELECT now FROM clock) - origin.value - 1
+                                     FROM counters origin
+                                    WHERE origin.name = 'repository_id_origin'
+                         UNION ALL SELECT max(id) FROM repositories
+                         UNION ALL SELECT max(repository_id) FROM tombstones
+                         UNION ALL SELECT max(repository_id) FROM quarantine
+                         UNION ALL SELECT max(repository_id) FROM inventory_drift) AS taken)
+           WHERE name = 'repository_id'
+          RETURNING value",
+    )
+    .fetch_one(c).await)
+    .sql_context(context)?;
+    // If the ID is ahead of the clock, the origin follows it. Otherwise IDs would be consecutive
+    // until the clock caught up, and a restore in that time would repeat them.
+    within!(tx, c => sqlx::query(
+        r"/* repositories::move_id_origin */
+          UPDATE counters
+             SET value = (SELECT now FROM clock) - $1
+           WHERE name = 'repository_id_origin'
+             AND value > (SELECT now FROM clock) - $1",
+    )
+    .bind(id).execute(c).await.map(drop))
+    .sql_context(context)?;
+    Ok(id)
 }
 
 pub(super) async fn ensure_name_unused(tx: &mut Tx, name: &str) -> Result<()> {

@@ -11,6 +11,7 @@
 )]
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 use serde_json::Map;
 use trued_model::finding::{PlanHints, Subject, Violation};
@@ -122,9 +123,8 @@ async fn next_moves<S: Snapshot>(
     now: Timestamp,
 ) -> Result<Vec<Violation>, S::Error> {
     let goal = rows.goal;
-    let (pool, max_id) = load_pool(snapshot, goal, members).await?;
-    // Multiples of the golden ratio spread evenly over the ID range.
-    let start = (((now / SAMPLE_PERIOD) as f64 * 0.618_033_988_75).fract() * max_id as f64) as i64;
+    let (pool, ids) = load_pool(snapshot, goal, members).await?;
+    let start = sample_start(&ids, now);
     let mut violations = Vec::new();
     for source in pool.sources() {
         let id = source.disk.id;
@@ -165,14 +165,22 @@ async fn next_moves<S: Snapshot>(
     Ok(violations)
 }
 
-/// Returns the pool and the highest repository ID.
+/// Returns the repository ID at which this period's sample starts. IDs begin far above zero.
+fn sample_start(ids: &RangeInclusive<i64>, now: Timestamp) -> i64 {
+    // Multiples of the golden ratio spread evenly over the range.
+    let fraction = ((now / SAMPLE_PERIOD) as f64 * 0.618_033_988_75).fract();
+    ids.start() + (fraction * (ids.end() - ids.start()) as f64) as i64
+}
+
+/// Returns the pool and the range of repository IDs.
 async fn load_pool<S: Snapshot>(
     snapshot: &mut S,
     goal: &Goal,
     members: &BTreeMap<FileserverId, Member>,
-) -> Result<(Pool, i64), S::Error> {
+) -> Result<(Pool, RangeInclusive<i64>), S::Error> {
     let statement = Statement::internal(
         "SELECT u.fileserver_id, u.rack_id, u.capacity, u.utilization, u.accepts_replicas,
+                (SELECT min(id) FROM repositories) AS min_id,
                 (SELECT max(id) FROM repositories) AS max_id,
                 (SELECT value FROM counters WHERE name = 'repositories') AS repositories,
                 (SELECT value FROM counters WHERE name = 'replicas') AS replicas
@@ -205,7 +213,7 @@ async fn load_pool<S: Snapshot>(
     let total = |name| table.rows().next().and_then(|row| row.integer(name)).unwrap_or(0);
     pool.dataset_bytes =
         used_bytes * total("repositories") as f64 / total("replicas").max(1) as f64;
-    Ok((pool, total("max_id")))
+    Ok((pool, total("min_id")..=total("max_id")))
 }
 
 /// Returns the movable replicas among [`SAMPLE_SIZE`] of a fileserver's, starting at repository
@@ -258,4 +266,18 @@ async fn sample<S: Snapshot>(
         }
     }
     Ok(replicas)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn samples_cover_ids_that_begin_far_above_zero() {
+        let first = 60_000_000_000;
+        let tenth =
+            |period| (sample_start(&(first..=first + 1_000), period * SAMPLE_PERIOD) - first) / 100;
+        let tenths: std::collections::BTreeSet<_> = (0..24).map(tenth).collect();
+        assert_eq!(tenths, (0..10).collect());
+    }
 }

@@ -124,6 +124,27 @@ async fn applies_what_all_replicas_show_and_lists_the_rest() {
 }
 
 #[tokio::test]
+async fn never_merges_two_repositories_that_share_an_id() {
+    let scratch = database(&["second"]).await;
+    let db = scratch.database();
+    // The database knows ID 1, but not ID 2.
+    let disks = [1, 2].map(|id| {
+        let (id, mut replicas) = on_disk(id, "second", &[(1, 1), (2, 1)]);
+        replicas.extend(on_disk(id.0, "first", &[(3, 5), (4, 5)]).1);
+        (id, replicas)
+    });
+    let report = import(db, &disks, Unscanned::default(), false).await;
+    let advice = commands(&report);
+    assert_eq!(advice.len(), 2, "{report:#?}");
+    assert_eq!(advice[0], "trued repo import DIRECTORY --name first");
+    assert!(advice[1].starts_with("trued repo import"), "{report:#?}");
+    assert_eq!(rows(db).await, ["second v1"]);
+    let replicas = repositories::replicas_of(db, &[RepositoryId(1)]).await.unwrap();
+    assert_eq!(replicas.len(), 3, "no replica of the other repository is recorded");
+    scratch.close().await;
+}
+
+#[tokio::test]
 async fn waits_for_an_unreachable_replica() {
     let scratch = database(&["old"]).await;
     let db = scratch.database();

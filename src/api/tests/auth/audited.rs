@@ -160,6 +160,9 @@ async fn change_repositories(checker: &mut AuditChecker) {
     let (_, details) = checker.fixture.send("GET", "/api/v1/repositories/b", None).await;
     record_push(&checker.fixture, RepositoryId(details["id"].as_i64().unwrap())).await;
     checker.change("POST", "/repositories/{name}/undo", "b", json!({ "reason": REASON })).await;
+    let (_, log) = checker.fixture.send("GET", "/api/v1/pushes", None).await;
+    let payload = json!({ "pushes": [log["pushes"][0]["id"]], "reason": REASON });
+    checker.change("POST", "/pushes/undo", "", payload).await;
     let fileserver = &details["replicas"][0]["fileserver"];
     let payload =
         json!({ "repository": "b", "fileserver": fileserver, "for_ms": 1_000, "reason": REASON });

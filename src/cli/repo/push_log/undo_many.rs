@@ -1,0 +1,195 @@
+//! `trued repo undo --user`: reverts a user's pushes in a period, across repositories.
+//!
+//! The pushes are selected once and then named by ID, so the undo covers exactly those that the
+//! operator confirmed.
+
+use super::read_page;
+use crate::args::{GlobalArgs, UndoArgs};
+use crate::client::ApiClient;
+use crate::confirm::confirm_by_name;
+use crate::failure::{CliError, Exit};
+use crate::output::{self, escape_control_chars};
+use std::collections::BTreeMap;
+use trued_api_types::{PushUndoResult, UndoOutcome, UndoPushesRequest, UndoPushesResponse};
+use trued_model::id::RepositoryId;
+
+/// Pushes that one command selects. Their results are held in memory.
+const MAX_SELECTED_PUSHES: usize = 100_000;
+
+/// The pushes to undo.
+#[derive(Debug, Default)]
+struct Selection {
+    /// Push IDs by repository.
+    pushes: BTreeMap<RepositoryId, Vec<i64>>,
+    /// Pushes that match but cannot be sent.
+    failed: Vec<PushUndoResult>,
+}
+
+/// Previews the undo, asks for confirmation and applies it.
+pub(super) async fn run(global: &GlobalArgs, args: &UndoArgs, user: &str) -> anyhow::Result<Exit> {
+    let client = ApiClient::new(global)?.with_goal_timeout();
+    let selection = select(&client, args).await?;
+    let preview = send(&client, args, &selection, true).await?;
+    let has_work = preview
+        .pushes
+        .iter()
+        .any(|result| matches!(result.outcome, UndoOutcome::Reverted | UndoOutcome::Skipped));
+    if args.change.dry_run || !has_work {
+        return report(global, &preview, true);
+    }
+    eprintln!("{}", escape_control_chars(&render(&preview, true)));
+    confirm_by_name(user, &summarize(&preview, true), args.yes)?;
+    report(global, &send(&client, args, &selection, false).await?, false)
+}
+
+async fn select(client: &ApiClient, args: &UndoArgs) -> anyhow::Result<Selection> {
+    let mut selection = Selection::default();
+    let mut count = 0;
+    let mut before = None;
+    loop {
+        let query = vec![("limit", UndoPushesRequest::MAX_PUSHES.to_string())];
+        let page = read_page(client, args.name.as_deref(), &args.selection, before, query).await?;
+        for push in page.pushes.into_iter().filter(|push| push.state == "committed") {
+            count += 1;
+            let is_forced =
+                push.refs.iter().any(|change| change.new.is_none() || change.forced == Some(true));
+            if args.selection.forced && !is_forced {
+                selection.failed.push(PushUndoResult {
+                    push: push.id,
+                    repository: Some(push.repository),
+                    outcome: UndoOutcome::Failed,
+                    message: "no replica could tell whether it was forced; try again, or omit \
+                              --forced"
+                        .to_owned(),
+                });
+                continue;
+            }
+            let ids = selection.pushes.entry(push.repository_id).or_default();
+            ids.push(push.id);
+            if ids.len() > UndoPushesRequest::MAX_PUSHES {
+                let limit = UndoPushesRequest::MAX_PUSHES;
+                return Err(too_many(&format!("{limit} pushes to {}", push.repository)));
+            }
+        }
+        if count > MAX_SELECTED_PUSHES {
+            return Err(too_many(&format!("{MAX_SELECTED_PUSHES} pushes")));
+        }
+        before = page.next;
+        if before.is_none() {
+            return Ok(selection);
+        }
+    }
+}
+
+fn too_many(limit: &str) -> anyhow::Error {
+    CliError::usage(format!("more than {limit} match; nothing was changed"))
+        .hint("undo shorter periods with --since and --until, the latest first")
+        .into()
+}
+
+/// Packs the pushes into requests, keeping those of one repository together.
+fn batches(pushes: &BTreeMap<RepositoryId, Vec<i64>>) -> Vec<Vec<i64>> {
+    let mut batches: Vec<Vec<i64>> = Vec::new();
+    let mut repositories = 0;
+    for ids in pushes.values() {
+        match batches.last_mut() {
+            Some(batch)
+                if repositories < UndoPushesRequest::MAX_REPOSITORIES
+                    && batch.len() + ids.len() <= UndoPushesRequest::MAX_PUSHES =>
+            {
+                batch.extend(ids);
+                repositories += 1;
+            }
+            _ => {
+                batches.push(ids.clone());
+                repositories = 1;
+            }
+        }
+    }
+    batches
+}
+
+async fn send(
+    client: &ApiClient,
+    args: &UndoArgs,
+    selection: &Selection,
+    dry_run: bool,
+) -> anyhow::Result<UndoPushesResponse> {
+    let mut all = UndoPushesResponse::default();
+    for pushes in batches(&selection.pushes) {
+        let reason = args.change.reason.clone();
+        let request = UndoPushesRequest { pushes, skip_moved: args.skip_moved, reason, dry_run };
+        let response: anyhow::Result<UndoPushesResponse> =
+            client.post(&["pushes", "undo"], &request).await;
+        let response = response.inspect_err(|_| {
+            if !dry_run {
+                eprintln!("{}", escape_control_chars(&render(&all, dry_run)));
+                eprintln!("the undo was interrupted; repeating it for the same period is safe");
+            }
+        })?;
+        all.changed |= response.changed;
+        all.pushes.extend(response.pushes);
+    }
+    all.pushes.extend(selection.failed.iter().cloned());
+    Ok(all)
+}
+
+fn report(
+    global: &GlobalArgs,
+    results: &UndoPushesResponse,
+    dry_run: bool,
+) -> anyhow::Result<Exit> {
+    output::print_value(global.output, results, || {
+        format!("{}\n{}", render(results, dry_run), summarize(results, dry_run))
+    })?;
+    let has_failure = results.pushes.iter().any(|result| result.outcome == UndoOutcome::Failed);
+    Ok(if has_failure { Exit::Failed } else { Exit::Done })
+}
+
+const fn label(outcome: UndoOutcome, dry_run: bool) -> &'static str {
+    match outcome {
+        UndoOutcome::Reverted if dry_run => "to revert",
+        UndoOutcome::Reverted => "reverted",
+        UndoOutcome::Unchanged => "unchanged",
+        UndoOutcome::Skipped => "skipped",
+        UndoOutcome::Failed => "failed",
+    }
+}
+
+fn render(results: &UndoPushesResponse, dry_run: bool) -> String {
+    let rows = results.pushes.iter().map(|result| {
+        vec![
+            result.repository.clone().unwrap_or_else(|| "-".to_owned()),
+            result.push.to_string(),
+            label(result.outcome, dry_run).to_owned(),
+            result.message.clone(),
+        ]
+    });
+    output::table(&["REPOSITORY", "PUSH", "OUTCOME", "DETAILS"], rows)
+}
+
+fn summarize(results: &UndoPushesResponse, dry_run: bool) -> String {
+    let outcomes =
+        [UndoOutcome::Reverted, UndoOutcome::Unchanged, UndoOutcome::Skipped, UndoOutcome::Failed];
+    let counts = outcomes.map(|outcome| {
+        let count = results.pushes.iter().filter(|result| result.outcome == outcome).count();
+        format!("{count} {}", label(outcome, dry_run))
+    });
+    format!("pushes: {}", counts.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_respect_both_limits_and_never_split_a_repository() {
+        let sizes = |counts: &[usize]| -> Vec<usize> {
+            let pushes = (1..).map(RepositoryId).zip(counts.iter().map(|count| vec![0; *count]));
+            batches(&pushes.collect()).iter().map(Vec::len).collect()
+        };
+        assert_eq!(sizes(&[1; 250]), [100, 100, 50]);
+        assert_eq!(sizes(&[600, 400, 1, 1_000]), [1_000, 1, 1_000]);
+        assert!(sizes(&[]).is_empty());
+    }
+}
