@@ -184,6 +184,9 @@ CREATE TABLE components (
     saturated_at BIGINT,          -- when saturation was last reported
     key_error  TEXT,              -- why the last update of an agent's trusted keys failed
     key_error_at BIGINT,          -- time of that update
+    lfs_store_error TEXT,         -- why it could not use the LFS store at its last heartbeat
+    backup_store_error TEXT,      -- the same for the backup store
+    redis_error TEXT,             -- the same for Redis
     revoked_at BIGINT             -- when the key was revoked
 );
 

@@ -182,6 +182,34 @@ tests:
       - eval_time: 15m
         alertname: TruedBacklogStalled
         exp_alerts: []
+  - name: stores are down
+    interval: 1m
+    input_series:
+      - series: 'trued_health_code{code="LFS_STORE_DOWN",instance="ctl-1"}'
+        values: '0 1x9 0x10'
+      - series: 'trued_health_code{code="BACKUP_STORE_DOWN",instance="ctl-1"}'
+        values: '0 1x9 0x10'
+    alert_rule_test:
+      - eval_time: 8m
+        alertname: TruedUnavailable
+        exp_alerts:
+          - exp_labels: { severity: page, code: LFS_STORE_DOWN }
+            exp_annotations:
+              summary: "Git clients cannot read or push: LFS_STORE_DOWN"
+              runbook: docs/runbook/REPOSITORY_UNAVAILABLE.md
+      - eval_time: 15m
+        alertname: TruedUnavailable
+        exp_alerts: []
+      - eval_time: 8m
+        alertname: TruedBacklogStalled
+        exp_alerts:
+          - exp_labels: { severity: ticket }
+            exp_annotations:
+              summary: "Repairs make no progress or keep failing"
+              runbook: docs/runbook/BACKLOG_STALLED.md
+      - eval_time: 15m
+        alertname: TruedBacklogStalled
+        exp_alerts: []
   - name: TruedGoalUnknown
     interval: 1m
     input_series:

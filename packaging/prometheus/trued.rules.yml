@@ -31,7 +31,7 @@ groups:
           runbook: docs/runbook/NO_REPLICA.md
 
       - alert: TruedUnavailable
-        expr: max by (code) (trued_health_code{code=~"ROUTERS_DOWN|REPOSITORY_UNAVAILABLE|REPOSITORY_READ_ONLY"}) == 1
+        expr: max by (code) (trued_health_code{code=~"ROUTERS_DOWN|REPOSITORY_UNAVAILABLE|REPOSITORY_READ_ONLY|LFS_STORE_DOWN"}) == 1
         for: 2m
         labels: { severity: page }
         annotations:
@@ -76,7 +76,7 @@ groups:
           runbook: docs/runbook/ROUTERS_FAILING.md
 
       - alert: TruedBacklogStalled
-        expr: max(trued_health_code{code=~"BACKLOG_STALLED|REPAIR_FAILING"}) == 1
+        expr: max(trued_health_code{code=~"BACKLOG_STALLED|REPAIR_FAILING|BACKUP_STORE_DOWN"}) == 1
         for: 5m
         labels: { severity: ticket }
         annotations:

@@ -10,6 +10,7 @@ use chrono::DateTime;
 use trued_api_types::{
     GoalForecast, HealthCode, HealthReport, MutedCode, RepositoryCounts, RoleCount,
 };
+use trued_db::components::DependencyErrors;
 use trued_db::drains::Drain;
 use trued_db::pauses::Pause;
 use trued_db::pushes::RecentPushCounts;
@@ -28,6 +29,7 @@ use crate::state::Admin;
 
 pub use repairs::missing_repair_files;
 
+mod dependencies;
 pub mod muted;
 mod repairs;
 mod service;
@@ -65,6 +67,8 @@ pub const ALL: &[&str] = &[
     "DATABASE_BEHIND",
     "FILESERVER_DOWN",
     "COMPONENT_DOWN",
+    "LFS_STORE_DOWN",
+    "BACKUP_STORE_DOWN",
     "PUSHES_FAILING",
     "SATURATED",
     "UNKNOWN_REPOSITORY",
@@ -129,8 +133,10 @@ pub struct HealthInputs<'a> {
     pub missing_repair_files: &'a [(String, String)],
     /// Database error, if any.
     pub database_error: Option<&'a str>,
-    /// Redis error, if Redis is configured and failing.
+    /// Redis error of this process, if Redis is configured and failing.
     pub redis_error: Option<&'a str>,
+    /// What the running components cannot use.
+    pub dependency_errors: &'a [DependencyErrors],
     /// Active pauses, including muted health codes.
     pub pauses: &'a [Pause],
     /// Current time.
@@ -258,7 +264,9 @@ fn run_check(code: &str, inputs: &HealthInputs<'_>) -> Option<HealthCode> {
         "OVERRIDE_INVALID" => invalid_overrides(inputs),
         "BREAKER_OPEN" => circuit_breaker_tripped(inputs),
         "BACKLOG_STALLED" => backlog_stalled(inputs),
-        "REDIS_DOWN" => redis_down(inputs),
+        "REDIS_DOWN" => dependencies::redis_down(inputs),
+        "LFS_STORE_DOWN" => dependencies::lfs_store_down(inputs),
+        "BACKUP_STORE_DOWN" => dependencies::backup_store_down(inputs),
         "DRAIN_STALLED" => drain_stalled(inputs),
         "HEADROOM_LOW" => headroom_low(inputs),
         _ => fileserver_down(inputs),
@@ -427,14 +435,6 @@ fn database_down(inputs: &HealthInputs<'_>) -> CheckResult {
     let hint = "pushes fail until a server accepts writes, and clones continue for at least \
          route_cache.max_stale; reconnection is automatic";
     Some((message, hint.to_owned()))
-}
-
-fn redis_down(inputs: &HealthInputs<'_>) -> CheckResult {
-    let message = format!("Redis is not delivering notifications: {}", inputs.redis_error?);
-    Some((
-        message,
-        "no work is lost: workers poll the database every queue.poll_interval".to_owned(),
-    ))
 }
 
 /// Raised when replicas remain, none has moved for ten minutes, and no attempt is working on them.

@@ -120,6 +120,7 @@ fn status_without_database(admin: &Admin, db_error: &str) -> FleetStatus {
         missing_repair_files: &missing_files,
         database_error: Some(db_error),
         redis_error: redis.as_deref(),
+        dependency_errors: &[],
         pauses: &[],
         now: 0,
     };
@@ -208,6 +209,7 @@ pub(super) async fn assess(
     let (states, overdue, outlooks, invalid_overrides) = facts.0?;
     let (breakers, held, drains, pauses, components, key_errors, saturated) = facts.1?;
     let (repositories, unknown, ahead, recent_pushes, stalled) = facts.2?;
+    let dependency_errors = components::dependency_errors(db, now - HEARTBEAT_TIMEOUT).await?;
     let is_expected = |server: &&Fileserver| !health_checks::is_retired_or_lost(server, &drains);
     let expected: Vec<&Fileserver> = all.iter().filter(is_expected).collect();
     let roles = role_counts(&components, &expected);
@@ -238,6 +240,7 @@ pub(super) async fn assess(
         missing_repair_files: &missing_files,
         database_error: db_error,
         redis_error: redis.as_deref(),
+        dependency_errors: &dependency_errors,
         pauses: &pauses,
         now,
     };

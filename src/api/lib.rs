@@ -14,6 +14,7 @@ pub mod openapi;
 pub mod probes;
 mod retry;
 pub mod routes;
+pub mod starting;
 pub mod state;
 pub mod ui;
 pub mod v1;

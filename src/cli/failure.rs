@@ -83,7 +83,7 @@ pub fn exit_code_of(error: &anyhow::Error) -> Exit {
         if let Some(kind) = ServerErrorKind::of(cause) {
             return match kind {
                 ServerErrorKind::Invalid => Exit::Usage,
-                ServerErrorKind::Unreachable => Exit::Unreachable,
+                ServerErrorKind::Unreachable | ServerErrorKind::Outage => Exit::Unreachable,
                 ServerErrorKind::TimedOut => Exit::TimedOut,
                 ServerErrorKind::Failed => Exit::Failed,
             };

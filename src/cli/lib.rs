@@ -108,12 +108,29 @@ pub fn execute<A>(
     }
 }
 
+/// Hides what this process and its children create from other users, including scratch clones and
+/// the files that git writes. Keeps a umask that already denies others all access.
+fn restrict_umask() {
+    use rustix::fs::Mode;
+    let inherited = rustix::process::umask(Mode::RWXG | Mode::RWXO);
+    if inherited.contains(Mode::RWXO) {
+        rustix::process::umask(inherited);
+    }
+}
+
 /// Runs one command.
 ///
 /// # Errors
 /// Returns the command's error.
 pub async fn run(arguments: Arguments) -> anyhow::Result<Exit> {
     let Arguments { global, command } = arguments;
+    // These commands write only files that are meant for other users: definitions and manuals.
+    if !matches!(
+        command,
+        Command::Config(_) | Command::Goal(_) | Command::Repair(_) | Command::Man { .. }
+    ) {
+        restrict_umask();
+    }
     let human_readable = matches!(command, Command::Up(_));
     // Service name for traces. Only long-running commands have one.
     let service_name = match command {

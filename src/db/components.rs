@@ -322,6 +322,66 @@ pub async fn key_errors(db: &Database, since: Timestamp) -> Result<Vec<(String, 
     .sql_context("reading failed key updates")
 }
 
+/// Why a component cannot use each of the dependencies that it can run without. `None` means that
+/// the dependency works, or that the component does not use it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, sqlx::FromRow)]
+pub struct DependencyErrors {
+    /// Component ID.
+    pub component: String,
+    /// The error of the store at `lfs.url`.
+    pub lfs_store: Option<String>,
+    /// The error of the store at `backup.url`.
+    pub backup_store: Option<String>,
+    /// The error of the server at `redis.url`.
+    pub redis: Option<String>,
+}
+
+/// Replaces a component's errors. Writes nothing if they are unchanged.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn record_dependency_errors(db: &Database, errors: &DependencyErrors) -> Result<()> {
+    // The text can come from another server, and is printed on terminals.
+    let printable = |error: Option<&str>| -> Option<String> {
+        Some(error?.chars().filter(|c| !c.is_control()).take(512).collect())
+    };
+    on_writer!(db, p => sqlx::query(
+        r"/* components::record_dependency_errors */
+          UPDATE components
+             SET lfs_store_error = $2, backup_store_error = $3, redis_error = $4
+           WHERE id = $1
+             AND (lfs_store_error IS DISTINCT FROM CAST($2 AS TEXT)
+                  OR backup_store_error IS DISTINCT FROM CAST($3 AS TEXT)
+                  OR redis_error IS DISTINCT FROM CAST($4 AS TEXT))",
+    )
+    .bind(&errors.component)
+    .bind(printable(errors.lfs_store.as_deref()))
+    .bind(printable(errors.backup_store.as_deref()))
+    .bind(printable(errors.redis.as_deref()))
+    .execute(p).await.map(drop))
+    .sql_context("recording the state of a component's dependencies")
+}
+
+/// Returns the components that have an error and sent a heartbeat after `since`, ordered by ID.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn dependency_errors(db: &Database, since: Timestamp) -> Result<Vec<DependencyErrors>> {
+    on!(db, p => sqlx::query_as(
+        r"/* components::dependency_errors */
+          SELECT id AS component, lfs_store_error AS lfs_store,
+                 backup_store_error AS backup_store, redis_error AS redis
+            FROM components
+           WHERE seen_at > $1
+             AND revoked_at IS NULL
+             AND COALESCE(lfs_store_error, backup_store_error, redis_error) IS NOT NULL
+           ORDER BY id
+           LIMIT 1000",
+    )
+    .bind(since).fetch_all(p).await)
+    .sql_context("reading the state of the components' dependencies")
+}
+
 /// Records a heartbeat, and the start time if `started` is set.
 ///
 /// # Errors

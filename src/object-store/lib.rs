@@ -2,9 +2,14 @@
 //!
 //! A write is atomic: an object appears complete and synced, or not at all. Transfers are streamed.
 //! Keys are `/`-separated paths that trued builds itself, never from a name that a client chose.
+//!
+//! An object is reported as missing only by a store that is there. A directory or bucket that has
+//! vanished is [unavailable](StoreError::Unavailable), and is never recreated.
 
 mod digest;
+mod directory;
 pub mod lfs;
+mod monitor;
 mod s3_client;
 #[cfg(test)]
 mod tests;
@@ -13,14 +18,15 @@ pub use digest::{Digest, Sha256Hash, verify};
 
 use bytes::Bytes;
 use digest::DigestBuilder;
-use futures::stream::BoxStream;
+use directory::Directory;
+use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryStreamExt as _};
+use monitor::{PROBE_KEY, StoreHealth};
 use object_store::aws::AmazonS3Builder;
-use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{
-    GetOptions, GetRange, ObjectStore, ObjectStoreExt as _, PutMode, PutPayload, RetryConfig,
+    GetOptions, GetRange, GetResult, ObjectStore, ObjectStoreExt as _, PutMode, RetryConfig,
     WriteMultipart,
 };
 use std::fmt;
@@ -37,7 +43,7 @@ use trued_runtime::http::TrustedRoots;
 const MIN_PART_BYTES: u64 = 5 << 20;
 /// Part size for an upload of unknown length, which may then have up to 156 GiB.
 const DEFAULT_PART_BYTES: u64 = 16 << 20;
-/// Part size in a directory, where a part is only a write. Small parts allow many uploads at once.
+/// A directory is written chunk by chunk, so its parts are no larger than a chunk from the network.
 const DIRECTORY_PART_BYTES: u64 = 1 << 20;
 /// Bytes that the HTTP client buffers for one request to S3.
 const S3_BUFFER_BYTES: u64 = 1 << 20;
@@ -136,9 +142,10 @@ pub enum StoreError {
 }
 
 impl From<object_store::Error> for StoreError {
+    /// The library reports a missing bucket like a missing object, so its `NotFound` proves nothing
+    /// until `Connection::found` has confirmed it.
     fn from(error: object_store::Error) -> Self {
         match error {
-            object_store::Error::NotFound { path, .. } => Self::NotFound(path),
             object_store::Error::AlreadyExists { path, .. } => Self::AlreadyExists(path),
             other => Self::Unavailable(other.to_string()),
         }
@@ -169,35 +176,98 @@ pub struct StoredObject {
 /// as [`io::Error`]s that `StoreError::from` converts back.
 #[derive(Debug, Clone)]
 pub struct Store {
-    objects: Arc<dyn ObjectStore>,
+    backend: Backend,
     url: StoreUrl,
+    health: Arc<StoreHealth>,
+}
+
+#[derive(Debug, Clone)]
+enum Backend {
+    Directory(PathBuf),
+    S3(Arc<dyn ObjectStore>),
+}
+
+impl Backend {
+    async fn connect(&self) -> Result<Connection, StoreError> {
+        Ok(match self {
+            Self::Directory(path) => Connection::Directory(Directory::open(path).await?),
+            Self::S3(bucket) => Connection::S3(Arc::clone(bucket)),
+        })
+    }
+}
+
+/// A store for the duration of one operation.
+enum Connection {
+    Directory(Directory),
+    S3(Arc<dyn ObjectStore>),
+}
+
+impl Connection {
+    fn objects(&self) -> &dyn ObjectStore {
+        match self {
+            Self::Directory(directory) => &directory.files,
+            Self::S3(bucket) => bucket.as_ref(),
+        }
+    }
+
+    /// Checks that the directory or bucket is there.
+    async fn check_present(&self) -> Result<(), StoreError> {
+        match self {
+            Self::Directory(directory) => directory.check_unchanged().await,
+            // Unlike a request for an object, a listing succeeds only if the bucket exists.
+            Self::S3(bucket) => {
+                bucket.list(Some(&PROBE_KEY.into())).try_next().await?;
+                Ok(())
+            }
+        }
+    }
+
+    /// Converts the result of a request for one object. Returns `None` if the store is there and
+    /// the object is not.
+    async fn found<T>(&self, result: object_store::Result<T>) -> Result<Option<T>, StoreError> {
+        match result {
+            Err(object_store::Error::NotFound { .. }) => self.check_present().await.map(|()| None),
+            other => Ok(Some(other?)),
+        }
+    }
+
+    /// Checks that a finished listing is complete. That of a vanished directory ends silently.
+    async fn check_listing(&self) -> Result<(), StoreError> {
+        match self {
+            Self::Directory(directory) => directory.check_unchanged().await,
+            Self::S3(_) => Ok(()),
+        }
+    }
 }
 
 impl Store {
-    /// Opens a store without contacting it. A directory must exist, so that a typo or a missing
-    /// mount is noticed. S3 takes its endpoint, region and credentials from the `AWS_*` environment
-    /// variables or from the instance's role.
+    /// Opens a store without contacting it, so it need not be available yet. S3 takes its endpoint,
+    /// region and credentials from the `AWS_*` environment variables or from the instance's role.
     ///
     /// # Errors
-    /// Fails if the directory does not exist or the S3 settings are invalid.
+    /// Fails if the S3 settings are invalid.
     pub fn open(url: &StoreUrl, roots: &TrustedRoots) -> anyhow::Result<Self> {
-        let objects: Arc<dyn ObjectStore> = match url {
-            StoreUrl::Directory(path) => {
-                anyhow::ensure!(path.is_dir(), "{url} is not a directory");
-                let files = LocalFileSystem::new_with_prefix(path)?;
-                Arc::new(files.with_fsync(true).with_automatic_cleanup(true))
-            }
+        Self::open_with(url, roots, AmazonS3Builder::from_env())
+    }
+
+    fn open_with(
+        url: &StoreUrl,
+        roots: &TrustedRoots,
+        s3_settings: AmazonS3Builder,
+    ) -> anyhow::Result<Self> {
+        let backend = match url {
+            StoreUrl::Directory(path) => Backend::Directory(path.clone()),
             StoreUrl::S3 { bucket, prefix } => {
                 let retry_timeout = Duration::from_secs(30);
-                let bucket = AmazonS3Builder::from_env()
+                let bucket = s3_settings
                     .with_bucket_name(bucket)
                     .with_retry(RetryConfig { max_retries: 5, retry_timeout, ..Default::default() })
                     .with_http_connector(s3_client::S3Client::new(roots)?)
                     .build()?;
-                Arc::new(PrefixStore::new(bucket, prefix.as_str()))
+                Backend::S3(Arc::new(PrefixStore::new(bucket, prefix.as_str())))
             }
         };
-        Ok(Self { objects, url: url.clone() })
+        Ok(Self { backend, url: url.clone(), health: Arc::default() })
     }
 
     /// Returns the store's location, which contains no secret.
@@ -206,14 +276,9 @@ impl Store {
         &self.url
     }
 
-    /// Checks that a directory still exists. After an unmount, writes would recreate it on the
-    /// wrong filesystem and reads would report every object as missing.
-    async fn objects(&self) -> Result<&Arc<dyn ObjectStore>, StoreError> {
-        if let StoreUrl::Directory(path) = &self.url {
-            let unavailable = |error| StoreError::Unavailable(format!("{}: {error}", self.url));
-            tokio::fs::metadata(path).await.map_err(unavailable)?;
-        }
-        Ok(&self.objects)
+    async fn connect(&self) -> Result<Connection, StoreError> {
+        self.check_not_hung()?;
+        self.backend.connect().await
     }
 
     /// Writes a small object, replacing any existing one.
@@ -221,16 +286,36 @@ impl Store {
     /// # Errors
     /// See [`Store`].
     pub async fn put(&self, key: &str, content: Bytes) -> Result<(), StoreError> {
-        self.objects().await?.put(&key.into(), content.into()).await?;
-        Ok(())
+        self.note_write(self.write(key, content, PutMode::Overwrite).await)
     }
 
-    /// Writes a small object only if the key is unused.
+    /// Writes a small object only if the key is unused. An S3 store without conditional writes is
+    /// asked first instead, which does not exclude a concurrent writer.
     ///
     /// # Errors
     /// Returns [`StoreError::AlreadyExists`] otherwise.
     pub async fn create(&self, key: &str, content: Bytes) -> Result<(), StoreError> {
-        self.objects().await?.put_opts(&key.into(), content.into(), PutMode::Create.into()).await?;
+        self.note_write(self.write(key, content, PutMode::Create).await)
+    }
+
+    async fn write(&self, key: &str, content: Bytes, mode: PutMode) -> Result<(), StoreError> {
+        let bucket = match self.connect().await? {
+            Connection::Directory(directory) => {
+                return directory.write(key, stream::iter([Ok(content)]).boxed(), mode).await;
+            }
+            Connection::S3(bucket) => bucket,
+        };
+        let path = Path::from(key);
+        let is_conditional = mode == PutMode::Create;
+        match bucket.put_opts(&path, content.clone().into(), mode.into()).await {
+            Err(error) if is_conditional && s3_client::is_not_implemented(&error) => {
+                if self.size(key).await?.is_some() {
+                    return Err(StoreError::AlreadyExists(key.to_owned()));
+                }
+                bucket.put(&path, content.into()).await?
+            }
+            result => result?,
+        };
         Ok(())
     }
 
@@ -245,42 +330,23 @@ impl Store {
         body: ByteStream,
         expected: Option<Digest>,
     ) -> Result<Digest, StoreError> {
-        let (mut body, part_bytes) = match expected {
-            Some(digest) => (verify(body, digest), self.url.part_bytes(digest.size)),
-            None => (body, DEFAULT_PART_BYTES),
+        let connection = self.connect().await?;
+        let mut digest = DigestBuilder::default();
+        let body = match expected {
+            Some(expected) => verify(body, expected),
+            None => body.inspect_ok(|chunk| digest.update(chunk)).boxed(),
         };
-        let part_bytes = usize::try_from(part_bytes).unwrap_or(usize::MAX);
-        let (path, mut digest, mut first_part) = (key.into(), DigestBuilder::default(), Vec::new());
-        let mut hash = |chunk: &Bytes| {
-            if expected.is_none() {
-                digest.update(chunk);
+        let written = match connection {
+            Connection::Directory(directory) => {
+                directory.write(key, body, PutMode::Overwrite).await
+            }
+            Connection::S3(bucket) => {
+                let part_bytes =
+                    expected.map_or(DEFAULT_PART_BYTES, |digest| self.url.part_bytes(digest.size));
+                upload_in_parts(bucket.as_ref(), &key.into(), body, part_bytes).await
             }
         };
-        while first_part.len() < part_bytes {
-            let Some(chunk) = body.try_next().await? else {
-                self.objects().await?.put(&path, PutPayload::from(first_part)).await?;
-                return Ok(expected.unwrap_or_else(|| digest.finish()));
-            };
-            hash(&chunk);
-            first_part.extend_from_slice(&chunk);
-        }
-        let upload = self.objects().await?.put_multipart(&path).await?;
-        let mut parts = WriteMultipart::new_with_chunk_size(upload, part_bytes);
-        parts.put(first_part.into());
-        let written = async {
-            while let Some(chunk) = body.try_next().await? {
-                hash(&chunk);
-                // Copying releases the network buffer, which may be much larger than the chunk.
-                parts.write(&chunk);
-                parts.wait_for_capacity(2).await?;
-            }
-            Ok::<(), StoreError>(())
-        };
-        if let Err(error) = written.await {
-            let _ = parts.abort().await;
-            return Err(error);
-        }
-        parts.finish().await?;
+        self.note_write(written)?;
         Ok(expected.unwrap_or_else(|| digest.finish()))
     }
 
@@ -289,11 +355,15 @@ impl Store {
     /// # Errors
     /// See [`Store`].
     pub async fn size(&self, key: &str) -> Result<Option<u64>, StoreError> {
-        match self.objects().await?.head(&key.into()).await {
-            Ok(metadata) => Ok(Some(metadata.size)),
-            Err(object_store::Error::NotFound { .. }) => Ok(None),
-            Err(error) => Err(error.into()),
-        }
+        let connection = self.connect().await?;
+        let metadata = connection.found(connection.objects().head(&key.into()).await).await?;
+        Ok(metadata.map(|metadata| metadata.size))
+    }
+
+    async fn get(&self, key: &str, options: GetOptions) -> Result<GetResult, StoreError> {
+        let connection = self.connect().await?;
+        let object = connection.objects().get_opts(&key.into(), options).await;
+        connection.found(object).await?.ok_or_else(|| StoreError::NotFound(key.to_owned()))
     }
 
     /// Reads a whole object into memory.
@@ -301,7 +371,7 @@ impl Store {
     /// # Errors
     /// Returns [`StoreError::NotFound`], or [`StoreError::Mismatch`] if it exceeds `max_bytes`.
     pub async fn read(&self, key: &str, max_bytes: u64) -> Result<Bytes, StoreError> {
-        let object = self.objects().await?.get(&key.into()).await?;
+        let object = self.get(key, GetOptions::default()).await?;
         if object.meta.size > max_bytes {
             return Err(StoreError::Mismatch(format!("{key} is larger than {max_bytes} bytes")));
         }
@@ -316,7 +386,7 @@ impl Store {
     pub async fn download(&self, key: &str, offset: u64) -> Result<(u64, ByteStream), StoreError> {
         let range = (offset > 0).then_some(GetRange::Offset(offset));
         let options = GetOptions { range, ..GetOptions::default() };
-        let object = self.objects().await?.get_opts(&key.into(), options).await?;
+        let object = self.get(key, options).await?;
         let size = object.meta.size;
         let body = object.into_stream().map_err(|error| io::Error::other(StoreError::from(error)));
         Ok((size, body.boxed()))
@@ -327,10 +397,12 @@ impl Store {
     pub fn list(&self, prefix: &str) -> BoxStream<'static, Result<StoredObject, StoreError>> {
         let (store, prefix) = (self.clone(), Path::from(prefix));
         let listing = async move {
-            let objects = store.objects().await?.list(Some(&prefix));
-            Ok::<_, StoreError>(objects.err_into::<StoreError>())
+            let connection = store.connect().await?;
+            let objects = connection.objects().list(Some(&prefix)).err_into::<StoreError>();
+            let end = stream::once(async move { connection.check_listing().await.err().map(Err) });
+            Ok::<_, StoreError>(objects.chain(end.filter_map(std::future::ready)))
         };
-        let objects = futures::stream::once(listing).try_flatten().map_ok(|object| StoredObject {
+        let objects = stream::once(listing).try_flatten().map_ok(|object| StoredObject {
             key: object.location.into(),
             size: object.size,
             modified_at: object.last_modified.timestamp_millis(),
@@ -343,7 +415,9 @@ impl Store {
     /// # Errors
     /// See [`Store`].
     pub async fn subdirectories(&self, prefix: &str) -> Result<Vec<String>, StoreError> {
-        let listing = self.objects().await?.list_with_delimiter(Some(&prefix.into())).await?;
+        let connection = self.connect().await?;
+        let listing = connection.objects().list_with_delimiter(Some(&prefix.into())).await?;
+        connection.check_listing().await?;
         let mut names: Vec<String> =
             listing.common_prefixes.iter().filter_map(Path::filename).map(Into::into).collect();
         names.sort();
@@ -355,10 +429,8 @@ impl Store {
     /// # Errors
     /// See [`Store`].
     pub async fn delete(&self, key: &str) -> Result<(), StoreError> {
-        match self.objects().await?.delete(&key.into()).await {
-            Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
-            Err(error) => Err(error.into()),
-        }
+        let connection = self.connect().await?;
+        connection.found(connection.objects().delete(&key.into()).await).await.map(drop)
     }
 
     /// Deletes all objects below a prefix of whole path segments, and returns their total size in
@@ -376,6 +448,44 @@ impl Store {
         while let Some(size) = deletions.try_next().await? {
             bytes += size;
         }
+        if let Connection::Directory(directory) = self.connect().await? {
+            directory.delete_leftovers(prefix).await?;
+        }
         Ok(bytes)
     }
+}
+
+/// Uploads to S3, with one request if `body` is smaller than a part.
+async fn upload_in_parts(
+    bucket: &dyn ObjectStore,
+    path: &Path,
+    mut body: BoxStream<'_, io::Result<Bytes>>,
+    part_bytes: u64,
+) -> Result<(), StoreError> {
+    let part_bytes = usize::try_from(part_bytes).unwrap_or(usize::MAX);
+    let mut first_part = Vec::new();
+    while first_part.len() < part_bytes {
+        let Some(chunk) = body.try_next().await? else {
+            bucket.put(path, first_part.into()).await?;
+            return Ok(());
+        };
+        first_part.extend_from_slice(&chunk);
+    }
+    let upload = bucket.put_multipart(path).await?;
+    let mut parts = WriteMultipart::new_with_chunk_size(upload, part_bytes);
+    parts.put(first_part.into());
+    let written = async {
+        while let Some(chunk) = body.try_next().await? {
+            // Copying releases the network buffer, which may be much larger than the chunk.
+            parts.write(&chunk);
+            parts.wait_for_capacity(2).await?;
+        }
+        Ok::<(), StoreError>(())
+    };
+    if let Err(error) = written.await {
+        let _ = parts.abort().await;
+        return Err(error);
+    }
+    parts.finish().await?;
+    Ok(())
 }

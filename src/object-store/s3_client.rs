@@ -2,11 +2,12 @@
 //! `outbound.ca_file` and limit the total duration of a download.
 
 use http_body_util::BodyExt as _;
-use object_store::ClientOptions;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse,
     HttpResponseBody, HttpService,
 };
+use object_store::{ClientOptions, RetryError};
+use std::error::Error;
 use std::time::Duration;
 use trued_runtime::http::{TrustedRoots, client_builder};
 
@@ -54,4 +55,15 @@ fn classify(error: reqwest::Error) -> HttpError {
         HttpErrorKind::Interrupted
     };
     HttpError::new_boxed(kind, trued_runtime::http::describe_error(error).into())
+}
+
+/// Whether the store lacks a feature that the request used. Some stores say so with status 400.
+pub(crate) fn is_not_implemented(error: &object_store::Error) -> bool {
+    let mut causes = std::iter::successors(error.source(), |&cause| Error::source(cause));
+    let response = causes.find_map(|cause| cause.downcast_ref::<RetryError>());
+    matches!(error, object_store::Error::NotImplemented { .. })
+        || response.is_some_and(|response| {
+            response.status() == Some(reqwest::StatusCode::NOT_IMPLEMENTED)
+                || response.body().is_some_and(|body| body.contains("NotImplemented"))
+        })
 }

@@ -146,9 +146,9 @@ pub fn write_shipped(directory: &Path) -> std::io::Result<Vec<PathBuf>> {
             continue;
         }
         // Write atomically, so that a concurrent reader never sees a partial file.
-        let mut file = tempfile::NamedTempFile::new_in(directory)?;
+        let readable = std::os::unix::fs::PermissionsExt::from_mode(0o644);
+        let mut file = tempfile::Builder::new().permissions(readable).tempfile_in(directory)?;
         std::io::Write::write_all(&mut file, text.as_bytes())?;
-        make_world_readable(file.as_file())?;
         match file.persist_noclobber(&path) {
             Ok(_) => written.push(path),
             Err(error) if error.error.kind() == std::io::ErrorKind::AlreadyExists => {}
@@ -156,11 +156,6 @@ pub fn write_shipped(directory: &Path) -> std::io::Result<Vec<PathBuf>> {
         }
     }
     Ok(written)
-}
-
-fn make_world_readable(file: &std::fs::File) -> std::io::Result<()> {
-    use std::os::unix::fs::PermissionsExt as _;
-    file.set_permissions(std::fs::Permissions::from_mode(0o644))
 }
 
 /// Lists the repair files in a directory, sorted by name.

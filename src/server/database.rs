@@ -1,7 +1,7 @@
 //! Opens the fleet's database and checks its schema version.
 
 use crate::credentials;
-use crate::error::{ErrorKind, ServerError, format_chain, kind_of};
+use crate::error::{ErrorKind, ServerError, format_chain, is_database_outage, kind_of};
 use anyhow::Context as _;
 use std::path::Path;
 use trued_config::Config;
@@ -30,6 +30,7 @@ pub async fn open(url: &str) -> anyhow::Result<Database> {
         if kind != ErrorKind::Unreachable && kind != ErrorKind::Invalid {
             return error;
         }
+        let kind = if is_database_outage(&error) { ErrorKind::Outage } else { kind };
         ServerError::new(kind, format_chain(&error)).hint(DATABASE_SETTINGS_HINT).into()
     })
 }
@@ -95,6 +96,31 @@ pub async fn open_ready(url: &str) -> anyhow::Result<Database> {
     Ok(db)
 }
 
+/// Returns the identity of the fleet that a component belongs to. Never creates one: it could not
+/// match the component's credentials, and would be in the way of a restore.
+pub(crate) async fn existing_fleet(db: &Database) -> anyhow::Result<fleet::FleetIdentity> {
+    let missing = || {
+        ServerError::invalid(format!("the database {} has no fleet", mask_url(db.url())))
+            .hint("check the database URL, or finish restoring the database")
+    };
+    Ok(fleet::find(db).await?.ok_or_else(missing)?)
+}
+
+/// Checks the files that a PostgreSQL URL names. The driver reports a missing one like the missing
+/// socket of a stopped server, for which a process would wait.
+pub(crate) fn check_tls_files(url: &str) -> Result<(), ServerError> {
+    let query = url.split_once('?').map_or("", |(_, query)| query);
+    for (key, value) in query.split('&').filter_map(|parameter| parameter.split_once('=')) {
+        if matches!(key, "sslrootcert" | "sslcert" | "sslkey") {
+            let path = percent_encoding::percent_decode_str(value).decode_utf8_lossy();
+            std::fs::File::open(&*path).map_err(|error| {
+                ServerError::invalid(format!("cannot read the database's {key} {path}: {error}"))
+            })?;
+        }
+    }
+    Ok(())
+}
+
 /// Returns the fleet's identity, creating it if necessary.
 ///
 /// # Errors
@@ -143,6 +169,13 @@ pub fn require_url(url: String) -> anyhow::Result<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn missing_tls_file_is_invalid() {
+        assert!(check_tls_files("postgres://db/trued?sslmode=require&sslcert=/dev%2Fnull").is_ok());
+        let error = check_tls_files("postgres://db/trued?sslrootcert=/nonexistent").unwrap_err();
+        assert_eq!(error.kind, ErrorKind::Invalid);
+    }
 
     #[tokio::test]
     async fn empty_database_suggests_init() {

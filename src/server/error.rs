@@ -12,8 +12,10 @@ use trued_db::{DatabaseError, error};
 pub enum ErrorKind {
     /// A setting, an option or a file that they name is invalid.
     Invalid,
-    /// The database is unreachable.
+    /// The database or another server is unreachable, or rejects the connection.
     Unreachable,
+    /// The database is unreachable for a reason that may pass without a change of settings.
+    Outage,
     /// Tasks were still running at the shutdown timeout.
     TimedOut,
     /// Any other failure.
@@ -108,6 +110,35 @@ pub fn format_chain(error: &anyhow::Error) -> String {
     error::format_chain(error.as_ref())
 }
 
+/// Whether waiting may fix the error. A server that rejects the login, lacks the database or has an
+/// untrusted certificate shows that the configuration is wrong.
+pub(crate) fn is_database_outage(error: &anyhow::Error) -> bool {
+    error.chain().any(|cause| {
+        ErrorKind::of(cause) == Some(ErrorKind::Outage)
+            || cause.downcast_ref().is_some_and(is_temporary)
+    })
+}
+
+fn is_temporary(error: &DatabaseError) -> bool {
+    let DatabaseError::Sql { source, .. } = error else { return false };
+    match source {
+        // The TLS library reports a rejected certificate as invalid data.
+        sqlx::Error::Io(source) => source.kind() != std::io::ErrorKind::InvalidData,
+        sqlx::Error::PoolTimedOut => true,
+        sqlx::Error::Database(source) => match source.try_downcast_ref::<PgDatabaseError>() {
+            Some(source) => is_temporary_error_code(source.code()),
+            None => error.is_conflict() || error.is_disk_full(),
+        },
+        _ => error.is_connection_lost(),
+    }
+}
+
+/// Matches the PostgreSQL error codes for connection failure, exhausted resources, shutdown or
+/// timeout, a read-only server, a conflict and a lock timeout.
+fn is_temporary_error_code(code: &str) -> bool {
+    ["08", "53", "57", "25006", "40", "55P03"].iter().any(|prefix| code.starts_with(prefix))
+}
+
 /// Whether the database server is unreachable or rejects connections.
 fn is_database_unreachable(error: &sqlx::Error) -> bool {
     match error {
@@ -140,6 +171,23 @@ fn is_unusable_sqlite_file(error: &sqlx::Error) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn waits_for_an_outage_but_not_for_wrong_settings() {
+        for code in ["08006", "53300", "57P03", "57014", "25006"] {
+            assert!(is_temporary_error_code(code), "{code}");
+        }
+        for code in ["28P01", "3D000", "42501", "42P01"] {
+            assert!(!is_temporary_error_code(code), "{code}");
+        }
+        let is_outage = |kind: std::io::ErrorKind| {
+            let source = sqlx::Error::Io(kind.into());
+            is_database_outage(&DatabaseError::Sql { context: "connecting", source }.into())
+        };
+        assert!(is_outage(std::io::ErrorKind::ConnectionRefused));
+        assert!(is_outage(std::io::ErrorKind::NotConnected));
+        assert!(!is_outage(std::io::ErrorKind::InvalidData));
+    }
 
     #[test]
     fn distinguishes_connection_errors_from_statement_errors() {

@@ -6,6 +6,7 @@
 
 pub mod credentials;
 pub mod database;
+mod dependencies;
 pub mod error;
 pub mod files;
 pub mod join;
@@ -17,6 +18,7 @@ mod repairs;
 mod route;
 pub mod settings;
 mod ssh;
+mod startup;
 pub mod stores;
 mod validation;
 pub mod wiring;

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use futures::TryFutureExt as _;
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 use trued_config::{Config, ConfigLayers};
@@ -24,13 +25,13 @@ use trued_model::fleet::Health;
 use trued_model::grant::Role;
 use trued_router::authorize::Access;
 use trued_router::ssh::SshListener;
-use trued_runtime::shutdown::Shutdown;
 use trued_runtime::telemetry::EVENT;
 use trued_runtime::telemetry::metrics::Metrics;
 
 use crate::files::{self, DefinitionDirectories};
-use crate::process::{ApiListener, SHUTDOWN_TIMEOUT, handle_sighup, wait_for_signal};
-use crate::wiring::{ControllerInputs, ProcessContext};
+use crate::process::{ApiListener, SHUTDOWN_TIMEOUT, handle_sighup, load_context};
+use crate::startup::Startup;
+use crate::wiring::{ControllerInputs, RouterProtocols};
 use crate::{ProcessConfig, ServerError, database, notify, route, ssh};
 use child::AgentSupervisor;
 use directory::DataDirectory;
@@ -97,6 +98,16 @@ pub async fn run(
     report: fn(&str),
     on_ready: impl FnOnce(LocalFleetSummary<'_>),
 ) -> Result<(), ServerError> {
+    Startup::run(async |startup| run_fleet(startup, process, options, report, on_ready).await).await
+}
+
+async fn run_fleet(
+    startup: &Startup,
+    process: ProcessConfig,
+    options: LocalFleetOptions,
+    report: fn(&str),
+    on_ready: impl FnOnce(LocalFleetSummary<'_>),
+) -> Result<(), ServerError> {
     process.validate(Role::ALL).await?;
     let ProcessConfig { mut config, layers, file } = process;
     if layers.is_default("worker.shutdown_grace") {
@@ -111,14 +122,19 @@ pub async fn run(
     let ssh = ssh::bind(&layers, &config).await?;
     let mut progress = StartupProgress::begin(report);
     let data = DataDirectory::acquire(&options.data)?;
-    let (db, identity) =
-        progress.during("the database to open", open_database(&config, &data)).await?;
+    let shutdown = &startup.shutdown;
+    let message = "reloading goals, repairs, tokens and certificates";
+    handle_sighup(shutdown, file, layers.clone(), message);
+    startup.stand_in_for_api(&api_listener)?;
+    startup.stand_in_for_git(router_listener.bound.as_ref(), route::certificate(&config)?)?;
+    startup.refuse_connections(ssh.as_ref())?;
+    let opened = open_database(startup, &config, &data);
+    let (db, identity) = progress.during("the database to open", opened).await?;
     let directories = prepare_directories(&config, &data)?;
-    if config.lfs.url.is_none() {
-        config.lfs.url = Some(data.object_store()?);
-    }
+    config.lfs.url.get_or_insert_with(|| data.object_store());
+    let port = router_listener.port()?;
     let prepared =
-        fleet::prepare(&db, &identity, &data, options.fileservers, router_listener.port()?);
+        startup.retry(|| fleet::prepare(&db, &identity, &data, options.fileservers, port));
     let members = progress.during("the database to register the components", prepared).await?;
     let capacity = match config.agent.capacity {
         Some(configured) => configured,
@@ -129,7 +145,7 @@ pub async fn run(
     if config.router.url.is_empty() {
         config.router.url.clone_from(&clone_url);
     }
-    let ssh = open_ssh(ssh, members.ssh_port, &layers, &config, &db);
+    let ssh = open_ssh(startup, ssh, members.ssh_port, &layers, &config, &db);
     let ssh = progress.during("the database to provide the SSH host key", ssh).await?;
     let ssh_address = ssh.as_ref().map(|ssh| ssh.listener.local_addr()).transpose()?;
     let ssh_url = ssh_address.map(|address| format!("ssh://git@{address}"));
@@ -140,34 +156,33 @@ pub async fn run(
     let anonymous = anonymous_access(&layers, &config, router_listener.local_addr()?, ssh_address);
     // The router decides from the configuration whether to check the Host header.
     config.router.anonymous_writes = anonymous == Some(Access::Write);
-    let shutdown = Shutdown::new();
     let goals = std::path::absolute(directories.goals.as_deref().unwrap_or(data.path()))?;
-    let runtime = ProcessContext::new(config, db.clone(), identity, directories);
+    let runtime = load_context(startup, &config, &db, &identity, &directories);
     let runtime = progress.during("goals to be validated on the database", runtime).await?;
     let unknown_variables = layers.unknown_variables().map(|(name, _)| name.to_owned()).collect();
     let children =
         AgentSupervisor::new(members.agents.clone(), &options, capacity, unknown_variables)?
             .with_config(&layers);
-    handle_sighup(&shutdown, file, layers, "reloading goals, repairs, tokens and certificates");
-    let started_at = progress.during("the database to respond", db.now()).await?;
-    children.start(&shutdown)?;
-    progress.during("the agents to start", wait_for_resumed_agents(&db, &members)).await?;
+    let prepared =
+        startup.retry(|| runtime.publish_settings().and_then(|()| runtime.lfs_settings()));
+    let lfs = progress.during("the database to provide the LFS key", prepared).await?;
+    let now = startup.retry(|| db.now().err_into());
+    let started_at = progress.during("the database to respond", now).await?;
+    children.start(shutdown)?;
+    let resumed = startup.retry(|| wait_for_resumed_agents(&db, &members));
+    progress.during("the agents to start", resumed).await?;
+    startup.finish().await;
     let (metrics, router_metrics) = Metrics::with_router();
-    let control = runtime.start_controller(
-        &shutdown,
-        ControllerInputs { credentials: &members.controller, api_listener, metrics },
-    );
-    progress.during("the controller to load its goals", control).await?;
-    runtime.start_worker(&shutdown, &members.worker)?;
-    let router = &members.router;
-    let router =
-        runtime.start_router(&shutdown, router, router_listener, ssh, anonymous, router_metrics);
-    progress.during("the database to provide the LFS key", Box::pin(router)).await?;
+    let inputs = ControllerInputs { credentials: &members.controller, api_listener, metrics };
+    runtime.start_controller(shutdown, inputs).await?;
+    runtime.start_worker(shutdown, &members.worker)?;
+    let protocols = RouterProtocols { http: router_listener, ssh, lfs };
+    runtime.start_router(shutdown, &members.router, protocols, anonymous, router_metrics)?;
     let pid = std::process::id();
     data.write_up_file(&UpFile { url: url.clone(), pid, ssh_url: ssh_url.clone() })?;
-    let stop = shutdown.token();
+    let stop = shutdown.draining();
     tokio::select! {
-        ready = wait_until_online(&db, &members, started_at, &mut progress) => {
+        ready = wait_until_online(startup, &db, &members, started_at, &mut progress) => {
             on_ready(LocalFleetSummary {
                 url: &url,
                 clone_url: &clone_url,
@@ -178,13 +193,9 @@ pub async fn run(
                 all_online: ready?,
                 agents: children.status_lines(),
             });
-            notify::ready(&shutdown);
-            tokio::select! {
-                () = wait_for_signal() => {}
-                () = stop.cancelled() => {}
-            }
+            notify::ready(shutdown);
+            stop.cancelled().await;
         }
-        () = wait_for_signal() => {}
         () = stop.cancelled() => {}
     }
     report("stopping");
@@ -241,6 +252,7 @@ fn share_of_disk(data: &Path, agents: usize) -> anyhow::Result<i64> {
 
 /// Opens and migrates the database, and creates the fleet identity and goals role if missing.
 async fn open_database(
+    startup: &Startup,
     config: &Config,
     data: &DataDirectory,
 ) -> anyhow::Result<(Database, trued_db::fleet::FleetIdentity)> {
@@ -248,11 +260,20 @@ async fn open_database(
         "" => format!("sqlite:{}", data.path().join("trued.db").display()),
         url => url.to_owned(),
     };
-    let db = database::open(&url).await?;
+    let db = startup.connect(config, || database::open(&url)).await?;
+    let identity = startup.retry(|| migrate(&db, config, data)).await?;
+    Ok((db, identity))
+}
+
+async fn migrate(
+    db: &Database,
+    config: &Config,
+    data: &DataDirectory,
+) -> anyhow::Result<trued_db::fleet::FleetIdentity> {
     db.migrate().await?;
     // A new identity would not match the existing keys and disks.
     if data.credentials_path(fleet::FIRST_AGENT).exists()
-        && trued_db::fleet::find(&db).await?.is_none()
+        && trued_db::fleet::find(db).await?.is_none()
     {
         let path = data.path().display();
         return Err(ServerError::invalid(format!("{path} has a fleet, but its database is empty"))
@@ -262,10 +283,10 @@ async fn open_database(
             ))
             .into());
     }
-    let identity = database::ensure_fleet(&db).await?;
+    let identity = database::ensure_fleet(db).await?;
     // If permission is denied, `status` shows a note.
-    database::ensure_goals_role(&db, config).await?;
-    Ok((db, identity))
+    database::ensure_goals_role(db, config).await?;
+    Ok(identity)
 }
 
 /// Waits for the agents that the database records as online. A controller that started first would
@@ -283,6 +304,7 @@ async fn wait_for_resumed_agents(db: &Database, members: &LocalFleet) -> anyhow:
 /// Waits until all agents are online, and returns `false` on timeout. Waits indefinitely while the
 /// database rejects writes, for example on a full disk.
 async fn wait_until_online(
+    startup: &Startup,
     db: &Database,
     members: &LocalFleet,
     started_at: Timestamp,
@@ -291,7 +313,7 @@ async fn wait_until_online(
     let deadline = Instant::now() + READY_TIMEOUT;
     loop {
         // A transient error must not stop the components that are already running.
-        let read = retry_for(READY_TIMEOUT, || fileservers::all(db));
+        let read = startup.retry(|| retry_for(READY_TIMEOUT, || fileservers::all(db)).err_into());
         let all = progress.during("the database to respond", read).await?;
         let offline = offline_fileservers(&all, &members.agents, started_at);
         if offline.is_empty() {
@@ -347,6 +369,7 @@ impl RouterListener {
 
 /// Prepares the SSH server. It listens on the fleet's saved port unless `ssh.listen` is set.
 async fn open_ssh(
+    startup: &Startup,
     mut bound: Option<TcpListener>,
     saved_port: u16,
     layers: &ConfigLayers,
@@ -358,7 +381,7 @@ async fn open_ssh(
         let source = layers.describe_source("ssh.listen", None);
         bound = Some(trued_api::bind_anywhere(address, &source).await?);
     }
-    ssh::with_host_keys(bound, config, db).await
+    ssh::with_host_keys(startup, bound, config, db).await
 }
 
 /// Returns the access for anonymous clients. A router that listens only on loopback allows writes

@@ -7,9 +7,17 @@ use sd_notify::NotifyState;
 use std::time::Duration;
 use trued_runtime::shutdown::Shutdown;
 
+/// How long the service manager must wait after each call of [`starting`], in microseconds.
+const START_EXTENSION: u32 = 60_000_000;
+
+/// Reports why the process is not ready, and postpones the start timeout.
+pub fn starting(reason: &str) {
+    send(&[NotifyState::Status(reason), NotifyState::ExtendTimeoutUsec(START_EXTENSION)]);
+}
+
 /// Reports readiness, and starts the watchdog pings if they are enabled.
 pub fn ready(shutdown: &Shutdown) {
-    send(&[NotifyState::Ready]);
+    send(&[NotifyState::Ready, NotifyState::Status("ready")]);
     let Some(period) = sd_notify::watchdog_enabled() else { return };
     let period = (period / 3).max(Duration::from_millis(100));
     shutdown.spawn("watchdog", move |stop| async move {

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::TryFutureExt as _;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
@@ -23,7 +24,9 @@ use trued_agent::{
 };
 use trued_api::listen;
 use trued_config::{Config, ConfigLayers};
-use trued_model::grant::Role;
+use trued_db::Database;
+use trued_db::fleet::FleetIdentity;
+use trued_model::grant::{Credentials, Role};
 use trued_model::rng::Rng;
 use trued_queue::ReconcileTrigger;
 use trued_rpc::AgentClient;
@@ -32,9 +35,13 @@ use trued_runtime::telemetry::EVENT;
 use trued_runtime::telemetry::metrics::Metrics;
 use trued_runtime::tls::ServerCertificate;
 
+use crate::dependencies::{Dependencies, monitor_store};
 use crate::error::{ErrorKind, ServerError, format_chain};
+use crate::startup::Startup;
 use crate::wiring::{self, ControllerInputs, ProcessContext};
-use crate::{ProcessConfig, credentials, database, files, notify, probes, route, settings, ssh};
+use crate::{
+    ProcessConfig, credentials, database, files, notify, probes, route, settings, ssh, stores,
+};
 
 /// Options of a controller process.
 #[derive(Debug)]
@@ -95,56 +102,85 @@ pub async fn run_controller(
     options: ControllerOptions,
     on_ready: impl FnOnce(&str),
 ) -> Result<(), ServerError> {
+    Startup::run(async |startup| controller(startup, process, options, on_ready).await).await
+}
+
+async fn controller(
+    startup: &Startup,
+    process: ProcessConfig,
+    options: ControllerOptions,
+    on_ready: impl FnOnce(&str),
+) -> Result<(), ServerError> {
     process.validate(&[Role::Controller]).await?;
     if options.worker_credentials.is_some() {
         process.validate(&[Role::Worker]).await?;
     }
     let ProcessConfig { config, layers, file } = process;
-    let url = database::require_url(config.database_url.clone())?;
+    database::require_url(config.database_url.clone())?;
     let controller = credentials::read(&options.credentials, Role::Controller)?;
-    let worker = options.worker_credentials.as_deref();
-    let worker = worker.map(|path| credentials::read(path, Role::Worker)).transpose()?;
+    let worker_path = options.worker_credentials.as_deref();
+    let mut worker = worker_path.map(|path| credentials::read(path, Role::Worker)).transpose()?;
     let api_listener = ApiListener::open(&layers, &config).await?;
-    let (db, fleet) = database::open_current(&url).await?;
-    credentials::check_fleet(&options.credentials, &controller, &fleet)?;
-    credentials::check_current(&db, &controller).await?;
-    if let (Some(path), Some(worker)) = (&options.worker_credentials, &worker) {
-        credentials::check_fleet(path, worker, &fleet)?;
-    }
-    let revoked = match &worker {
-        Some(credentials) => {
-            trued_db::components::is_revoked(&db, &credentials.component.id).await?
+    let shutdown = &startup.shutdown;
+    handle_sighup(shutdown, file, layers, "reloading goals, repairs and the certificate");
+    startup.stand_in_for_api(&api_listener)?;
+    let db = startup.open_database(&config).await?;
+    let fleet = startup.retry(|| verify_membership(&db, &options.credentials, &controller)).await?;
+    if let (Some(path), Some(credentials)) = (worker_path, &worker) {
+        credentials::check_fleet(path, credentials, &fleet)?;
+        let id = &credentials.component.id;
+        if startup.retry(|| trued_db::components::is_revoked(&db, id).err_into()).await? {
+            tracing::error!(
+                "the worker in --worker-credentials was revoked; running the controller without it"
+            );
+            worker = None;
+        } else {
+            startup.retry(|| credentials::check_current(&db, credentials)).await?;
         }
-        None => false,
-    };
-    if revoked {
-        tracing::error!(
-            "the worker in --worker-credentials was revoked; running the controller without it"
-        );
     }
-    let worker = worker.filter(|_| !revoked);
-    if let Some(worker) = &worker {
-        credentials::check_current(&db, worker).await?;
-    }
-    let directories = files::locate(&config);
     let timing = ShutdownTiming::from_config(&config, true, worker.is_some());
-    let runtime = ProcessContext::new(config, db, fleet, directories).await?;
-    let shutdown = Shutdown::new();
-    handle_sighup(&shutdown, file, layers, "reloading goals, repairs and the certificate");
+    let runtime = load_context(startup, &config, &db, &fleet, &files::locate(&config)).await?;
+    startup.retry(|| runtime.publish_settings()).await?;
+    startup.finish().await;
     let url = api_listener.url.clone();
     let metrics = Metrics::default();
     runtime
         .start_controller(
-            &shutdown,
+            shutdown,
             ControllerInputs { credentials: &controller, api_listener, metrics },
         )
         .await?;
     if let Some(worker) = worker {
-        runtime.start_worker(&shutdown, &worker)?;
+        runtime.start_worker(shutdown, &worker)?;
     }
     on_ready(&url);
-    notify::ready(&shutdown);
-    run_until_stopped(&shutdown, timing).await
+    notify::ready(shutdown);
+    run_until_stopped(shutdown, timing).await
+}
+
+/// Returns the database's fleet, if it trusts the credentials that were read from `path`.
+async fn verify_membership(
+    db: &Database,
+    path: &Path,
+    credentials: &Credentials,
+) -> anyhow::Result<FleetIdentity> {
+    let fleet = database::existing_fleet(db).await?;
+    credentials::check_fleet(path, credentials, &fleet)?;
+    credentials::check_current(db, credentials).await?;
+    Ok(fleet)
+}
+
+/// Loads goals and repairs, waiting for the database if necessary.
+pub(crate) async fn load_context(
+    startup: &Startup,
+    config: &Config,
+    db: &Database,
+    fleet: &FleetIdentity,
+    directories: &files::DefinitionDirectories,
+) -> anyhow::Result<ProcessContext> {
+    let load =
+        || ProcessContext::new(config.clone(), db.clone(), fleet.clone(), directories.clone());
+    startup.retry(load).await
 }
 
 /// Runs a worker until it is stopped.
@@ -156,27 +192,36 @@ pub async fn run_worker(
     credentials_path: &Path,
     on_ready: impl FnOnce(&str),
 ) -> Result<(), ServerError> {
+    Startup::run(async |startup| worker(startup, process, credentials_path, on_ready).await).await
+}
+
+async fn worker(
+    startup: &Startup,
+    process: ProcessConfig,
+    credentials_path: &Path,
+    on_ready: impl FnOnce(&str),
+) -> Result<(), ServerError> {
     process.validate(&[Role::Worker]).await?;
     let ProcessConfig { config, layers, file } = process;
-    let url = database::require_url(config.database_url.clone())?;
+    database::require_url(config.database_url.clone())?;
     let credentials = credentials::read(credentials_path, Role::Worker)?;
-    let (db, fleet) = database::open_current(&url).await?;
-    credentials::check_fleet(credentials_path, &credentials, &fleet)?;
-    credentials::check_current(&db, &credentials).await?;
-    let directories = files::locate(&config);
-    let timing = ShutdownTiming::from_config(&config, false, true);
     let metrics_listener =
         probes::bind(&layers, "worker.metrics_listen", config.worker.metrics_listen).await?;
-    let runtime = ProcessContext::new(config, db, fleet, directories).await?;
-    let shutdown = Shutdown::new();
-    handle_sighup(&shutdown, file, layers, "reloading goals and repairs");
-    runtime.start_worker(&shutdown, &credentials)?;
+    let shutdown = &startup.shutdown;
+    handle_sighup(shutdown, file, layers, "reloading goals and repairs");
+    startup.stand_in_for_probes(metrics_listener.as_ref())?;
+    let db = startup.open_database(&config).await?;
+    let fleet = startup.retry(|| verify_membership(&db, credentials_path, &credentials)).await?;
+    let timing = ShutdownTiming::from_config(&config, false, true);
+    let runtime = load_context(startup, &config, &db, &fleet, &files::locate(&config)).await?;
+    startup.finish().await;
+    runtime.start_worker(shutdown, &credentials)?;
     if let Some(listener) = metrics_listener {
-        runtime.serve_metrics(&shutdown, listener);
+        runtime.serve_metrics(shutdown, listener);
     }
     on_ready(&format!("worker {}", credentials.component.name));
-    notify::ready(&shutdown);
-    run_until_stopped(&shutdown, timing).await
+    notify::ready(shutdown);
+    run_until_stopped(shutdown, timing).await
 }
 
 /// Runs a router until it is stopped.
@@ -188,9 +233,18 @@ pub async fn run_router(
     credentials_path: &Path,
     on_ready: impl FnOnce(&str),
 ) -> Result<(), ServerError> {
+    Startup::run(async |startup| router(startup, process, credentials_path, on_ready).await).await
+}
+
+async fn router(
+    startup: &Startup,
+    process: ProcessConfig,
+    credentials_path: &Path,
+    on_ready: impl FnOnce(&str),
+) -> Result<(), ServerError> {
     process.validate(&[Role::Router]).await?;
     let ProcessConfig { config, layers, file } = process;
-    let url = database::require_url(config.database_url.clone())?;
+    database::require_url(config.database_url.clone())?;
     let credentials = credentials::read(credentials_path, Role::Router)?;
     let listen_source = layers.describe_source("router.listen", Some("--listen"));
     let listener = trued_api::bind_anywhere(config.router.listen, &listen_source).await?;
@@ -198,34 +252,38 @@ pub async fn run_router(
     let (metrics, router_metrics) = Metrics::with_router();
     let metrics_listener =
         probes::bind(&layers, "router.metrics_listen", config.router.metrics_listen).await?;
-    let metrics_listener = metrics_listener.map(|listener| (listener, metrics));
     let authorizer = route::authorizer(&config, route::anonymous_access(&config.router))?;
-    let (db, fleet) = database::open_current(&url).await?;
-    if let Some(file) = &config.database_password_file {
-        db.set_password_file(file.clone());
-    }
-    credentials::check_fleet(credentials_path, &credentials, &fleet)?;
-    credentials::check_current(&db, &credentials).await?;
-    let ssh = ssh::with_host_keys(ssh, &config, &db).await?;
+    let shutdown = &startup.shutdown;
+    handle_sighup(shutdown, file, layers, "reloading tokens and the certificate");
+    startup.stand_in_for_git(Some(&listener), route::certificate(&config)?)?;
+    startup.stand_in_for_probes(metrics_listener.as_ref())?;
+    startup.refuse_connections(ssh.as_ref())?;
+    let db = startup.open_database(&config).await?;
+    let fleet = startup.retry(|| verify_membership(&db, credentials_path, &credentials)).await?;
+    let ssh = ssh::with_host_keys(startup, ssh, &config, &db).await?;
     ssh.as_ref().map(ssh::log_host_keys).transpose()?;
     let timing = ShutdownTiming {
         drain: config.http.shutdown_delay,
         timeout: SHUTDOWN_TIMEOUT.max(config.router.shutdown_grace),
     };
-    let shutdown = Shutdown::new();
-    handle_sighup(&shutdown, file, layers, "reloading tokens and the certificate");
     let address = config.router.base_url(listener.local_addr()?);
-    wiring::start_pool_monitor(&db, &shutdown);
     let clock = wiring::database_clock(&db).await;
-    wiring::start_heartbeat(&db, &shutdown, &credentials.component, &clock);
-    let agents = AgentClient::new(&credentials)?.with_clock(&clock);
-    route::wait_until_trusted(&db, &agents, &shutdown).await;
+    let lfs_store = stores::lfs_store(&config)?;
+    monitor_store(lfs_store.as_ref(), shutdown);
+    let load_lfs =
+        || route::lfs_settings(&config, lfs_store.as_ref(), &db, &fleet.fleet_id, &clock);
+    let lfs = startup.retry(load_lfs).await?;
     let rng = Arc::new(Rng::new(credentials::random_seed()?));
     let redis = wiring::redis_transport(&config, &fleet.fleet_id, &rng)?;
     let outbox = redis.as_ref().map(|redis| redis.outbox().clone());
     if let Some(redis) = redis {
         shutdown.spawn("Redis", move |stop| redis.clone().send(stop));
     }
+    let dependencies = Dependencies { lfs_store, backup_store: None, redis: outbox.clone() };
+    wiring::start_heartbeat(&db, shutdown, &credentials.component, &clock, dependencies);
+    let agents = AgentClient::new(&credentials)?.with_clock(&clock);
+    route::wait_until_trusted(&db, &agents, shutdown).await;
+    startup.finish().await;
     let routing = route::RouterInputs {
         config: &config,
         db,
@@ -235,11 +293,13 @@ pub async fn run_router(
         outbox,
         router_metrics,
         clock: &clock,
+        lfs,
     };
-    routing.start(&shutdown, listener, ssh, metrics_listener, authorizer).await?;
+    let metrics_listener = metrics_listener.map(|listener| (listener, metrics));
+    routing.start(shutdown, listener, ssh, metrics_listener, authorizer)?;
     on_ready(&format!("router {} at {address}", credentials.component.name));
-    notify::ready(&shutdown);
-    run_until_stopped(&shutdown, timing).await
+    notify::ready(shutdown);
+    run_until_stopped(shutdown, timing).await
 }
 
 /// Runs an agent until it is stopped.
@@ -332,8 +392,8 @@ pub(crate) fn agent_failure(error: AgentError, child: bool) -> anyhow::Error {
         .into()
 }
 
-/// Waits for Ctrl-C or SIGTERM, reports not ready for the drain period, then waits for all tasks. A
-/// second signal skips the drain period.
+/// Waits until [`Startup::run`] receives a signal, reports not ready for the drain period, then
+/// waits for all tasks. A second signal skips the drain period.
 ///
 /// # Errors
 /// Fails if tasks are still running at the timeout.
@@ -342,16 +402,17 @@ pub(crate) async fn run_until_stopped(
     timing: ShutdownTiming,
 ) -> Result<(), ServerError> {
     let stop: CancellationToken = shutdown.token();
+    let draining = shutdown.draining();
     tokio::select! {
-        () = wait_for_signal() => {
-            shutdown.start_draining();
+        biased;
+        () = stop.cancelled() => {}
+        () = draining.cancelled() => {
             notify::stopping(timing.drain + timing.timeout);
             tokio::select! {
                 () = tokio::time::sleep(timing.drain) => {}
                 () = wait_for_signal() => {}
             }
         }
-        () = stop.cancelled() => {}
     }
     if shutdown.finish(timing.timeout).await {
         return Ok(());

@@ -1,7 +1,7 @@
 //! Wires up a router: settings, authorization, and health and metrics endpoints.
 
 use crate::process::load_certificate;
-use crate::{ServerError, credentials, settings, stores, wiring};
+use crate::{ServerError, credentials, settings, wiring};
 use futures::future::join_all;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -14,6 +14,8 @@ use trued_db::{Database, fileservers};
 use trued_model::grant::Credentials;
 use trued_model::rng::Rng;
 use trued_model::wire::RpcErrorCode;
+use trued_object_store::Store;
+use trued_object_store::lfs::LfsStore;
 use trued_queue::{Outbox, ReconcileTrigger, RedisCache};
 use trued_replication::push;
 use trued_router::authorize::forge::ForgeAuthorizer;
@@ -30,6 +32,7 @@ use trued_runtime::memory::MemoryBudget;
 use trued_runtime::shutdown::Shutdown;
 use trued_runtime::telemetry::metrics::Metrics;
 use trued_runtime::telemetry::metrics::router::RouterMetrics;
+use trued_runtime::tls::ServerCertificate;
 
 /// Maximum wait for agents to trust a new key. A running controller distributes it within seconds.
 const TRUST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -54,6 +57,8 @@ pub struct RouterInputs<'a> {
     pub router_metrics: RouterMetrics,
     /// The database's clock, used for grants sent to agents.
     pub clock: &'a SyncedClock,
+    /// From [`lfs_settings`].
+    pub lfs: Option<Arc<LfsSettings>>,
 }
 
 /// Returns the access granted to anonymous clients.
@@ -98,6 +103,12 @@ pub async fn wait_until_trusted(db: &Database, agents: &AgentClient, shutdown: &
     }
 }
 
+/// Loads the certificate for Git over HTTPS, if one is configured.
+pub fn certificate(config: &Config) -> anyhow::Result<Option<Arc<ServerCertificate>>> {
+    let router = &config.router;
+    load_certificate("router", (router.certificate.as_ref(), router.certificate_key.as_ref()))
+}
+
 /// Builds the authorizer for reads and pushes.
 ///
 /// # Errors
@@ -121,8 +132,8 @@ impl RouterInputs<'_> {
     /// Starts the router.
     ///
     /// # Errors
-    /// Fails if the credentials contain an invalid key, or if Git LFS cannot be set up.
-    pub async fn start(
+    /// Fails if the credentials contain an invalid key.
+    pub fn start(
         self,
         shutdown: &Shutdown,
         listener: TcpListener,
@@ -130,8 +141,8 @@ impl RouterInputs<'_> {
         metrics_endpoint: Option<(TcpListener, Metrics)>,
         authorizer: Authorizer,
     ) -> anyhow::Result<()> {
-        let Self { config, db, fleet, credentials, trigger, outbox, router_metrics, clock } = self;
-        let lfs = lfs_settings(config, &db, &fleet.fleet_id, clock).await?;
+        let Self { config, db, fleet, credentials, trigger, outbox, router_metrics, clock, lfs } =
+            self;
         let agents = AgentClient::new(credentials)?.with_clock(clock);
         let rng = Arc::new(Rng::new(credentials::random_seed()?));
         MemoryBudget::process().set_capacity(config.router.client_memory);
@@ -154,7 +165,6 @@ impl RouterInputs<'_> {
             rng: Arc::clone(&rng),
             tasks: shutdown.clone(),
         };
-        let files = (config.router.certificate.as_ref(), config.router.certificate_key.as_ref());
         let router = Router {
             settings: router_settings(
                 &config.router,
@@ -168,7 +178,7 @@ impl RouterInputs<'_> {
             metrics: Arc::new(router_metrics),
             lease_store: lease_store(config, &db, &fleet.fleet_id, &rng)?,
             rng,
-            certificate: load_certificate("router", files)?,
+            certificate: certificate(config)?,
             ssh,
             lfs,
         };
@@ -180,14 +190,16 @@ impl RouterInputs<'_> {
     }
 }
 
-/// Opens the LFS store, if one is configured. The first router creates the key for tokens.
-async fn lfs_settings(
+/// Prepares Git LFS, if there is a store. The first router creates the key for tokens.
+pub async fn lfs_settings(
     config: &Config,
+    store: Option<&Store>,
     db: &Database,
     fleet: &str,
     clock: &SyncedClock,
 ) -> anyhow::Result<Option<Arc<LfsSettings>>> {
-    let Some(store) = stores::lfs_store(config, fleet)? else { return Ok(None) };
+    let Some(store) = store else { return Ok(None) };
+    let store = LfsStore::new(store.clone(), fleet);
     let key = secrets::ensure(db, Secret::LfsToken, credentials::random_secret()?).await?;
     let max_object_size = config.lfs.max_object_size.unsigned_abs();
     Ok(Some(Arc::new(LfsSettings { store, max_object_size, key, clock: clock.clone() })))

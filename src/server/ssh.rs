@@ -1,5 +1,6 @@
 //! Prepares a router's SSH server.
 
+use crate::startup::Startup;
 use crate::{ServerError, credentials};
 use tokio::net::TcpListener;
 use trued_config::{Config, ConfigLayers};
@@ -17,20 +18,24 @@ pub(crate) async fn bind(
     Ok(Some(trued_api::bind_anywhere(address, &source).await?))
 }
 
-/// Adds the keys in `ssh.host_keys` to a socket, or else the fleet's key. The first router creates
-/// that key.
+/// Returns the keys in `ssh.host_keys`, or else the fleet's key. The first router creates that key.
+async fn host_keys(config: &Config, db: &Database) -> anyhow::Result<HostKeys> {
+    if let Some(configured) = configured_host_keys(config)? {
+        return Ok(configured);
+    }
+    let new = credentials::random_secret()?;
+    Ok(HostKeys::from_seed(&secrets::ensure(db, Secret::SshHostKey, new).await?))
+}
+
+/// Adds the host keys to a socket, waiting for the database if necessary.
 pub(crate) async fn with_host_keys(
+    startup: &Startup,
     listener: Option<TcpListener>,
     config: &Config,
     db: &Database,
 ) -> anyhow::Result<Option<SshListener>> {
     let Some(listener) = listener else { return Ok(None) };
-    let host_keys = if let Some(configured) = configured_host_keys(config)? {
-        configured
-    } else {
-        let new = credentials::random_secret()?;
-        HostKeys::from_seed(&secrets::ensure(db, Secret::SshHostKey, new).await?)
-    };
+    let host_keys = startup.retry(|| host_keys(config, db)).await?;
     Ok(Some(SshListener { listener, host_keys }))
 }
 

@@ -1,7 +1,8 @@
 //! The validation that `trued config check` and every starting process share.
 //!
 //! Parsing checks each value on its own. This module checks combinations of values, and the files
-//! and directories that they name. It connects to no server and binds no address.
+//! and directories that they name. It connects to no server and binds no address. It does not
+//! look at the stores, because a process starts without them.
 //!
 //! A process checks only the settings of its roles, because hosts may share a configuration file
 //! without sharing certificates or mounts.
@@ -57,7 +58,7 @@ impl ProcessConfig {
     }
 
     fn validate_worker(&self) -> anyhow::Result<()> {
-        stores::check(&self.config, "backup.url", self.config.backup.url.as_ref())?;
+        stores::backup_store(&self.config)?;
         self.check_directories()?;
         check_shared_services(&self.config)
     }
@@ -73,7 +74,7 @@ impl ProcessConfig {
             ("router.metrics_listen", router.metrics_listen),
             ("ssh.listen", config.ssh.listen),
         ])?;
-        load_certificate("router", (router.certificate.as_ref(), router.certificate_key.as_ref()))?;
+        route::certificate(config)?;
         ssh::configured_host_keys(config)?;
         route::authorizer(config, None)?;
         route::pre_receive_hook(config, &Shutdown::new())?;
@@ -99,7 +100,8 @@ impl ProcessConfig {
 /// Checks the settings of Redis and the LFS store, which all components except agents use.
 fn check_shared_services(config: &Config) -> anyhow::Result<()> {
     wiring::redis_transport(config, "", &Arc::new(Rng::new(1)))?;
-    Ok(stores::check(config, "lfs.url", config.lfs.url.as_ref())?)
+    stores::lfs_store(config)?;
+    Ok(())
 }
 
 /// Checks that one process can bind all of these addresses.

@@ -27,10 +27,13 @@ use trued_model::fleet::Fileserver;
 use trued_model::grant::{Action, Component, Credentials, Grant};
 use trued_model::id::RepositoryId;
 use trued_model::rng::Rng;
+use trued_object_store::Store;
+use trued_object_store::lfs::LfsStore;
 use trued_planner::RepairRegistry;
 use trued_queue::{AttemptNotifier, Outbox, ReconcileTrigger, RedisSettings, RedisTransport};
 use trued_replication::push;
 use trued_router::authorize::Access;
+use trued_router::lfs::LfsSettings;
 use trued_router::ssh::SshListener;
 use trued_rpc::AgentClient;
 use trued_runtime::clock::SyncedClock;
@@ -41,6 +44,7 @@ use trued_runtime::telemetry::metrics::loops::LoopMetrics;
 use trued_runtime::telemetry::metrics::router::RouterMetrics;
 use trued_worker::Worker;
 
+use crate::dependencies::{Dependencies, monitor_store};
 use crate::error::{ServerError, format_chain};
 use crate::files::{
     DefinitionDirectories, GoalRechecker, GoalReloader, OverrideSources, SharedGoals,
@@ -48,7 +52,7 @@ use crate::files::{
 use crate::process::ApiListener;
 use crate::repairs::{self, RepairWatcher};
 use crate::route::{self, RouterInputs};
-use crate::{credentials, settings};
+use crate::{credentials, settings, stores};
 
 /// State shared by all components of one process.
 pub struct ProcessContext {
@@ -64,6 +68,7 @@ pub struct ProcessContext {
     watcher_started: AtomicBool,
     /// Percentage of the full dispatch and evaluation rate that backpressure allows.
     rate: Arc<AtomicU32>,
+    lfs_store: Option<Store>,
     monitor_started: AtomicBool,
     redis: Option<RedisTransport>,
     /// The Redis transport, until its send task has been started.
@@ -86,6 +91,16 @@ pub struct ControllerInputs<'a> {
     pub metrics: Metrics,
 }
 
+/// What a router serves.
+pub struct RouterProtocols {
+    /// The socket for Git over HTTP.
+    pub http: TcpListener,
+    /// The socket and host keys, if SSH is enabled.
+    pub ssh: Option<SshListener>,
+    /// From [`ProcessContext::lfs_settings`].
+    pub lfs: Option<Arc<LfsSettings>>,
+}
+
 impl ProcessContext {
     /// Creates the shared state and loads goals and repairs.
     ///
@@ -97,9 +112,7 @@ impl ProcessContext {
         fleet: FleetIdentity,
         directories: DefinitionDirectories,
     ) -> anyhow::Result<Self> {
-        if let Some(file) = &config.database_password_file {
-            db.set_password_file(file.clone());
-        }
+        let lfs_store = stores::lfs_store(&config)?;
         let clock = database_clock(&db).await;
         let source = goal_evaluator(&config, &db).await?;
         let repairs = repairs::load_initial(&directories, &db).await?;
@@ -131,6 +144,7 @@ impl ProcessContext {
             directories,
             files: Arc::new(tokio::sync::Mutex::new(files)),
             watcher_started: AtomicBool::new(false),
+            lfs_store,
             monitor_started: AtomicBool::new(false),
             rate: Arc::new(AtomicU32::new(trued_controller::backpressure::FULL_RATE)),
             sender: Mutex::new(redis.clone()),
@@ -143,7 +157,16 @@ impl ProcessContext {
         })
     }
 
-    /// Starts a controller and the API.
+    /// Publishes the settings that goals and workers take from a controller.
+    ///
+    /// # Errors
+    /// Fails on a database error.
+    pub async fn publish_settings(&self) -> anyhow::Result<()> {
+        let backup_url = self.config.backup.url.as_ref().map(ToString::to_string);
+        Ok(trued_db::backups::publish_store(&self.db, backup_url.as_deref()).await?)
+    }
+
+    /// Starts a controller and the API, after [`Self::publish_settings`].
     ///
     /// # Errors
     /// Fails if the credentials contain an invalid key.
@@ -156,8 +179,6 @@ impl ProcessContext {
         let previous = credentials::previous(inputs.credentials);
         let previous_agents = previous.as_ref().map(AgentClient::new).transpose()?;
         let library = self.files.lock().await.library();
-        let backup_url = self.config.backup.url.as_ref().map(ToString::to_string);
-        trued_db::backups::publish_store(&self.db, backup_url.as_deref()).await?;
         let controller = Controller {
             name: inputs.credentials.component.name.clone(),
             settings: self.controller_settings(),
@@ -219,7 +240,7 @@ impl ProcessContext {
             api,
             shutdown.clone(),
         ));
-        start_heartbeat(&self.db, shutdown, &inputs.credentials.component, &self.clock);
+        self.start_heartbeat(shutdown, inputs.credentials, None);
         Ok(())
     }
 
@@ -234,6 +255,8 @@ impl ProcessContext {
     ) -> anyhow::Result<()> {
         let lease =
             Duration::from_millis(u64::try_from(self.config.worker.lease).unwrap_or_default());
+        let backup_store = stores::backup_store(&self.config)?;
+        monitor_store(backup_store.as_ref(), shutdown);
         let worker = Worker {
             name: credentials.component.name.clone(),
             settings: trued_worker::WorkerSettings {
@@ -256,8 +279,8 @@ impl ProcessContext {
             }),
             programs: trued_worker::ProgramRunner::new(self.config.worker.exec),
             stores: trued_worker::Stores {
-                backup: crate::stores::backup_store(&self.config)?,
-                lfs: crate::stores::lfs_store(&self.config, &self.fleet.fleet_id)?,
+                backup: backup_store.clone(),
+                lfs: self.lfs_store(),
                 scratch: (self.config.worker.scratch_directory.clone())
                     .unwrap_or_else(std::env::temp_dir),
             },
@@ -280,7 +303,7 @@ impl ProcessContext {
             route::wait_until_trusted(&worker.database, &worker.agents, &process).await;
             Box::pin(worker.run(process.token())).await;
         });
-        start_heartbeat(&self.db, shutdown, &credentials.component, &self.clock);
+        self.start_heartbeat(shutdown, credentials, backup_store);
         Ok(())
     }
 
@@ -295,10 +318,26 @@ impl ProcessContext {
         shutdown.spawn_once(trued_api::probes::serve(listener, probe_state, shutdown.clone()));
     }
 
-    /// Starts the database pool monitor and the Redis sender, once per process.
+    fn lfs_store(&self) -> Option<LfsStore> {
+        self.lfs_store.clone().map(|store| LfsStore::new(store, &self.fleet.fleet_id))
+    }
+
+    /// Only workers pass a `backup_store`, because the hosts of other components need not mount it.
+    fn start_heartbeat(
+        &self,
+        shutdown: &Shutdown,
+        credentials: &Credentials,
+        backup_store: Option<Store>,
+    ) {
+        let dependencies =
+            Dependencies { lfs_store: self.lfs_store.clone(), backup_store, redis: self.outbox() };
+        start_heartbeat(&self.db, shutdown, &credentials.component, &self.clock, dependencies);
+    }
+
+    /// Starts the LFS store's monitor and the Redis sender, once per process.
     fn start_shared_tasks(&self, shutdown: &Shutdown) {
         if !self.monitor_started.swap(true, Ordering::Relaxed) {
-            start_pool_monitor(&self.db, shutdown);
+            monitor_store(self.lfs_store.as_ref(), shutdown);
         }
         let redis = self.sender.lock().take();
         if let Some(redis) = redis {
@@ -376,19 +415,28 @@ impl ProcessContext {
         self.redis.as_ref().map(|redis| redis.outbox().clone())
     }
 
+    /// Loads what a router needs to serve Git LFS.
+    ///
+    /// # Errors
+    /// Fails on a database error.
+    pub async fn lfs_settings(&self) -> anyhow::Result<Option<Arc<LfsSettings>>> {
+        let store = self.lfs_store.as_ref();
+        route::lfs_settings(&self.config, store, &self.db, &self.fleet.fleet_id, &self.clock).await
+    }
+
     /// Starts a router. `anonymous_access` is the access granted without credentials.
     ///
     /// # Errors
     /// Fails if the credentials contain an invalid key or the router's files cannot be read.
-    pub async fn start_router(
+    pub fn start_router(
         &self,
         shutdown: &Shutdown,
         credentials: &Credentials,
-        listener: TcpListener,
-        ssh: Option<SshListener>,
+        protocols: RouterProtocols,
         anonymous_access: Option<Access>,
         metrics: RouterMetrics,
     ) -> anyhow::Result<()> {
+        let RouterProtocols { http, ssh, lfs } = protocols;
         let authorizer = route::authorizer(&self.config, anonymous_access)?;
         let inputs = RouterInputs {
             config: &self.config,
@@ -399,9 +447,10 @@ impl ProcessContext {
             outbox: self.outbox(),
             router_metrics: metrics,
             clock: &self.clock,
+            lfs,
         };
-        inputs.start(shutdown, listener, ssh, None, authorizer).await?;
-        start_heartbeat(&self.db, shutdown, &credentials.component, &self.clock);
+        inputs.start(shutdown, http, ssh, None, authorizer)?;
+        self.start_heartbeat(shutdown, credentials, None);
         Ok(())
     }
 }
@@ -433,29 +482,41 @@ async fn sync_clock(clock: &SyncedClock, db: &Database) {
     }
 }
 
-/// Records that a component has started, then sends heartbeats and resynchronizes its clock.
-/// Completes a rotation to the component's key, and shuts the process down if that key is revoked
-/// or replaced.
-pub fn start_heartbeat(
+/// Records that a component has started, then sends heartbeats with the state of its dependencies
+/// and resynchronizes its clock. Completes a rotation to the component's key, and shuts the process
+/// down if that key is revoked or replaced.
+pub(crate) fn start_heartbeat(
     db: &Database,
     shutdown: &Shutdown,
     component: &Component,
     clock: &SyncedClock,
+    dependencies: Dependencies,
 ) {
     let (db, component) = (db.clone(), component.clone());
     let (clock, process) = (clock.clone(), shutdown.clone());
     shutdown.spawn("component-heartbeat", move |_| {
-        heartbeat_loop(db.clone(), component.clone(), clock.clone(), process.clone())
+        let dependencies = dependencies.clone();
+        heartbeat_loop(db.clone(), component.clone(), clock.clone(), dependencies, process.clone())
     });
 }
 
-async fn heartbeat_loop(db: Database, component: Component, clock: SyncedClock, process: Shutdown) {
+async fn heartbeat_loop(
+    db: Database,
+    component: Component,
+    clock: SyncedClock,
+    dependencies: Dependencies,
+    process: Shutdown,
+) {
     let Component { id, public_key, .. } = component;
     let (mut is_first, mut last_heartbeat, stop) = (true, None::<Instant>, process.token());
     loop {
         if last_heartbeat.is_none_or(|at| at.elapsed() >= HEARTBEAT_INTERVAL) {
             last_heartbeat = Some(Instant::now());
-            if let Err(error) = components::record_heartbeat(&db, &id, is_first).await {
+            let recorded = async {
+                components::record_dependency_errors(&db, &dependencies.errors(&id)).await?;
+                components::record_heartbeat(&db, &id, is_first).await
+            };
+            if let Err(error) = recorded.await {
                 tracing::debug!(
                     error = &error as &dyn std::error::Error,
                     "cannot record component heartbeat"
@@ -630,7 +691,7 @@ impl ProcessContext {
                 checksum_key: self.fleet.checksum_key.clone(),
                 clone_base: self.config.router.url.clone(),
                 ssh_base: self.config.ssh.url.clone(),
-                lfs: crate::stores::lfs_store(&self.config, &self.fleet.fleet_id)?,
+                lfs: self.lfs_store(),
                 max_utilization: self.config.fleet.max_utilization,
                 outbox: self.outbox(),
                 rate_percent: Arc::clone(&self.rate),

@@ -23,6 +23,7 @@ mod conformance;
 mod corruption;
 mod crashes;
 mod demo;
+mod dependencies;
 mod deploy_guide;
 mod differential;
 mod disks;

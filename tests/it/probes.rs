@@ -8,7 +8,7 @@ use crate::support::process::{Process, trued};
 use crate::support::{secs, wait_until};
 use std::process::Output;
 
-fn wait_for_response(port: u16, path: &str, expected: &[&str]) -> String {
+pub fn wait_for_response(port: u16, path: &str, expected: &[&str]) -> String {
     let mut response = String::new();
     wait_until(&format!("{path} contains {expected:?}"), secs(60), || {
         response = http_get(&format!("127.0.0.1:{port}"), path);
@@ -73,9 +73,8 @@ fn check_and_startup_report_the_same_error() {
     for (role, setting, expected) in [
         ("controller", "http.listen = '0.0.0.0:7080'", "requires http.certificate"),
         ("controller", "http.metrics_listen = '0.0.0.0:7080'", "both use port 7080"),
-        ("controller", "lfs.url = '/nonexistent'", "cannot open lfs.url"),
         ("controller", "goals.directory = '/nonexistent'", "is not a directory"),
-        ("worker", "backup.url = '/nonexistent'", "cannot open backup.url"),
+        ("worker", "redis.url = 'redis://host/not-a-number'", "invalid Redis URL"),
         ("router", "redis.routing_map = true", "redis.url is empty"),
         ("router", "router.certificate = '/nonexistent'", "must be set together"),
         ("router", "ssh.host_keys = '/nonexistent'", "ssh.host_keys"),
@@ -124,4 +123,8 @@ fn check_with_connect_writes_to_the_stores() {
     let output = check();
     assert_eq!(output.status.code(), Some(5), "{output:?}");
     assert!(String::from_utf8_lossy(&output.stderr).contains("cannot write to backup.url"));
+
+    std::fs::remove_dir_all(store.path()).expect("removed");
+    assert_eq!(check().status.code(), Some(5));
+    assert!(!store.path().exists());
 }

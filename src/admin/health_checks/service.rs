@@ -78,6 +78,8 @@ pub(super) fn impact(code: &str, inputs: &HealthInputs<'_>) -> Option<String> {
     Some(match code {
         "ROUTERS_DOWN" => "every clone, fetch and push fails".to_owned(),
         "COMPONENT_DOWN" => outage(inputs, Role::Worker).map(|_| "no repair can run".to_owned())?,
+        "LFS_STORE_DOWN" => "these components cannot transfer or back up LFS objects".to_owned(),
+        "BACKUP_STORE_DOWN" => "these workers write and verify no backups".to_owned(),
         "KEYS_OUTDATED" => "the agent rejects new components and trusts revoked ones".to_owned(),
         "REPOSITORY_UNAVAILABLE" => {
             let names = format_examples(&inputs.repositories?.unavailable);

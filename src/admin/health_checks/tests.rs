@@ -58,6 +58,7 @@ pub(crate) fn facts<'a>(
         missing_repair_files: &[],
         database_error: None,
         redis_error: None,
+        dependency_errors: &[],
         pauses: &[],
         now: 0,
     }

@@ -183,6 +183,18 @@ on_each_engine! {
         assert_eq!(summary, [("c", Role::Controller, false), ("w-1", Role::Worker, true)]);
     }
 
+    async fn dependency_errors_of_running_components_are_listed_until_cleared(db) {
+        components::add(db, &Component { role: Role::Worker, ..component("w", 1) }).await.unwrap();
+        let none = components::DependencyErrors { component: "w".into(), ..Default::default() };
+        let errors = components::DependencyErrors { backup_store: Some("gone".into()), ..none.clone() };
+        components::record_dependency_errors(db, &errors).await.unwrap();
+        components::record_heartbeat(db, "w", true).await.unwrap();
+        assert_eq!(components::dependency_errors(db, 0).await.unwrap(), [errors]);
+        assert_eq!(components::dependency_errors(db, i64::MAX).await.unwrap(), []);
+        components::record_dependency_errors(db, &none).await.unwrap();
+        assert_eq!(components::dependency_errors(db, 0).await.unwrap(), []);
+    }
+
     async fn unused_credentials_can_be_replaced(db) {
         let worker = |byte| Component { role: Role::Worker, ..component("w", byte) };
         components::enroll(db, &worker(1)).await.unwrap();

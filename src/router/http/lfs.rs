@@ -235,6 +235,9 @@ impl LfsError {
             let challenge = HeaderValue::from_static("Basic realm=\"git\"");
             response.headers_mut().insert("lfs-authenticate", challenge);
         }
+        if status == StatusCode::SERVICE_UNAVAILABLE {
+            response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("5"));
+        }
         response
     }
 }

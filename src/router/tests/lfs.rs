@@ -230,6 +230,20 @@ async fn token_is_limited_to_its_repository_operation_and_lifetime() {
 }
 
 #[tokio::test]
+async fn a_missing_store_is_a_retryable_error() {
+    let lfs = LfsFixture::start(None, settings()).await;
+    std::fs::remove_dir(lfs.directory.path()).unwrap();
+    for operation in ["download", "upload"] {
+        let request = lfs.batch("team/it", &lfs.writer, operation, object(CONTENT));
+        let response = request.send().await.unwrap();
+        assert_eq!(response.status(), 503);
+        assert_eq!(response.headers()["retry-after"], "5");
+        assert!(response.text().await.unwrap().contains("the LFS store is unavailable"));
+    }
+    lfs.router.close().await;
+}
+
+#[tokio::test]
 async fn links_use_the_public_url_or_the_headers_of_a_proxy() {
     for (url, expected) in
         [("", "https://proxy.example"), ("https://git.example/sub", "https://git.example/sub")]

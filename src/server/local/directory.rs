@@ -31,6 +31,9 @@ use trued_planner::library::SHIPPED;
 
 use crate::{ErrorKind, ServerError};
 
+/// Name of the default store for Git LFS objects.
+const OBJECTS: &str = "objects";
+
 /// Contents of `up.json`, which `trued up` writes to its data directory so that other commands can
 /// find the API.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,7 +76,7 @@ const ALLOWED_ENTRIES: [&str; 15] = [
     "trued.db-shm",
     "trued.db-wal",
     "fileservers",
-    "objects",
+    OBJECTS,
     "goals",
     "repairs",
     "trued.toml",
@@ -122,6 +125,11 @@ impl DataDirectory {
         check_format(&path)?;
         let version = path.join("version");
         if !version.exists() {
+            // Only a new fleet gets a store. An empty one in place of a store that was moved or
+            // unmounted would report every object as lost.
+            let objects = path.join(OBJECTS);
+            let created = DirBuilder::new().recursive(true).mode(0o700).create(&objects);
+            created.with_context(|| format!("creating {}", objects.display()))?;
             write_atomically(&version, &format!("{FORMAT_VERSION}\n"))?;
         }
         let keys = path.join("keys");
@@ -158,15 +166,10 @@ impl DataDirectory {
         self.path.join("fileservers").join(name)
     }
 
-    /// Creates the default store for Git LFS objects, which only its owner can read.
-    ///
-    /// # Errors
-    /// Fails if the directory cannot be created.
-    pub fn object_store(&self) -> anyhow::Result<StoreUrl> {
-        let path = self.path.join("objects");
-        let created = DirBuilder::new().recursive(true).mode(0o700).create(&path);
-        created.with_context(|| format!("creating {}", path.display()))?;
-        Ok(StoreUrl::Directory(path))
+    /// Location of the default store for Git LFS objects.
+    #[must_use]
+    pub fn object_store(&self) -> StoreUrl {
+        StoreUrl::Directory(self.path.join(OBJECTS))
     }
 
     /// Path of the file that records the agents' ports.

@@ -24,6 +24,7 @@ use trued_model::id::RepositoryId;
 use trued_model::units::format_rounded_size;
 use trued_model::wire::OperationProgress;
 use trued_model::{DurationMs, Timestamp};
+use trued_object_store::Store;
 use trued_rpc::CallControl;
 
 /// Maximum number of points in a chain. A restore runs git once for each.
@@ -40,6 +41,7 @@ pub(crate) async fn back_up(
     control: &CallControl,
 ) -> StepResult {
     let (db, backup) = (&worker.database, open(worker, attempt, control, "backing up").await?);
+    wait_for_store(worker)?;
     let pending = backups::pending(db, backup.id).await?;
     let mut pending =
         pending.ok_or_else(|| StepOutcome::Stale("the backup is up to date".into()))?;
@@ -93,6 +95,16 @@ pub(crate) async fn back_up(
     let kind = if manifest.parent.is_some() { "incremental" } else { "full" };
     let message = format!("{kind} backup {}, {}", manifest.id, format_rounded_size(bytes));
     Ok(StepOutcome::Succeeded { message, bytes })
+}
+
+/// Postpones the attempt, before it transfers anything, while the store fails its probes. That has
+/// its own health code, and uses no retry so that work resumes soon after the store does. An error
+/// of a store that passes its probes remains a failure, which `REPAIR_FAILING` reports.
+fn wait_for_store(worker: &Worker) -> Result<(), StepOutcome> {
+    let Some(problem) = worker.stores.backup.as_ref().and_then(Store::problem) else {
+        return Ok(());
+    };
+    Err(StepOutcome::Unavailable(format!("the backup store is unavailable: {problem}")))
 }
 
 /// Why a point was not written.
@@ -169,6 +181,7 @@ pub(crate) async fn verify_backup(
     control: &CallControl,
 ) -> StepResult {
     let (db, backup) = (&worker.database, open(worker, attempt, control, "restoring").await?);
+    wait_for_store(worker)?;
     let chains = backups::chains(db, backup.id).await?;
     let chain = current_chain(&chains)
         .ok_or_else(|| StepOutcome::Stale("the repository has no current backup".into()))?;
