@@ -15,6 +15,7 @@ mod goals;
 mod health;
 mod history;
 mod join;
+mod lfs;
 mod mirrors;
 pub mod mutes;
 mod prunes;
@@ -66,6 +67,7 @@ pub use join::{
     CreateJoinTokenRequest, CreateJoinTokenResponse, JoinRequest, JoinTokenDetails, JoinTokenList,
     JoiningFileserver,
 };
+pub use lfs::LfsOidList;
 pub use mirrors::{
     AddMirrorRequest, AddMirrorResponse, MirrorDetails, MirrorList, RemoveMirrorRequest,
     SetMirrorRequest,

@@ -216,6 +216,12 @@ fn add_repository_routes(routes: RouteTable) -> RouteTable {
             adopt::adopt,
         )
         .put("/repositories/{name}/lfs-objects", Operator, "Store a Git LFS object", lfs::upload)
+        .post(
+            "/repositories/{name}/lfs-objects/missing",
+            Operator,
+            "Select the Git LFS objects that are not stored",
+            lfs::missing,
+        )
         .post("/imports", Operator, "Plan an import and get its grants", imports::plan)
         .post(
             "/imports/{id}/finish",

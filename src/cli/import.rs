@@ -84,8 +84,11 @@ pub(crate) async fn import_local(
     name: &str,
     replicas: Option<u32>,
     change: &ChangeArgs,
+    git_memory: Option<u64>,
 ) -> anyhow::Result<ImportOutcome> {
-    let (client, importer, git) = (client.clone(), Importer::new()?, source::SourceGit::new()?);
+    let client = client.clone();
+    let importer = Importer::new()?;
+    let git = source::SourceGit::new()?.with_memory_limit(git_memory);
     let session = ImportSession { client, importer, git: &git, replicas, change, skip_lfs: true };
     session.import_path(path, name, None).await
 }
@@ -97,7 +100,7 @@ pub(crate) async fn import_local(
 /// sets exit code 1.
 pub async fn run(global: &GlobalArgs, args: ImportArgs) -> anyhow::Result<Exit> {
     let (paths, urls) = remote::split_sources(&args.paths)?;
-    let git = source::SourceGit::new()?;
+    let git = source::SourceGit::new()?.with_memory_limit(crate::settings::git_memory(global)?);
     // Git has its own process group, so a signal would leave it and its clone behind.
     let result = tokio::select! {
         biased;
@@ -298,6 +301,7 @@ impl ImportSession<'_> {
         upstream: Option<&Upstream>,
     ) -> anyhow::Result<()> {
         let objects = find_pointers(self.git.git(), directory, tips, &[], &|| {}).await?;
+        let objects = crate::lfs::missing(&self.client, name, &objects).await?;
         if !objects.is_empty() {
             let count = i64::try_from(objects.len()).unwrap_or(i64::MAX);
             eprintln!("{name}: copying {}", format_count(count, "LFS object"));

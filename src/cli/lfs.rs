@@ -1,12 +1,34 @@
 //! Uploads Git LFS objects through the API, for imports and restores.
 
+use std::collections::HashSet;
+
 use axum::body::Body;
 use axum::http::Method;
-use trued_api_types::ChangeResponse;
+use trued_api_types::{ChangeResponse, LfsOidList};
 use trued_object_store::lfs::LfsObject;
 use trued_runtime::body::ByteStream;
 
 use super::client::ApiClient;
+
+/// Returns those of `objects` that the repository does not store yet.
+///
+/// # Errors
+/// Fails if the fleet has no LFS store, or the store or the API is unreachable.
+pub async fn missing(
+    client: &ApiClient,
+    repository: &str,
+    objects: &[LfsObject],
+) -> anyhow::Result<Vec<LfsObject>> {
+    let path = ["repositories", repository, "lfs-objects", "missing"];
+    let mut missing = Vec::new();
+    for chunk in objects.chunks(LfsOidList::MAX_LEN) {
+        let oids = chunk.iter().map(|object| object.oid.to_string()).collect();
+        let response: LfsOidList = client.post(&path, &LfsOidList { oids }).await?;
+        let oids: HashSet<_> = response.oids.into_iter().collect();
+        missing.extend(chunk.iter().filter(|object| oids.contains(&object.oid.to_string())));
+    }
+    Ok(missing)
+}
 
 /// Adds an object to a repository. Repeating the call is harmless.
 ///

@@ -117,16 +117,16 @@ fn read_secret(path: &Path) -> Result<String, CliError> {
     Ok(text.trim().to_owned())
 }
 
-/// Returns the upstream's object format. An empty upstream is assumed to use SHA-1.
+/// Returns the upstream's object format. One that advertises none uses SHA-1.
 async fn query_format(
     global: &GlobalArgs,
     request: &AddMirrorRequest,
 ) -> anyhow::Result<ObjectFormat> {
     let scratch = tempfile::tempdir()?;
     let options = UpstreamOptions {
-        git: Git::find(scratch.path())?,
+        git: Git::find(scratch.path())?.with_memory_limit(super::settings::git_memory(global)?),
         scratch: scratch.path().to_owned(),
-        roots: super::settings::trusted_roots(global)?,
+        outbound: super::settings::outbound(global)?,
         timeout: Duration::from_mins(5),
         cancel: CancellationToken::new(),
     };

@@ -20,9 +20,11 @@ use trued_model::grant::Role;
 use trued_model::humanize::format_count;
 use trued_model::rng::Rng;
 use trued_planner::{RepairSet, library};
-use trued_runtime::http::TrustedRoots;
+use trued_runtime::http::{Proxies, TrustedRoots};
+use trued_runtime::networks::Networks;
 use trued_server::settings::{goal_override, read};
 use trued_server::{ProcessConfig, credentials, database, stores, wiring};
+use trued_upstream::OutboundSettings;
 
 use super::args::{ConfigCommand, ConfigSubcommand, GlobalArgs};
 use super::failure::{CliError, Exit};
@@ -44,14 +46,23 @@ pub fn layers(global: &GlobalArgs) -> anyhow::Result<ConfigLayers> {
     Ok(layers)
 }
 
-/// Reads only `outbound.ca_file`, because the user may lack access to the servers' other files.
-pub(crate) fn trusted_roots(global: &GlobalArgs) -> anyhow::Result<TrustedRoots> {
-    let Ok(layers) = layers(global) else { return Ok(TrustedRoots::default()) };
-    let setting = layers.display_values().into_iter().find(|(key, ..)| key == "outbound.ca_file");
-    match setting {
-        Some((_, path, _)) if !path.is_empty() => TrustedRoots::with_ca_file(path.as_ref()),
-        _ => Ok(TrustedRoots::default()),
-    }
+/// Reads only the `outbound` keys, because the user may lack access to the servers' other files.
+pub(crate) fn outbound(global: &GlobalArgs) -> anyhow::Result<OutboundSettings> {
+    let layers = layers(global).unwrap_or_default();
+    let roots = match layers.text("outbound.ca_file").as_str() {
+        "" => TrustedRoots::default(),
+        path => TrustedRoots::with_ca_file(path.as_ref())?,
+    };
+    let networks = layers.text("outbound.allowed_networks");
+    let allowed_networks = networks.parse::<Networks>().map_err(CliError::usage)?;
+    Ok(OutboundSettings { roots, proxies: Proxies::from_env()?, allowed_networks })
+}
+
+/// Reads only `worker.git_memory`, which also limits the git processes of commands.
+pub(crate) fn git_memory(global: &GlobalArgs) -> Result<Option<u64>, CliError> {
+    let text = layers(global).unwrap_or_default().text("worker.git_memory");
+    let bytes = trued_config::value::size(&text).map_err(CliError::usage)?;
+    Ok((bytes > 0).then_some(bytes.unsigned_abs()))
 }
 
 /// Returns the trace collector's URL and the roots that verify it. Returns `None` if there is no

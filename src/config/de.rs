@@ -3,6 +3,7 @@
 use std::fmt::Display;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::str::FromStr;
 use std::time::Duration;
 
 use serde::de::{Deserialize as _, Deserializer, Error as _};
@@ -12,7 +13,6 @@ use trued_model::traffic::AdmissionMode;
 use trued_model::units::to_duration;
 use trued_model::wire::read::CloneFilter;
 use trued_object_store::StoreUrl;
-use trued_runtime::listener::TrustedProxies;
 
 use crate::value;
 
@@ -138,7 +138,9 @@ pub fn optional_address<'de, D: Deserializer<'de>>(
     parse(input, ADDRESS, |text| (!text.is_empty()).then(|| value::address(text)).transpose())
 }
 
-pub fn proxies<'de, D: Deserializer<'de>>(input: D) -> Result<TrustedProxies, D::Error> {
+pub fn networks<'de, D: Deserializer<'de>, T: FromStr<Err = String>>(
+    input: D,
+) -> Result<T, D::Error> {
     parse(input, "addresses or CIDR blocks, such as 10.0.0.0/8 ::1", str::parse)
 }
 

@@ -18,6 +18,7 @@ use trued_model::wire::read::CloneFilter;
 use trued_object_store::StoreUrl;
 use trued_runtime::http::TrustedRoots;
 use trued_runtime::listener::TrustedProxies;
+use trued_runtime::networks::Networks;
 
 use crate::layers::{ConfigError, ConfigLayers, ConfiguredGoalOverride, WebhookConfig};
 use crate::{de, value};
@@ -40,6 +41,8 @@ pub struct Config {
     /// The system's certificate authorities and those in `outbound.ca_file`.
     #[serde(skip)]
     pub trusted_roots: TrustedRoots,
+    #[serde(rename = "outbound.allowed_networks", deserialize_with = "de::networks")]
+    pub allowed_networks: Networks,
     /// URLs of the `[databases.NAME]` sections, by name.
     #[serde(skip)]
     pub databases: BTreeMap<String, String>,
@@ -137,7 +140,7 @@ pub struct HttpConfig {
     pub certificate: Option<PathBuf>,
     #[serde(deserialize_with = "de::optional_path")]
     pub certificate_key: Option<PathBuf>,
-    #[serde(deserialize_with = "de::proxies")]
+    #[serde(deserialize_with = "de::networks")]
     pub trusted_proxies: TrustedProxies,
     #[serde(deserialize_with = "de::optional_address")]
     pub metrics_listen: Option<SocketAddr>,
@@ -227,6 +230,8 @@ pub struct WorkerConfig {
     pub scratch_directory: Option<PathBuf>,
     #[serde(deserialize_with = "de::size")]
     pub mirror_cache_size: i64,
+    #[serde(deserialize_with = "de::nonzero_size")]
+    pub git_memory: Option<i64>,
 }
 
 /// The `backup.*` keys.
@@ -350,7 +355,7 @@ pub struct RouterConfig {
     pub certificate: Option<PathBuf>,
     #[serde(deserialize_with = "de::optional_path")]
     pub certificate_key: Option<PathBuf>,
-    #[serde(deserialize_with = "de::proxies")]
+    #[serde(deserialize_with = "de::networks")]
     pub trusted_proxies: TrustedProxies,
     #[serde(deserialize_with = "de::optional_address")]
     pub metrics_listen: Option<SocketAddr>,

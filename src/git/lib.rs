@@ -26,6 +26,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use trued_runtime::subprocess;
 
 /// Minimum supported git version.
 const MIN_VERSION: (u32, u32) = (2, 39);
@@ -64,6 +65,8 @@ const SETTINGS: &[&str] = &[
 #[derive(Debug, Clone)]
 pub struct Git {
     shared: Arc<GitState>,
+    /// See [`Git::with_memory_limit`].
+    max_memory: Option<u64>,
 }
 
 /// State shared by all clones of [`Git`] and by its running processes.
@@ -143,7 +146,15 @@ impl Git {
             running: AtomicI64::new(0),
             reaper: TaskTracker::new(),
         };
-        Ok(Self { shared: Arc::new(shared) })
+        Ok(Self { shared: Arc::new(shared), max_memory: None })
+    }
+
+    /// Limits the heap and thread stacks of every git process, and of each of its helpers, to
+    /// `bytes`. Unlike [`GitCommand::memory_limit`], this covers helpers that start before git reads
+    /// its input, such as `ssh`, at the cost of starting a shell.
+    #[must_use]
+    pub fn with_memory_limit(self, bytes: Option<u64>) -> Self {
+        Self { max_memory: bytes, ..self }
     }
 
     /// Returns the git version, for example `2.47.3`.
@@ -185,7 +196,7 @@ impl Git {
 
     /// Builds a `git` command with a cleared environment and the fixed settings.
     fn base_command(&self) -> std::process::Command {
-        let mut process = std::process::Command::new(&self.shared.program);
+        let mut process = subprocess::with_memory_limit(&self.shared.program, self.max_memory);
         std::os::unix::process::CommandExt::arg0(&mut process, "git");
         process.env_clear();
         process.env("PATH", &self.shared.path);
@@ -198,6 +209,9 @@ impl Git {
         hooks.push(&self.shared.empty_dir);
         process.arg("-c").arg(hooks);
         for setting in SETTINGS {
+            process.arg("-c").arg(setting);
+        }
+        for setting in self.max_memory.into_iter().flat_map(settings_within) {
             process.arg("-c").arg(setting);
         }
         process
@@ -323,6 +337,17 @@ impl GitCommand {
         }
         Ok(running)
     }
+}
+
+/// Returns settings that keep git's optional use of memory well below `bytes`. By default it grows
+/// with the number of cores and the size of files, so that valid repositories would hit the limit.
+fn settings_within(bytes: u64) -> [String; 3] {
+    let threads = (bytes >> 30).clamp(1, 8);
+    [
+        format!("pack.threads={threads}"),
+        format!("pack.windowMemory={}", bytes / threads / 4),
+        format!("core.bigFileThreshold={}", bytes / threads / 16),
+    ]
 }
 
 fn set_settings(process: &mut std::process::Command, settings: &[(String, String)]) {

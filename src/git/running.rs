@@ -83,7 +83,7 @@ impl GitOutput {
     /// about the repository.
     #[must_use]
     pub fn ran_out_of_resources(&self) -> bool {
-        self.was_killed() || self.stderr_contains_any(&RESOURCE_ERRORS)
+        self.was_killed() || self.failed_to_allocate() || self.stderr_contains_any(&RESOURCE_ERRORS)
     }
 
     /// Whether git exited because it could not allocate memory.

@@ -31,6 +31,22 @@ async fn run(git: &Git, repository: Option<&Path>, arguments: &[&str]) -> GitOut
     command.run(b"", 1 << 20, MINUTE, &CancellationToken::new()).await.unwrap()
 }
 
+#[tokio::test]
+async fn memory_limit_covers_helpers_and_leaves_room_for_large_files() {
+    let (root, git) = git();
+    let git = git.with_memory_limit(Some(32 << 20));
+    let output = run(&git, None, &["-c", "alias.limit=!ulimit -d", "limit"]).await;
+    assert_eq!(output.stdout, b"32768\n");
+
+    let path = repository(&git, root.path()).await;
+    std::fs::File::create(path.join("large")).unwrap().set_len(40 << 20).unwrap();
+    let streamed = run(&git, Some(&path), &["hash-object", "-w", "large"]).await;
+    assert!(streamed.ok(), "{}", streamed.error_message());
+    let oid = String::from_utf8(streamed.stdout).unwrap();
+    let arguments = ["-c", "core.bigFileThreshold=1g", "grep", "x", oid.trim()];
+    assert!(run(&git, Some(&path), &arguments).await.ran_out_of_resources());
+}
+
 async fn repository(git: &Git, root: &Path) -> PathBuf {
     let path = root.join("r.git");
     let output = run(git, None, &["init", "--quiet", "--bare", path.to_str().unwrap()]).await;

@@ -4,9 +4,14 @@
 //! would also load the system's root certificates for every client, and fail if there are none.
 //! `clippy.toml` therefore disallows them.
 
+mod proxy;
+
+pub use proxy::Proxies;
+
 use crate::tls::{TlsError, read_pem_file};
 use anyhow::Context as _;
-use reqwest::{ClientBuilder, Url};
+use reqwest::{ClientBuilder, Proxy, Url};
+use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 use tokio_rustls::rustls::crypto::ring;
@@ -62,16 +67,50 @@ impl TrustedRoots {
     }
 }
 
-/// Returns a builder for a client that sends requests to `url`, over HTTP or HTTPS. The client uses
-/// no proxy and follows no redirects.
+/// Returns a builder for a client that sends requests to `url`, which is outside the fleet. The
+/// client follows no redirects. It uses the environment's [`Proxies`], except for this machine.
 ///
 /// # Errors
-/// Fails if the TLS library cannot be initialized.
+/// Fails if the TLS library cannot be initialized or a proxy variable is invalid.
 pub fn client_builder(url: &Url, roots: &TrustedRoots) -> anyhow::Result<ClientBuilder> {
-    roots.tls_config(url).map(builder_with)
+    proxied_builder(url, roots, Proxies::from_env()?)
 }
 
-/// Like [`client_builder`], for a client that sends only plain HTTP and trusts no certificate.
+fn proxied_builder(
+    url: &Url,
+    roots: &TrustedRoots,
+    proxies: Proxies,
+) -> anyhow::Result<ClientBuilder> {
+    let https_proxy = proxies.for_url(url).filter(|proxy| proxy.scheme() == "https");
+    let tls = roots.tls_config(https_proxy.unwrap_or(url))?;
+    let select = move |url: &Url| proxies.for_url(url).filter(|_| !is_this_machine(url)).cloned();
+    Ok(builder_with(tls).proxy(Proxy::custom(select)))
+}
+
+/// Returns the host of `url` if it is an address. Parsing has normalized forms such as `0x7f.1`.
+#[must_use]
+pub fn literal_address(url: &Url) -> Option<IpAddr> {
+    url.host_str()?.trim_matches(['[', ']']).parse().ok()
+}
+
+/// Whether `url` names loopback or a cloud's metadata service, from which S3 clients get their
+/// credentials. A proxy would reach those of its own machine.
+#[must_use]
+pub fn is_this_machine(url: &Url) -> bool {
+    match literal_address(url).map(|address| address.to_canonical()) {
+        Some(IpAddr::V4(address)) => address.is_loopback() || address.is_link_local(),
+        // AWS serves metadata from `fd00:ec2::/32`.
+        Some(IpAddr::V6(address)) => {
+            address.is_loopback() || address.segments().starts_with(&[0xfd00, 0xec2])
+        }
+        None => {
+            let name = url.host_str().unwrap_or_default().trim_end_matches('.');
+            name.rsplit('.').next() == Some("localhost")
+        }
+    }
+}
+
+/// Returns a builder for a client that sends only plain HTTP, without a proxy.
 ///
 /// # Errors
 /// Fails if the TLS library cannot be initialized.
@@ -94,8 +133,10 @@ fn config_trusting(store: RootCertStore) -> anyhow::Result<ClientConfig> {
         .with_no_client_auth())
 }
 
+/// Returns a builder for a client that uses no proxy and follows no redirects, as every client
+/// inside the fleet must.
 #[expect(clippy::disallowed_methods, reason = "this builder supplies the TLS configuration")]
-pub(crate) fn builder_with(tls: ClientConfig) -> ClientBuilder {
+pub fn builder_with(tls: ClientConfig) -> ClientBuilder {
     reqwest::Client::builder()
         .tls_backend_preconfigured(tls)
         .redirect(reqwest::redirect::Policy::none())

@@ -8,6 +8,7 @@ pub mod http;
 pub mod listener;
 pub mod memory;
 pub mod mtls;
+pub mod networks;
 pub mod origin;
 pub mod shutdown;
 pub mod subprocess;

@@ -7,7 +7,9 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, geteuid, kill_process_group, test_kill_process_group};
+use rustix::process::{
+    Pid, Resource, Signal, geteuid, getrlimit, kill_process_group, test_kill_process_group,
+};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
 use tokio_util::task::TaskTracker;
@@ -18,6 +20,9 @@ pub const TERMINATION_TIMEOUT: Duration = Duration::from_secs(2);
 const PIPE_DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
 /// Environment variables passed to the program. All others might contain secrets.
 const ENV_ALLOWLIST: &[&str] = &["PATH", "HOME", "LANG", "TZ", "TMPDIR"];
+
+/// The name under which the shell of [`with_memory_limit`] reports its own errors.
+const LAUNCHER: &str = "trued-launcher";
 
 /// How a program terminated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,8 +71,24 @@ pub enum ProgramError {
     Reaped,
 }
 
+/// Returns a command that runs `program`, and limits its heap and thread stacks to `bytes`. Each
+/// of its children gets the same limit. `None` sets no limit.
+///
+/// Mapped files do not count, nor does the address space that runtimes such as Go, Java and Node.js
+/// only reserve. A shell sets the limit and then becomes the program: a limit set from outside
+/// would miss the children that the program has already started.
+#[must_use]
+pub fn with_memory_limit(program: &Path, bytes: Option<u64>) -> std::process::Command {
+    let Some(bytes) = bytes else { return std::process::Command::new(program) };
+    let kibibytes = getrlimit(Resource::Data).current.unwrap_or(u64::MAX).min(bytes) / 1024;
+    let mut shell = std::process::Command::new("/bin/sh");
+    shell.arg("-c").arg(format!(r#"ulimit -d {kibibytes} && exec "$@""#));
+    shell.arg(LAUNCHER).arg(program);
+    shell
+}
+
 /// Runs a program until it exits or times out. If the future is dropped, a task on `reaper` kills
-/// the process group.
+/// the process group. See [`with_memory_limit`] for `max_memory`.
 ///
 /// # Errors
 /// Fails if the program cannot be started.
@@ -76,9 +97,10 @@ pub async fn run(
     arguments: &[String],
     input: &[u8],
     timeout: Duration,
+    max_memory: Option<u64>,
     reaper: &TaskTracker,
 ) -> Result<ProgramOutput, ProgramError> {
-    let mut group = ProcessGroup::start(program, arguments, reaper)?;
+    let mut group = ProcessGroup::start(program, arguments, max_memory, reaper)?;
     let (mut stdout, mut stderr) = (OutputTail::default(), OutputTail::default());
     let pipes = (
         group.child_mut()?.stdin.take(),
@@ -94,6 +116,9 @@ pub async fn run(
     let mut message = stdout.last_line();
     if message.is_empty() {
         message = stderr.last_line();
+    }
+    if message.starts_with(LAUNCHER) {
+        return Err(ProgramError::Spawn(program.into(), std::io::Error::other(message)));
     }
     Ok(ProgramOutput { termination, message, line: stdout.whole_line() })
 }
@@ -154,9 +179,10 @@ impl ProcessGroup {
     fn start(
         program: &Path,
         arguments: &[String],
+        max_memory: Option<u64>,
         reaper: &TaskTracker,
     ) -> Result<Self, ProgramError> {
-        let mut command = Command::new(program);
+        let mut command = Command::from(with_memory_limit(program, max_memory));
         command.args(arguments).env_clear().current_dir("/").process_group(0);
         command.envs(ENV_ALLOWLIST.iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());

@@ -2,7 +2,7 @@
 
 #![allow(clippy::expect_used, clippy::missing_panics_doc, reason = "a panic fails the test")]
 
-use crate::http::{TrustedRoots, plain_client_builder};
+use crate::http::{Proxies, TrustedRoots, plain_client_builder};
 use crate::listener::{self, ListenerSettings, Transport};
 use crate::mtls::Identity;
 use crate::shutdown::Shutdown;
@@ -76,6 +76,24 @@ openssl req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=another -keyout anot
         .output()
         .expect("run sh");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}
+
+/// Returns the proxies of an environment that has only `variables`.
+///
+/// # Errors
+/// Fails if a proxy is invalid.
+pub fn proxies(variables: &[(&str, &str)]) -> anyhow::Result<Proxies> {
+    Proxies::from_variables(|name| {
+        variables.iter().find(|(key, _)| *key == name).map(|(_, value)| (*value).to_owned())
+    })
+}
+
+/// Serves `routes` over plain HTTP on loopback until the test's runtime ends.
+pub async fn serve_http(routes: axum::Router) -> std::net::SocketAddr {
+    let socket = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bind");
+    let address = socket.local_addr().expect("local address");
+    tokio_util::task::TaskTracker::new().spawn(axum::serve(socket, routes).into_future());
+    address
 }
 
 /// Serves `routes` over HTTPS until the test's runtime ends, with certificates that it creates in

@@ -82,6 +82,7 @@ pub(crate) fn pre_receive_settings(
         target: config.pre_receive_hook.clone(),
         timeout: config.pre_receive_timeout,
         needs_objects: config.pre_receive_objects,
+        max_memory: u64::try_from(config.max_memory).ok().filter(|bytes| *bytes > 0),
         roots: roots.clone(),
     }
 }

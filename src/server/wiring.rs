@@ -266,7 +266,12 @@ impl ProcessContext {
                 poll_interval: self.config.queue.poll_interval,
                 shutdown_grace: self.config.worker.shutdown_grace,
                 mirror_cache_bytes: self.config.worker.mirror_cache_size.unsigned_abs(),
-                trusted_roots: self.config.trusted_roots.clone(),
+                git_memory: self.config.worker.git_memory.map(i64::unsigned_abs),
+                outbound: trued_worker::OutboundSettings {
+                    roots: self.config.trusted_roots.clone(),
+                    proxies: trued_runtime::http::Proxies::from_env()?,
+                    allowed_networks: self.config.allowed_networks.clone(),
+                },
                 ..trued_worker::WorkerSettings::default()
             },
             database: self.db.clone(),

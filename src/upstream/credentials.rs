@@ -92,6 +92,6 @@ pub(crate) fn write_private(directory: &Path, name: &str, content: &str) -> anyh
 }
 
 /// Quotes a word for the shell.
-fn quote(word: &str) -> String {
+pub(crate) fn quote(word: &str) -> String {
     format!("'{}'", word.replace('\'', r"'\''"))
 }

@@ -8,9 +8,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use futures::{StreamExt as _, TryStreamExt as _};
 use reqwest::header::{ACCEPT, CONTENT_TYPE};
-use reqwest::{RequestBuilder, Response, StatusCode, Url};
+use reqwest::{Method, RequestBuilder, Response, StatusCode, Url};
 use serde::Deserialize;
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -19,10 +18,11 @@ use tokio_util::sync::CancellationToken;
 use trued_git::Git;
 use trued_object_store::lfs::LfsObject;
 use trued_runtime::body::ByteStream;
-use trued_runtime::http::describe_error;
+use trued_runtime::clock;
 
+use crate::throttle::{Throttled, WaitBudget};
 use crate::url::Location;
-use crate::{MAX_REDIRECTS, QUERY_TIMEOUT, Upstream, redirect_target};
+use crate::{MAX_REDIRECTS, QUERY_TIMEOUT, Upstream, body_stream, read_body, redirect_target};
 
 /// Lists the blobs that are small enough to be pointers.
 const LIST_SMALL_BLOBS: &str = "rev-list --objects --no-object-names --filter=blob:limit=1024 \
@@ -39,6 +39,9 @@ const BATCH_SIZE: usize = 100;
 const BATCH_LIFETIME: Duration = Duration::from_mins(1);
 /// Maximum size of a JSON response in bytes.
 const MAX_RESPONSE: usize = 4 << 20;
+/// Headers that an action may not set, because they select the server or delimit the request.
+const RESERVED_HEADERS: [&str; 4] =
+    ["host", "proxy-authorization", "content-length", "transfer-encoding"];
 
 /// Returns the distinct LFS objects whose pointers are reachable from the object IDs `tips` but not
 /// from `known`. IDs that the repository lacks are ignored. Calls `on_progress` for each blob read.
@@ -131,51 +134,87 @@ struct BatchError {
     code: u16,
 }
 
+/// A download link was rejected, which is how servers treat an expired one.
+#[derive(Debug, thiserror::Error)]
+#[error("the download returned {0}")]
+struct LinkRejected(StatusCode);
+
+/// The state of [`Upstream::download_lfs`].
+#[derive(Default)]
+struct DownloadProgress {
+    /// Number of objects at the start of the list that are stored or missing.
+    finished: usize,
+    missing: Vec<LfsObject>,
+    waits: WaitBudget,
+}
+
 impl Upstream {
     /// Downloads LFS objects one at a time and passes each to `store`, which must verify its size
     /// and hash. Returns the objects that the upstream lacks: all of them if it has no LFS server.
     ///
+    /// If the server limits the rate, waits as it asks and continues with new links.
+    ///
     /// # Errors
-    /// Fails if a request or `store` fails. The objects stored until then are complete.
+    /// Fails if a request or `store` fails, or the server asks for too long a wait. The objects
+    /// stored until then are complete.
     pub async fn download_lfs<F: Future<Output = anyhow::Result<()>>>(
         &self,
         objects: &[LfsObject],
         mut store: impl FnMut(LfsObject, ByteStream) -> F,
     ) -> anyhow::Result<Vec<LfsObject>> {
-        let (mut done, mut missing) = (0, Vec::new());
-        while done < objects.len() {
-            let batch = &objects[done..objects.len().min(done + BATCH_SIZE)];
-            let links = self.request_links(batch).await?;
-            let expiry = Instant::now() + BATCH_LIFETIME;
-            for object in batch {
-                let context = || format!("cannot copy LFS object {}", object.oid);
-                let body = match links.get(&object.oid.to_string()) {
-                    Some(link) => self.open_link(link).await.with_context(context)?,
-                    None => None,
-                };
-                match body {
-                    Some(body) => {
-                        let stored = self.options.cancel.run_until_cancelled(store(*object, body));
-                        stored
-                            .await
-                            .context("the download was cancelled")?
-                            .with_context(context)?;
-                    }
-                    None => missing.push(*object),
-                }
-                done += 1;
-                if Instant::now() > expiry {
-                    break;
+        let mut progress = DownloadProgress::default();
+        let download = async {
+            while progress.finished < objects.len() {
+                let remaining = &objects[progress.finished..];
+                let batch = &remaining[..remaining.len().min(BATCH_SIZE)];
+                if let Err(error) = self.download_batch(batch, &mut store, &mut progress).await {
+                    let throttled = error.downcast::<Throttled>()?;
+                    let wait = progress.waits.spend(throttled)?;
+                    tracing::warn!(upstream = %self.url, "{throttled}; waiting {} s", wait.as_secs());
+                    tokio::time::sleep(wait).await;
                 }
             }
+            Ok(progress.missing)
+        };
+        let finished = self.options.cancel.run_until_cancelled(Box::pin(download)).await;
+        finished.context("the download was cancelled")?
+    }
+
+    /// Requests links for `batch` and downloads them. Returns early if the links may have expired,
+    /// but not before it has finished one object.
+    async fn download_batch<F: Future<Output = anyhow::Result<()>>>(
+        &self,
+        batch: &[LfsObject],
+        store: &mut impl FnMut(LfsObject, ByteStream) -> F,
+        progress: &mut DownloadProgress,
+    ) -> anyhow::Result<()> {
+        let links = self.request_links(batch).await?;
+        let expiry = Instant::now() + BATCH_LIFETIME;
+        for (index, object) in batch.iter().enumerate() {
+            let context = || format!("cannot copy LFS object {}", object.oid);
+            let opened = match links.get(&object.oid.to_string()) {
+                Some(link) => self.open_link(link).await,
+                None => Ok(None),
+            };
+            match opened {
+                Ok(Some(body)) => store(*object, body).await.with_context(context)?,
+                Ok(None) => progress.missing.push(*object),
+                Err(error) if index > 0 && error.is::<LinkRejected>() => break,
+                Err(error) => return Err(error.context(context())),
+            }
+            progress.finished += 1;
+            progress.waits = WaitBudget::default();
+            if Instant::now() > expiry {
+                break;
+            }
         }
-        Ok(missing)
+        Ok(())
     }
 
     /// Returns the LFS server's address, or `None` if the SSH server does not support LFS.
     async fn lfs_endpoint(&self) -> anyhow::Result<Option<Action>> {
-        let (destination, port, path) = match &self.url.location {
-            Location::Ssh { destination, port, path } => (destination, port, path),
+        let server = match &self.url.location {
+            Location::Ssh(server) => server,
             Location::Http(url) => {
                 let (path, mut url) = (url.path().trim_end_matches('/'), url.clone());
                 url.set_path(&format!(
@@ -185,12 +224,7 @@ impl Upstream {
                 return Ok(Some(Action { href: url.into(), header: None }));
             }
         };
-        let port = port.map(|port| format!("-p{port}"));
-        let remote_command = format!("git-lfs-authenticate {path} download");
-        let mut arguments = vec!["ssh"];
-        arguments.extend(port.as_deref());
-        arguments.extend(["--", destination.as_str(), remote_command.as_str()]);
-        let command = self.command(None, &arguments);
+        let command = self.ssh(&server.ssh_arguments("git-lfs-authenticate", Some("download")));
         let output = command.run(b"", MAX_RESPONSE, QUERY_TIMEOUT, &self.options.cancel).await?;
         // The remote shell's code for an unknown command.
         if output.code == Some(127) {
@@ -213,17 +247,15 @@ impl Upstream {
             .map(|entry| json!({"oid": entry.oid.to_string(), "size": entry.size}))
             .collect();
         let body = json!({"operation": "download", "transfers": ["basic"], "objects": objects});
-        let request = self.http.post(url.clone()).header(ACCEPT, MEDIA_TYPE);
+        let request = self.request(Method::POST, &url).await?.header(ACCEPT, MEDIA_TYPE);
         let request = request.header(CONTENT_TYPE, MEDIA_TYPE).body(body.to_string());
-        let response = self.send(self.authorize_action(request, &url, &endpoint)).await?;
+        let response = self.send_action(request, &url, &endpoint).await?;
         match response.status() {
             StatusCode::OK => {}
             StatusCode::NOT_FOUND | StatusCode::NOT_IMPLEMENTED => return Ok(links),
             status => bail!("the upstream's LFS server returned {status}"),
         }
-        let mut body = Vec::new();
-        let reader = tokio_util::io::StreamReader::new(body_stream(response));
-        reader.take(MAX_RESPONSE as u64).read_to_end(&mut body).await?;
+        let body = read_body(response, MAX_RESPONSE).await?;
         let response: Option<BatchResponse> = serde_json::from_slice(&body).ok();
         for object in response.context("the upstream's LFS response is invalid")?.objects {
             match (object.error, object.actions.and_then(|actions| actions.download)) {
@@ -242,20 +274,35 @@ impl Upstream {
         Ok(links)
     }
 
-    /// Starts a download, which may be on any host. Returns `None` if the object does not exist.
+    /// Starts a download, which may be on another host. Returns `None` if the object does not exist.
     async fn open_link(&self, link: &Action) -> anyhow::Result<Option<ByteStream>> {
         let mut url = Url::parse(&link.href).context("the download link is invalid")?;
         for _ in 0..=MAX_REDIRECTS {
-            let request = self.authorize_action(self.http.get(url.clone()), &url, link);
-            let response = self.send(request).await?;
+            let request = self.request(Method::GET, &url).await?;
+            let response = self.send_action(request, &url, link).await?;
             match (redirect_target(&response), response.status()) {
                 (Some(target), _) => url = target,
                 (None, StatusCode::OK) => return Ok(Some(body_stream(response))),
                 (None, StatusCode::NOT_FOUND | StatusCode::GONE) => return Ok(None),
+                (None, status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)) => {
+                    bail!(LinkRejected(status))
+                }
                 (None, status) => bail!("the download returned {status}"),
             }
         }
         bail!("the download redirects more than {MAX_REDIRECTS} times")
+    }
+
+    /// Sends a request of an action. Fails with [`Throttled`] if it should be repeated later.
+    async fn send_action(
+        &self,
+        request: RequestBuilder,
+        url: &Url,
+        action: &Action,
+    ) -> anyhow::Result<Response> {
+        let response = self.send(self.authorize_action(request, url, action)).await?;
+        Throttled::check(response.status(), response.headers(), clock::now())?;
+        Ok(response)
     }
 
     /// Adds the action's headers if `url` has the action's origin. Adds the upstream's credentials
@@ -270,7 +317,9 @@ impl Upstream {
         if Url::parse(&action.href).is_ok_and(|href| href.origin() == url.origin()) {
             for (name, value) in action.header.iter().flatten() {
                 is_authorized |= name.eq_ignore_ascii_case("authorization");
-                request = request.header(name, value);
+                if !RESERVED_HEADERS.contains(&name.to_ascii_lowercase().as_str()) {
+                    request = request.header(name, value);
+                }
             }
         }
         match &self.url.location {
@@ -280,8 +329,4 @@ impl Upstream {
             _ => request,
         }
     }
-}
-
-fn body_stream(response: Response) -> ByteStream {
-    response.bytes_stream().map_err(|error| std::io::Error::other(describe_error(error))).boxed()
 }

@@ -2,10 +2,14 @@
 //!
 //! Credentials reach git and ssh only through the environment and private files, are sent only to
 //! the upstream's origin, and are removed from errors. Git follows no redirects:
-//! [`Upstream::connect`] resolves them first. Dropping a future terminates its processes.
+//! [`Upstream::connect`] resolves them first. Git reaches no other server, and LFS requests reach
+//! no private address that is not the upstream's own. Dropping a future terminates its processes.
 
+mod addresses;
+mod connector;
 mod credentials;
 pub mod lfs;
+mod throttle;
 mod url;
 
 pub use credentials::Credentials;
@@ -20,28 +24,44 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, bail, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use futures::{StreamExt as _, TryStreamExt as _};
 use reqwest::header::{AUTHORIZATION, LOCATION};
-use reqwest::{RequestBuilder, Response, StatusCode, Url};
+use reqwest::{Method, RequestBuilder, Response, StatusCode, Url};
+use tokio::io::AsyncReadExt as _;
 use tokio_util::sync::CancellationToken;
 use trued_git::{Git, GitCommand, GitOutput};
 use trued_model::fleet::ObjectFormat;
-use trued_runtime::http::{TrustedRoots, client_builder, describe_error};
+use trued_runtime::body::ByteStream;
+use trued_runtime::http::{Proxies, TrustedRoots, describe_error};
+use trued_runtime::networks::Networks;
 
+use connector::{Connector, REFUSING_PROXY};
 use url::Location;
 
 /// Maximum number of redirects for one request.
 const MAX_REDIRECTS: usize = 5;
-/// Maximum time to connect, or to wait for the next bytes of a response.
-const STALL_TIMEOUT: Duration = Duration::from_mins(1);
 /// Timeout for git commands that transfer no objects.
 const QUERY_TIMEOUT: Duration = Duration::from_mins(5);
 /// Maximum size of a ref listing in bytes. Allows about three million refs.
 const MAX_LISTING: usize = 256 << 20;
+/// Maximum size in bytes of an advertisement that has capabilities but no refs.
+const MAX_CAPABILITIES: usize = 64 << 10;
 /// Maximum number of characters in an error message from the upstream.
 const MAX_MESSAGE: usize = 1000;
 
 /// Receives git's total CPU time every second. The value stops growing if the transfer stalls.
 pub type OnProgress<'a> = &'a (dyn Fn(Duration) + Send + Sync);
+
+/// How this process reaches upstreams.
+#[derive(Debug, Clone, Default)]
+pub struct OutboundSettings {
+    /// Certificate authorities for HTTPS.
+    pub roots: TrustedRoots,
+    /// Proxies for HTTP and HTTPS. As in git, only `no_proxy` exempts loopback.
+    pub proxies: Proxies,
+    /// Networks that the links of any upstream may point to, although they are not public.
+    pub allowed_networks: Networks,
+}
 
 /// Local resources and limits for an [`Upstream`].
 #[derive(Debug, Clone)]
@@ -50,8 +70,8 @@ pub struct UpstreamOptions {
     pub git: Git,
     /// Existing directory in which a temporary directory for key files is created.
     pub scratch: PathBuf,
-    /// Certificate authorities for HTTPS.
-    pub roots: TrustedRoots,
+    /// Certificate authorities, proxies and allowed networks.
+    pub outbound: OutboundSettings,
     /// Timeout for one clone or fetch.
     pub timeout: Duration,
     /// Cancels all operations.
@@ -61,7 +81,7 @@ pub struct UpstreamOptions {
 /// The refs that an upstream advertises.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RemoteRefs {
-    /// Object format, or `None` if the upstream advertises nothing.
+    /// Object format, or `None` if the upstream is empty and does not advertise one.
     pub format: Option<ObjectFormat>,
     /// Full name of the branch that HEAD points to, or `None` if HEAD is detached or unborn.
     pub head: Option<String>,
@@ -75,9 +95,9 @@ pub struct Upstream {
     url: UpstreamUrl,
     credentials: Credentials,
     options: UpstreamOptions,
-    http: reqwest::Client,
+    connector: Connector,
     /// Git settings, which may contain secrets.
-    settings: Vec<(&'static str, String)>,
+    settings: Vec<(String, String)>,
     files: tempfile::TempDir,
 }
 
@@ -99,18 +119,13 @@ impl Upstream {
         options: UpstreamOptions,
     ) -> anyhow::Result<Self> {
         let files = tempfile::tempdir_in(&options.scratch).context("cannot store credentials")?;
-        // Redirects and LFS downloads may use HTTPS even if the upstream does not.
-        let http = client_builder(&Url::parse("https://localhost")?, &options.roots)?
-            .user_agent(concat!("git/trued-", env!("CARGO_PKG_VERSION")))
-            .connect_timeout(STALL_TIMEOUT)
-            .read_timeout(STALL_TIMEOUT)
-            .build()?;
+        let connector = Connector::new(&url.location, &options)?;
         let mut upstream =
-            Self { url: url.clone(), credentials, options, http, settings: Vec::new(), files };
+            Self { url: url.clone(), credentials, options, connector, settings: Vec::new(), files };
         if let Location::Http(url) = &url.location {
             upstream.url = upstream.resolve_redirects(url).await?;
         }
-        upstream.settings = upstream.transport_settings()?;
+        upstream.settings = upstream.transport_settings().await?;
         Ok(upstream)
     }
 
@@ -138,7 +153,38 @@ impl Upstream {
                 listing.refs.insert(name.to_vec(), target.into_owned());
             }
         }
+        if listing.format.is_none() {
+            listing.format = self.advertised_format().await?;
+        }
         Ok(listing)
+    }
+
+    /// Reads the object format of an empty upstream from its capabilities. `git ls-remote` does not
+    /// print it, and `git clone` ignores it before version 2.41.
+    async fn advertised_format(&self) -> anyhow::Result<Option<ObjectFormat>> {
+        let advertisement = match &self.url.location {
+            Location::Http(url) => {
+                let response = self.request_advertisement(&advertisement_url(url)?).await?;
+                let status = response.status();
+                ensure!(status == StatusCode::OK, "the upstream returned {status}");
+                read_body(response, MAX_CAPABILITIES).await?
+            }
+            Location::Ssh(server) => {
+                let mut arguments = vec!["-oSendEnv=GIT_PROTOCOL".to_owned()];
+                arguments.extend(server.ssh_arguments("git-upload-pack", None));
+                let command = self.ssh(&arguments).env("GIT_PROTOCOL", "version=2".into());
+                // A flush packet ends the session.
+                let cancel = &self.options.cancel;
+                let output = command.run(b"0000", MAX_CAPABILITIES, QUERY_TIMEOUT, cancel).await?;
+                if output.stdout.is_empty() {
+                    self.check(&output)?;
+                }
+                output.stdout
+            }
+        };
+        let advertisement = String::from_utf8_lossy(&advertisement);
+        let Some((_, rest)) = advertisement.split_once("object-format=") else { return Ok(None) };
+        Ok(Some(if rest.starts_with("sha256") { ObjectFormat::Sha256 } else { ObjectFormat::Sha1 }))
     }
 
     /// Creates a bare repository at `repository` with all of the upstream's refs and its HEAD.
@@ -153,7 +199,19 @@ impl Upstream {
         let path = std::path::absolute(repository)?.display().to_string();
         let arguments =
             ["clone", "--mirror", "--quiet", "--template=", "--", self.url.as_str(), path.as_str()];
-        self.transfer(self.command(None, &arguments), b"", on_progress).await
+        self.transfer(self.command(None, &arguments), b"", on_progress).await?;
+        let count = self.command(Some(repository), &["count-objects", "-v"]);
+        let count = count.run(b"", 1 << 10, QUERY_TIMEOUT, &self.options.cancel).await?;
+        let is_empty = count.stdout.starts_with(b"count: 0\nsize: 0\nin-pack: 0\n");
+        if is_empty && self.advertised_format().await? == Some(ObjectFormat::Sha256) {
+            for (key, value) in
+                [("core.repositoryFormatVersion", "1"), ("extensions.objectFormat", "sha256")]
+            {
+                let command = self.command(Some(repository), &["config", key, value]);
+                self.transfer(command, b"", on_progress).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Makes the matching refs of a bare repository equal to the upstream's, and deletes those that
@@ -218,7 +276,13 @@ impl Upstream {
     fn command(&self, repository: Option<&Path>, arguments: &[&str]) -> GitCommand {
         let arguments = arguments.iter().map(OsString::from).collect();
         let command = self.options.git.command(repository, arguments);
-        self.settings.iter().fold(command, |command, (key, value)| command.setting(*key, value))
+        self.settings.iter().fold(command, |command, (key, value)| command.setting(key, value))
+    }
+
+    /// Builds an `ssh` command. It runs as an alias, so that it is controlled and limited like git.
+    fn ssh(&self, arguments: &[String]) -> GitCommand {
+        let arguments = arguments.iter().map(String::as_str);
+        self.command(None, &std::iter::once("ssh").chain(arguments).collect::<Vec<_>>())
     }
 
     fn check(&self, output: &GitOutput) -> anyhow::Result<()> {
@@ -228,40 +292,53 @@ impl Upstream {
             output.ok() || !is_wrong_host_key || self.credentials.inherit_ssh,
             "Host key verification failed: the upstream's key is not in the known hosts file"
         );
+        ensure!(
+            output.ok() || !output.stderr.contains(REFUSING_PROXY),
+            "the upstream told git to download from another server, which is not allowed"
+        );
+        ensure!(
+            !output.failed_to_allocate(),
+            "git needs more memory than worker.git_memory allows: {}",
+            self.redact(&output.error_message())
+        );
         ensure!(output.ok(), "{}", self.redact(&output.error_message()));
         Ok(())
     }
 
-    fn transport_settings(&self) -> anyhow::Result<Vec<(&'static str, String)>> {
+    async fn transport_settings(&self) -> anyhow::Result<Vec<(String, String)>> {
+        let mut settings = vec![("http.proxy".to_owned(), REFUSING_PROXY.to_owned())];
+        let mut set = |key: &str, value: &str| settings.push((key.to_owned(), value.to_owned()));
         let Location::Http(url) = &self.url.location else {
             let ssh = self.credentials.ssh_command(self.files.path())?;
-            return Ok(vec![
-                ("protocol.ssh.allow", "always".to_owned()),
-                ("ssh.variant", "ssh".to_owned()),
-                // Lets `git ssh` run other remote commands under the same process control.
-                ("alias.ssh", format!("!{ssh}")),
-                ("core.sshCommand", ssh),
-            ]);
+            set("protocol.ssh.allow", "always");
+            set("ssh.variant", "ssh");
+            set("alias.ssh", &format!("!{ssh}"));
+            set("core.sshCommand", &ssh);
+            return Ok(settings);
         };
-        let mut settings = vec![("protocol.http.allow", "always".to_owned())];
+        set("protocol.http.allow", "always");
         if let Some(basic) = self.credentials.basic() {
-            settings.push(("http.extraHeader", format!("Authorization: Basic {basic}")));
+            let key = format!("http.{}.extraHeader", url.origin().ascii_serialization());
+            set(&key, &format!("Authorization: Basic {basic}"));
         }
-        if url.scheme() == "https" {
-            let bundle: Vec<_> = self.options.roots.certificates().iter().map(|c| pem(c)).collect();
+        let outbound = &self.options.outbound;
+        let uses_tls = |url: &Url| url.scheme() == "https";
+        if uses_tls(url) || outbound.proxies.for_url(url).is_some_and(uses_tls) {
+            let bundle: Vec<_> = outbound.roots.certificates().iter().map(|c| pem(c)).collect();
             let path = credentials::write_private(self.files.path(), "ca.pem", &bundle.concat())?;
-            settings.push(("http.sslCAInfo", path));
+            set("http.sslCAInfo", &path);
+            set("http.proxySSLCAInfo", &path);
         }
+        settings.extend(self.connector.git_settings(url).await?);
         Ok(settings)
     }
 
     /// Returns the repository's URL after redirects. Git cannot restrict redirects to one host.
     async fn resolve_redirects(&self, url: &Url) -> anyhow::Result<UpstreamUrl> {
-        let base = url.as_str().trim_end_matches('/');
-        let mut url = Url::parse(&format!("{base}/info/refs?service=git-upload-pack"))?;
+        let mut url = advertisement_url(url)?;
         for _ in 0..=MAX_REDIRECTS {
-            let request = self.http.get(url.clone()).header("Git-Protocol", "version=2");
-            let response = self.send(self.authorize(request)).await?;
+            let response = self.request_advertisement(&url).await?;
+            self.connector.pin(&response);
             if let Some(target) = redirect_target(&response) {
                 ensure!(
                     is_same_server(&url, &target),
@@ -289,6 +366,18 @@ impl Upstream {
         bail!("the upstream redirects more than {MAX_REDIRECTS} times")
     }
 
+    /// Sends the credentials, so `url` must be on the upstream's server.
+    async fn request_advertisement(&self, url: &Url) -> anyhow::Result<Response> {
+        let request = self.request(Method::GET, url).await?.header("Git-Protocol", "version=2");
+        self.send(self.authorize(request)).await
+    }
+
+    async fn request(&self, method: Method, url: &Url) -> anyhow::Result<RequestBuilder> {
+        let client = self.connector.client(url).await;
+        let client = client.map_err(|error| anyhow!(self.redact(&format!("{error:#}"))))?;
+        Ok(client.request(method, url.clone()))
+    }
+
     /// Adds the credentials to a request. The caller must have checked its origin.
     fn authorize(&self, request: RequestBuilder) -> RequestBuilder {
         match self.credentials.basic() {
@@ -306,14 +395,35 @@ impl Upstream {
 
     /// Removes secrets from a message that the upstream can influence, and makes it one short line.
     fn redact(&self, message: &str) -> String {
-        let secrets = [self.credentials.basic(), self.credentials.token.clone()];
-        let secrets = secrets.into_iter().flatten().filter(|secret| !secret.is_empty());
+        let mut secrets: Vec<_> =
+            self.credentials.basic().into_iter().chain(self.credentials.token.clone()).collect();
+        if let Location::Http(url) = &self.url.location {
+            secrets.extend(self.connector.secrets(url));
+        }
+        let secrets = secrets.into_iter().filter(|secret| !secret.is_empty());
         let message = secrets.fold(message.to_owned(), |text, secret| text.replace(&secret, "***"));
         // `ssh` frames its warnings with `@`.
         let words = message.split(|c: char| c.is_control() || c == ' ');
         let words: Vec<_> = words.filter(|word| word.contains(|c| c != '@')).collect();
         words.join(" ").chars().take(MAX_MESSAGE).collect()
     }
+}
+
+fn advertisement_url(repository: &Url) -> anyhow::Result<Url> {
+    let base = repository.as_str().trim_end_matches('/');
+    Ok(Url::parse(&format!("{base}/info/refs?service=git-upload-pack"))?)
+}
+
+fn body_stream(response: Response) -> ByteStream {
+    response.bytes_stream().map_err(|error| std::io::Error::other(describe_error(error))).boxed()
+}
+
+/// Returns at most the first `limit` bytes of a response.
+async fn read_body(response: Response, limit: usize) -> std::io::Result<Vec<u8>> {
+    let mut body = Vec::new();
+    let reader = tokio_util::io::StreamReader::new(body_stream(response));
+    reader.take(limit as u64).read_to_end(&mut body).await?;
+    Ok(body)
 }
 
 fn redirect_target(response: &Response) -> Option<Url> {

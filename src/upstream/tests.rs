@@ -6,14 +6,18 @@ use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
 use axum::response::{IntoResponse as _, Redirect};
-use futures::TryStreamExt as _;
 use parking_lot::Mutex;
 use serde_json::json;
+use tokio::io::AsyncWriteExt as _;
 use trued_object_store::Digest;
 use trued_object_store::lfs::LfsObject;
-use trued_runtime::testing::serve_https;
+use trued_runtime::testing::{proxies, serve_http, serve_https};
 
 use super::*;
+
+mod hostile;
+mod lfs_server;
+mod ssh;
 
 const TOKEN: &str = "upstream-test-t0ken";
 
@@ -37,8 +41,9 @@ fn rejects_other_transports_options_and_credentials() {
     let unsupported =
         "file:///srv/a file:a ext::sh ext::ssh://h/a fd::3 git://h/a /srv/a ./a:b https:h/a";
     let malformed = "ssh://-oProxyCommand=x/a ssh://-u@h/a ssh://h:x/a ssh://h/-a -oA=b:a h:-a \
-         h:a;b h:$(id) ssh://%2Dh/a ssh://h h: https://h/a?token=x https://h/a#x https://h/a\nb";
-    let secret = "https://u:pw@h/a https://pw@h/a ssh://u:pw@h/a u:pw@h:a";
+         ssh://h/%2Da ssh://h/a%0Ab ssh://h%20-oA=b/a ssh://h/x@[a]/b [-oA=b]:a ssh://%2Dh/a ssh://h h: https://h/a?token=x https://h/a#x https://h/a\nb";
+    let secret =
+        "https://u:pw@h/a https://pw@h/a ssh://u:pw@h/a u:pw@h:a u:p/w@h:a ssh://u%3Apw@h/a";
     for (texts, error) in [
         (unsupported, UrlError::UnsupportedTransport),
         (malformed, UrlError::Malformed),
@@ -128,7 +133,7 @@ fn command_lines_with_secrets() -> Vec<String> {
     let processes = std::fs::read_dir("/proc").unwrap().flatten();
     processes
         .filter_map(|process| std::fs::read_to_string(process.path().join("cmdline")).ok())
-        .filter(|line| line.contains(TOKEN) || line.contains(&basic))
+        .filter(|line| line.contains(TOKEN) || line.contains("s3cr%40t") || line.contains(&basic))
         .collect()
 }
 
@@ -183,20 +188,86 @@ async fn start_forge(directory: &Path) -> (Arc<Forge>, String, UpstreamOptions) 
         recorded.lock().extend(headers.get(AUTHORIZATION).map(|_| uri.to_string()));
         std::future::ready(uri.path()[1..].to_owned())
     });
-    let socket = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let storage_url = format!("http://{}", socket.local_addr().unwrap());
-    tokio_util::task::TaskTracker::new().spawn(axum::serve(socket, storage).into_future());
+    let storage_url = format!("http://{}", serve_http(storage).await);
     let forge = Arc::new(Forge { repository: directory.join("site"), storage_url, leaks });
     let routes = axum::Router::new().fallback(serve_forge).with_state(Arc::clone(&forge));
     let (url, roots) = serve_https(directory, routes).await;
-    let options = UpstreamOptions {
-        git: Git::find(directory).unwrap(),
+    let allowed_networks = "127.0.0.1".parse().unwrap();
+    let outbound = OutboundSettings { roots, allowed_networks, ..OutboundSettings::default() };
+    (forge, url, options(directory, outbound))
+}
+
+fn options(directory: &Path, outbound: OutboundSettings) -> UpstreamOptions {
+    UpstreamOptions {
+        git: Git::find(directory).unwrap().with_memory_limit(Some(256 << 20)),
         scratch: directory.to_owned(),
-        roots,
+        outbound,
         timeout: Duration::from_mins(2),
         cancel: CancellationToken::new(),
+    }
+}
+
+async fn connect(directory: &Path, url: &str, outbound: OutboundSettings) -> Upstream {
+    let options = options(directory, outbound);
+    Upstream::connect(&url.parse().unwrap(), credentials(), options).await.unwrap()
+}
+
+/// Returns the contents of the downloaded objects.
+async fn download(upstream: &Upstream, objects: &[LfsObject]) -> anyhow::Result<Vec<String>> {
+    let stored = &Mutex::new(Vec::new());
+    let store = |_, body: ByteStream| async move {
+        let chunks: Vec<_> = body.try_collect().await?;
+        stored.lock().push(String::from_utf8(chunks.concat())?);
+        anyhow::Ok(())
     };
-    (forge, url, options)
+    upstream.download_lfs(objects, store).await?;
+    Ok(stored.lock().clone())
+}
+
+/// Starts a proxy that requires the password `s3cr@t`, and tunnels every connection to `server`.
+async fn start_tunnel(server: String) -> std::net::SocketAddr {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let tasks = tokio_util::task::TaskTracker::new();
+    tasks.clone().spawn(async move {
+        while let Ok((mut client, _)) = listener.accept().await {
+            let mut server = tokio::net::TcpStream::connect(&server).await.unwrap();
+            tasks.spawn(async move {
+                let mut head = String::new();
+                while !head.ends_with("\r\n\r\n") {
+                    head.push(client.read_u8().await?.into());
+                }
+                let status = if head.contains(&STANDARD.encode("ann:s3cr@t")) { 200 } else { 407 };
+                client.write_all(format!("HTTP/1.1 {status} X\r\n\r\n").as_bytes()).await?;
+                tokio::io::copy_bidirectional(&mut client, &mut server).await
+            });
+        }
+    });
+    address
+}
+
+#[tokio::test]
+async fn git_and_lfs_reach_the_upstream_through_a_proxy() {
+    let directory = tempfile::tempdir().unwrap();
+    let (forge, base, options) = start_forge(directory.path()).await;
+    let tip = commit_pointer(&forge.repository, "direct");
+    let proxy = start_tunnel(base.replace("https://", "")).await;
+    let connect = async |password: &str| {
+        let mut options = options.clone();
+        let variable = format!("http://ann:{password}@{proxy}");
+        options.outbound.proxies = proxies(&[("https_proxy", &variable)]).unwrap();
+        let closed_port = "https://localhost:1/site.git".parse().unwrap();
+        Upstream::connect(&closed_port, credentials(), options).await
+    };
+    let error = format!("{:#}", connect("wr0ng").await.unwrap_err());
+    assert!(error.contains("proxy") && !error.contains("wr0ng"), "{error}");
+
+    let upstream = connect("s3cr%40t").await.unwrap();
+    let clone = directory.path().join("clone.git");
+    upstream.clone_mirror(&clone, &|_| {}).await.unwrap();
+    assert_eq!(git(&clone, "rev-parse trunk"), tip);
+    assert_eq!(download(&upstream, &[object("redirected")]).await.unwrap(), ["redirected"]);
+    assert_eq!(*forge.leaks.lock(), Vec::<String>::new());
 }
 
 #[tokio::test]
@@ -204,10 +275,11 @@ async fn fetches_over_https_and_keeps_credentials_on_the_origin() {
     let directory = tempfile::tempdir().unwrap();
     let (forge, base, options) = start_forge(directory.path()).await;
     let connect = async |path: &str, credentials: Credentials, roots: &TrustedRoots| {
-        let options = UpstreamOptions { roots: roots.clone(), ..options.clone() };
+        let mut options = options.clone();
+        options.outbound.roots = roots.clone();
         Upstream::connect(&format!("{base}{path}").parse().unwrap(), credentials, options).await
     };
-    let (source, trusted) = (&forge.repository, &options.roots);
+    let (source, trusted) = (&forge.repository, &options.outbound.roots);
     for (path, credentials, roots, expected) in [
         ("/site.git", credentials(), &TrustedRoots::default(), "certificate"),
         ("/site.git", Credentials::default(), trusted, "401 Unauthorized; check the URL"),
@@ -222,7 +294,8 @@ async fn fetches_over_https_and_keeps_credentials_on_the_origin() {
     assert!(!format!("{echo:?} {:?}", credentials()).contains(TOKEN));
 
     let upstream = connect("/old", credentials(), trusted).await.unwrap();
-    assert_eq!(upstream.list_refs().await.unwrap(), RemoteRefs::default());
+    let empty = upstream.list_refs().await.unwrap();
+    assert_eq!((empty.head, empty.refs.len()), (None, 0));
     commit_pointer(source, "one");
     for command in ["branch gone", "branch private", "tag -a -m tag v1"] {
         git(source, command);

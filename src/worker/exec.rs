@@ -119,7 +119,8 @@ impl Worker {
         let subject_input = self.subject_input(&attempt.subject).await?;
         let input = encode_input(attempt, &finding, subject_input, timeout)?;
         let exit =
-            subprocess::run(&path, &command[1..], &input, timeout, &self.programs.reaper).await;
+            subprocess::run(&path, &command[1..], &input, timeout, None, &self.programs.reaper)
+                .await;
         Ok(exit_outcome(&exit.map_err(failed)?, timeout))
     }
 

@@ -35,6 +35,7 @@ mod testing;
 mod tests;
 
 pub use exec::ProgramRunner;
+pub use trued_upstream::OutboundSettings;
 
 /// Re-evaluates a goal for a single subject.
 pub trait Recheck: Send + Sync + 'static {
@@ -75,8 +76,10 @@ pub struct WorkerSettings {
     pub stale_backoff: Duration,
     /// Total size in bytes of the mirror caches that are not in use. Default 10 GiB.
     pub mirror_cache_bytes: u64,
-    /// Certificate authorities for the upstreams of mirrors.
-    pub trusted_roots: trued_runtime::http::TrustedRoots,
+    /// Memory limit in bytes for each git process. Default 4 GiB.
+    pub git_memory: Option<u64>,
+    /// How mirrors reach their upstreams.
+    pub outbound: OutboundSettings,
 }
 
 impl Default for WorkerSettings {
@@ -93,7 +96,8 @@ impl Default for WorkerSettings {
             unavailable_backoff: Duration::from_secs(5),
             stale_backoff: Duration::from_secs(10),
             mirror_cache_bytes: 10 << 30,
-            trusted_roots: trued_runtime::http::TrustedRoots::default(),
+            git_memory: Some(4 << 30),
+            outbound: OutboundSettings::default(),
         }
     }
 }

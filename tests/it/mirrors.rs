@@ -4,9 +4,10 @@ use crate::differential::http_backend::HttpBackend;
 use crate::lfs;
 use crate::router::{clone_url, git_client, git_client_ok, on_engines, output_text};
 use crate::support::fault_proxy::{FaultProxy, ProxyMode};
+use crate::support::process::trued;
 use crate::support::source::git;
 use crate::support::ssh::{SshClient, require_openssh};
-use crate::support::up::LocalFleet;
+use crate::support::up::{LocalFleet, QUIET_SCHEDULE};
 use crate::support::{secs, wait_until};
 use serde_json::Value;
 use trued_runtime::clock;
@@ -96,11 +97,43 @@ fn mirror_follows_its_upstream_and_outlasts_its_failures() {
 }
 
 #[test]
+fn empty_sha256_upstream_is_imported_and_mirrored_through_a_proxy_that_the_fleet_ignores() {
+    let mut up = LocalFleet::idle(&["--fileservers", "1", "--schedule", QUIET_SCHEDULE]);
+    let directory = tempfile::tempdir().unwrap();
+    let root = directory.path();
+    git(root, &["init", "-q", "--object-format=sha256", "-b", "main", "site"]);
+    // The backend ignores the host of a request, so it is a proxy that reaches only repositories.
+    let proxy = HttpBackend::start(root);
+    let upstream = "http://127.0.0.1:1/site";
+    up.environment.push(("ALL_PROXY".into(), proxy.url.clone()));
+    up.launch();
+    up.run_ok(&["repo", "default-replicas", "1"]);
+    let commands: [&[&str]; 2] =
+        [&["mirror", "add", "site", upstream], &["repo", "import", upstream, "--name", "copy"]];
+    for arguments in commands {
+        let mut command = trued();
+        command.args(["--url", &up.url()]).args(arguments).env("ALL_PROXY", &proxy.url);
+        let output = command.output().unwrap();
+        assert!(output.status.success(), "{}", output_text(&output));
+    }
+    for name in ["site", "copy"] {
+        assert_eq!(up.json(&["repo", "show", name])["object_format"], "sha256");
+    }
+    git(&root.join("site"), &["commit", "-q", "--allow-empty", "-m", "one"]);
+    pull(&up);
+    let refs = git_client_ok(root, &["ls-remote", &clone_url(&up, "site")]);
+    assert!(refs.contains(git(&root.join("site"), &["rev-parse", "main"]).trim()), "{refs}");
+}
+
+#[test]
 fn mirror_copies_lfs_objects_over_ssh_with_rotated_credentials() {
     if !lfs::require_git_lfs() || !require_openssh() {
         return;
     }
-    let up = LocalFleet::quiet(&["--fileservers", "1"]);
+    let mut up = LocalFleet::idle(&["--fileservers", "1", "--schedule", QUIET_SCHEDULE]);
+    // The router's LFS links point to another port on loopback.
+    up.environment.push(("TRUED_OUTBOUND__ALLOWED_NETWORKS".into(), "127.0.0.1".into()));
+    up.launch();
     up.run_ok(&["repo", "default-replicas", "1"]);
     up.run_ok(&["repo", "create", "origin"]);
     let (root, origin) = (up.sources(), clone_url(&up, "origin"));

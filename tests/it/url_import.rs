@@ -97,12 +97,17 @@ fn imports_carry_refs_head_and_lfs_objects_from_paths_http_and_ssh() {
     assert!(text.contains("imported http/site") && !text.contains(token), "{text}");
     assert!(!text.contains("TRUED_SOURCE_TOKEN"), "{text}");
 
-    // Repeating an import completes it.
+    // Repeating an import completes it, and copies no object twice.
     fs::write(absent, "absent").unwrap();
     fs::write(corrupt, "corrupt").unwrap();
-    expect(&mut import(&fleet, &[path]), 0, "copying 3 LFS objects");
+    expect(&mut import(&fleet, &[path]), 0, "copying 2 LFS objects");
     fs::write(root.join("token"), format!("{token}\n")).unwrap();
-    expect(over_http().arg("--source-token-file").arg(root.join("token")), 0, "skipped http/site");
+    let text = expect(
+        over_http().arg("--source-token-file").arg(root.join("token")),
+        0,
+        "skipped http/site",
+    );
+    assert!(text.contains("copying 2 LFS objects"), "{text}");
     let assert_complete = |fleet: &TestFleet, name: &str| {
         assert_eq!(references(&fleet.replicas(name)[0].path), references(&source));
         assert_eq!(stored_objects(fleet, name), ["absent", "corrupt", "old"]);
@@ -143,6 +148,8 @@ fn import_over_ssh(fleet: &TestFleet, port: u16) {
     {
         fs::write(&hosts, &known_hosts).unwrap();
         let mut command = import(fleet, &[&url, "--name", "over-ssh"]);
+        // The router's LFS links point to another port on loopback.
+        command.env("TRUED_OUTBOUND__ALLOWED_NETWORKS", "127.0.0.1");
         expect(command.env("GIT_SSH_COMMAND", &ssh), code, expected);
         match list_with_key(&fleet.directory, &url, &ann, known_hosts) {
             Ok(head) => assert_eq!((code, head.as_deref()), (0, Some("refs/heads/trunk"))),
@@ -162,7 +169,7 @@ fn list_with_key(
     let options = UpstreamOptions {
         git: trued_git::Git::find(&scratch)?,
         scratch,
-        roots: trued_runtime::http::TrustedRoots::default(),
+        outbound: trued_upstream::OutboundSettings::default(),
         timeout: secs(120),
         cancel: tokio_util::sync::CancellationToken::new(),
     };

@@ -23,6 +23,10 @@ pub fn faketime() -> Option<String> {
 pub fn trued() -> Command {
     let mut command = Command::new(program());
     command.env_remove("TRUED_URL").env_remove("TRUED_TOKEN").env("NO_COLOR", "1");
+    // The upstreams of tests are on loopback, which a developer's proxy cannot reach.
+    for name in ["http_proxy", "https_proxy", "all_proxy", "no_proxy"] {
+        command.env_remove(name).env_remove(name.to_uppercase());
+    }
     command
 }
 

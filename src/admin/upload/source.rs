@@ -43,6 +43,12 @@ impl SourceGit {
         Ok(Self { git: Git::find(scratch.path())?, scratch })
     }
 
+    /// See [`Git::with_memory_limit`].
+    #[must_use]
+    pub fn with_memory_limit(self, bytes: Option<u64>) -> Self {
+        Self { git: self.git.with_memory_limit(bytes), ..self }
+    }
+
     /// Returns the builder of git commands.
     #[must_use]
     pub const fn git(&self) -> &Git {

@@ -6,7 +6,7 @@ use axum::body::Body;
 use axum::extract::{Path, Query, State};
 use trued_admin::Admin;
 use trued_admin::lfs::{self, LfsUploadQuery};
-use trued_api_types::ChangeResponse;
+use trued_api_types::{ChangeResponse, LfsOidList};
 use trued_runtime::body::into_stream;
 
 /// `PUT /api/v1/repositories/{name}/lfs-objects?oid=&size=BYTES`
@@ -17,4 +17,13 @@ pub async fn upload(
     body: Body,
 ) -> ApiResult<ChangeResponse> {
     Ok(Json(lfs::upload(&admin, &name, &query, into_stream(body)).await?))
+}
+
+/// `POST /api/v1/repositories/{name}/lfs-objects/missing`
+pub async fn missing(
+    State(admin): State<Admin>,
+    Path(name): Path<String>,
+    Json(request): Json<LfsOidList>,
+) -> ApiResult<LfsOidList> {
+    Ok(Json(lfs::missing(&admin, &name, request).await?))
 }

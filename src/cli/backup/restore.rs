@@ -56,6 +56,7 @@ struct Restorer<'a> {
     args: &'a RestoreArgs,
     client: ApiClient,
     git: Git,
+    git_memory: Option<u64>,
     source: Source,
     /// Later points are ignored.
     until: Timestamp,
@@ -76,13 +77,15 @@ struct Assembled {
 pub(super) async fn run(global: &GlobalArgs, args: &RestoreArgs) -> anyhow::Result<Exit> {
     let git_home = tempfile::tempdir().context("creating a temporary directory")?;
     let (source, client) = (Source::open(global, &args.source).await?, ApiClient::new(global)?);
+    let git_memory = crate::settings::git_memory(global)?;
     let mut restorer = Restorer {
         args,
         source,
         removed_names: removed_names(&client, args).await?,
         indexed: BTreeSet::new(),
         client,
-        git: Git::find(git_home.path())?,
+        git: Git::find(git_home.path())?.with_memory_limit(git_memory),
+        git_memory,
         until: args.point.map(|point| point.created_at).or(args.at).unwrap_or(i64::MAX),
     };
     let (fleet, ids) = restorer.select().await?;
@@ -303,6 +306,7 @@ impl Restorer<'_> {
                     name,
                     Some(replicas),
                     &args.change,
+                    self.git_memory,
                 ))
                 .await?;
                 if args.change.dry_run { Outcome::Verified } else { Outcome::Restored }

@@ -62,7 +62,7 @@ impl RemoteAccess {
         let options = UpstreamOptions {
             git: git.git().clone(),
             scratch: git.scratch().to_owned(),
-            roots: settings::trusted_roots(global)?,
+            outbound: settings::outbound(global)?,
             timeout: CLONE_TIMEOUT,
             cancel: CancellationToken::new(),
         };

@@ -1,7 +1,7 @@
 //! Determines a client's address, from the TCP peer or from the header of a trusted proxy.
 
+use crate::networks::Networks;
 use axum::http::HeaderMap;
-use ipnet::IpNet;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 
@@ -33,18 +33,13 @@ impl std::fmt::Display for ClientAddress {
 /// The networks of proxies that append their client's address to `X-Forwarded-For`. Parsed from
 /// addresses and CIDR blocks separated by whitespace.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct TrustedProxies(Vec<IpNet>);
+pub struct TrustedProxies(Networks);
 
 impl FromStr for TrustedProxies {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let parse = |word: &str| {
-            let network =
-                word.parse::<IpNet>().or_else(|_| word.parse::<IpAddr>().map(IpNet::from));
-            network.map_err(|_| format!("{word:?} is not an address or a block such as 10.0.0.0/8"))
-        };
-        text.split_whitespace().map(parse).collect::<Result<_, _>>().map(Self)
+        text.parse().map(Self)
     }
 }
 
@@ -59,7 +54,7 @@ impl TrustedProxies {
             .rev()
             .flat_map(|value| value.as_bytes().rsplit(|byte| *byte == b','));
         let mut client = peer.to_canonical();
-        while self.0.iter().any(|network| network.contains(&client)) {
+        while self.0.contains(client) {
             let Some(previous) = forwarded.next().and_then(parse_entry) else { break };
             client = previous.to_canonical();
         }

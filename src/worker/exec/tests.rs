@@ -13,7 +13,7 @@ const TIMEOUT: Duration = Duration::from_mins(1);
 
 async fn sh(script: &str, timeout: Duration) -> ProgramOutput {
     let arguments = ["-c".to_owned(), script.to_owned()];
-    run(Path::new("/bin/sh"), &arguments, b"{\"goal\":\"a\"}\n", timeout, &TaskTracker::new())
+    run(Path::new("/bin/sh"), &arguments, b"{\"goal\":\"a\"}\n", timeout, None, &TaskTracker::new())
         .await
         .unwrap()
 }
@@ -73,9 +73,10 @@ async fn program_gets_finding_and_allowlisted_environment() {
 async fn program_may_ignore_stdin() {
     let arguments = ["-c".to_owned(), "exec <&-; echo done".to_owned()];
     let large_input = vec![b'x'; 1 << 20];
-    let exit = run(Path::new("/bin/sh"), &arguments, &large_input, TIMEOUT, &TaskTracker::new())
-        .await
-        .unwrap();
+    let exit =
+        run(Path::new("/bin/sh"), &arguments, &large_input, TIMEOUT, None, &TaskTracker::new())
+            .await
+            .unwrap();
     assert_eq!((exit.termination, exit.message.as_str()), (Termination::Exit(0), "done"));
 }
 
@@ -132,7 +133,7 @@ async fn cancelled_attempt_kills_program() {
     let file = directory.path().join("pid");
     let arguments = ["-c".to_owned(), format!("echo $$ > {}; exec sleep 600", file.display())];
     let reaper = TaskTracker::new();
-    let running = run(Path::new("/bin/sh"), &arguments, b"", TIMEOUT, &reaper);
+    let running = run(Path::new("/bin/sh"), &arguments, b"", TIMEOUT, None, &reaper);
     tokio::select! { _ = running => panic!("the program should still be running"), () = wait_for_line(&file) => {} }
     reaper.close();
     reaper.wait().await;
@@ -148,7 +149,7 @@ async fn program_ignoring_sigterm_is_killed_after_cancellation() {
     let script =
         format!("trap 'echo > {signalled_path}' TERM; echo $$ > {}; {busy_loop}", pid.display());
     let (reaper, arguments) = (TaskTracker::new(), ["-c".to_owned(), script]);
-    let running = run(Path::new("/bin/sh"), &arguments, b"", TIMEOUT, &reaper);
+    let running = run(Path::new("/bin/sh"), &arguments, b"", TIMEOUT, None, &reaper);
     tokio::select! { _ = running => {}, () = wait_for_line(&signalled) => {} }
     reaper.close();
     reaper.wait().await;

@@ -210,12 +210,13 @@ pub(crate) async fn verify_backup(
 
 async fn scratch_directory(worker: &Worker) -> Result<(tempfile::TempDir, Git), StepOutcome> {
     let parent = worker.stores.scratch.clone();
+    let git_memory = worker.settings.git_memory;
     let created = tokio::task::spawn_blocking(move || {
         let directory = std::fs::create_dir_all(&parent)
             .and_then(|()| tempfile::Builder::new().prefix("trued-verify-").tempdir_in(&parent))
             .map_err(|error| format!("cannot write to {}: {error}", parent.display()))?;
         let git = Git::find(directory.path()).map_err(|error| format!("{error:#}"))?;
-        Ok::<_, String>((directory, git))
+        Ok::<_, String>((directory, git.with_memory_limit(git_memory)))
     });
     created.await.map_err(|error| error.to_string()).flatten().map_err(StepOutcome::failed)
 }

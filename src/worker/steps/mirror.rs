@@ -73,7 +73,8 @@ impl Pull<'_> {
         let Self { worker, mirror, control } = *self;
         let (db, id) = (&worker.database, mirror.repository_id);
         let name = format!("{}-{id}", worker.agents.fleet());
-        let cache = MirrorCache::lock(&worker.stores.scratch, name, control).await?;
+        let git_memory = worker.settings.git_memory;
+        let cache = MirrorCache::lock(&worker.stores.scratch, name, git_memory, control).await?;
         let upstream = self.connect(&cache).await?;
         let remote = upstream.list_refs().await?;
         let format =
@@ -131,7 +132,7 @@ impl Pull<'_> {
         let options = UpstreamOptions {
             git: cache.git.clone(),
             scratch: cache.temporary_directory(),
-            roots: self.worker.settings.trusted_roots.clone(),
+            outbound: self.worker.settings.outbound.clone(),
             timeout: GIT_TIMEOUT,
             cancel: self.control.cancel.clone(),
         };

@@ -13,8 +13,9 @@ const REASON: &str = "because";
 /// Non-`GET` routes that change nothing: they check, preview, compare or trigger an early
 /// evaluation. An LFS upload only adds content, and is part of an import or restore that is
 /// audited.
-const UNAUDITED_ROUTES: [&str; 6] = [
+const UNAUDITED_ROUTES: [&str; 7] = [
     "/repositories/{name}/lfs-objects",
+    "/repositories/{name}/lfs-objects/missing",
     "/goals/check",
     "/goals/evaluate",
     "/goals/diff",

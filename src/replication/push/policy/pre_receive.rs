@@ -41,7 +41,7 @@ pub struct PreReceiveHook {
 /// How the hook is invoked: as a program at an absolute path, or by an HTTP POST.
 #[derive(Debug)]
 enum HookKind {
-    Program(String, TaskTracker),
+    Program { path: String, max_memory: Option<u64>, reaper: TaskTracker },
     Url(reqwest::Client, reqwest::Url),
 }
 
@@ -95,6 +95,8 @@ pub struct PreReceiveSettings {
     pub timeout: Duration,
     /// Whether the hook reads the pushed objects, and therefore runs after the upload.
     pub needs_objects: bool,
+    /// Memory limit in bytes for each process of a program.
+    pub max_memory: Option<u64>,
     /// Certificate authorities trusted for an HTTPS URL.
     pub roots: TrustedRoots,
 }
@@ -111,7 +113,7 @@ impl PreReceiveHook {
         } else if text.starts_with('/') {
             subprocess::check_executable(text)
                 .map_err(|reason| anyhow::anyhow!("push.pre_receive_hook: {reason}"))?;
-            HookKind::Program(text.to_owned(), reaper)
+            HookKind::Program { path: text.to_owned(), max_memory: settings.max_memory, reaper }
         } else {
             let url: Option<reqwest::Url> = text.parse().ok();
             let url = url.filter(|url| matches!(url.scheme(), "http" | "https"));
@@ -152,7 +154,9 @@ impl PreReceiveHook {
             Err(error) => return hook_unavailable(&error.to_string()),
         };
         match &self.kind {
-            HookKind::Program(path, reaper) => self.run_program(path, &text, request, reaper).await,
+            HookKind::Program { path, max_memory, reaper } => {
+                self.run_program(path, &text, request, *max_memory, reaper).await
+            }
             HookKind::Url(http, url) => post_to_hook(http, url, text, request).await,
         }
     }
@@ -162,13 +166,14 @@ impl PreReceiveHook {
         path: &str,
         text: &[u8],
         request: &ReceivePackRequest,
+        max_memory: Option<u64>,
         reaper: &TaskTracker,
     ) -> HookResult {
         let path = match subprocess::check_executable(path) {
             Ok(path) => path,
             Err(error) => return hook_unavailable(&error.to_string()),
         };
-        match subprocess::run(&path, &[], text, self.timeout, reaper).await {
+        match subprocess::run(&path, &[], text, self.timeout, max_memory, reaper).await {
             Ok(exit) => match exit.termination {
                 Termination::Exit(0) => match &exit.line {
                     Some(line) => parse_output(line, request),
@@ -316,6 +321,7 @@ mod tests {
             target: policy.to_owned(),
             timeout: Duration::from_secs(5),
             needs_objects: false,
+            max_memory: Some(64 << 20),
             roots: TrustedRoots::default(),
         }
     }
@@ -342,6 +348,26 @@ mod tests {
         std::fs::write(&path, format!("#!/bin/sh\n{text}\n")).unwrap();
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).unwrap();
         path.to_str().unwrap().to_owned()
+    }
+
+    #[tokio::test]
+    async fn children_of_a_program_cannot_exceed_the_memory_limit() {
+        let dir = tempfile::tempdir().unwrap();
+        let allocate = |size| format!("dd if=/dev/zero of=/dev/null bs={size} count=1 || exit 1");
+        assert_eq!(run_hook(&script(&dir, &allocate("1M"))).await, accepted_except(&[]));
+        let result = run_hook(&script(&dir, &allocate("100M"))).await;
+        assert!(
+            matches!(&result, HookResult::Rejected(why) if why.contains("memory")),
+            "{result:?}"
+        );
+    }
+
+    #[tokio::test]
+    async fn program_with_a_missing_interpreter_is_unavailable() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = script(&dir, "");
+        std::fs::write(&path, "#!/no/such/interpreter\n").unwrap();
+        assert!(matches!(run_hook(&path).await, HookResult::Unavailable(_)));
     }
 
     #[tokio::test]

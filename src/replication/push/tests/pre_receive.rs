@@ -20,6 +20,7 @@ fn install_hook(dir: &tempfile::TempDir, needs_objects: bool) -> PreReceiveHook 
         target: path.to_str().unwrap().to_owned(),
         timeout: Duration::from_secs(5),
         needs_objects,
+        max_memory: None,
         roots: trued_runtime::http::TrustedRoots::default(),
     };
     PreReceiveHook::new(&settings, TaskTracker::new()).unwrap().unwrap()

@@ -1,7 +1,7 @@
 //! Disposable local copies of upstreams, so that a pull transfers only new objects.
 //!
 //! Each mirror has one directory, which its user locks. Workers can therefore share a scratch
-//! directory. A copy is deleted when git fails on it, because it may be corrupt.
+//! directory. A copy is deleted if it is damaged, but not because its upstream failed.
 
 use super::GIT_TIMEOUT;
 use anyhow::{Context as _, ensure};
@@ -34,6 +34,16 @@ const MAX_AGE: Duration = Duration::from_hours(7 * 24);
 /// Maximum output of a git command in bytes. Allows an object ID for each of four million refs.
 const MAX_OUTPUT: usize = 320 << 20;
 
+/// Git's messages for an HTTP request that failed. They say nothing about the copy.
+const HTTP_ERRORS: [&str; 2] = ["The requested URL returned error", "unable to access 'http"];
+/// Commands that fail on a damaged copy. The first deletes the loose objects that the second would
+/// not check. `git fsck` would reject the malformed objects of old histories.
+const CHECKS: [&str; 3] = [
+    "prune --expire=now",
+    "rev-list --all --objects --verify-objects --quiet",
+    "commit-graph verify",
+];
+
 /// The locked cache directory of one mirror.
 pub(super) struct MirrorCache {
     pub(super) git: Git,
@@ -48,6 +58,7 @@ impl MirrorCache {
     pub(super) async fn lock(
         scratch: &Path,
         name: String,
+        git_memory: Option<u64>,
         control: &CallControl,
     ) -> anyhow::Result<Self> {
         let user = rustix::process::geteuid().as_raw();
@@ -63,7 +74,8 @@ impl MirrorCache {
             let directory = root.join("copies").join(name);
             fs::create_dir_all(&directory)?;
             let lock = try_lock(&directory).context("another attempt is using it")?;
-            let cache = Self { git: Git::find(&root)?, directory, progress, cancel, _lock: lock };
+            let git = Git::find(&root)?.with_memory_limit(git_memory);
+            let cache = Self { git, directory, progress, cancel, _lock: lock };
             // A killed worker leaves key files behind.
             let _ = fs::remove_dir_all(cache.temporary_directory());
             fs::create_dir(cache.temporary_directory())?;
@@ -94,19 +106,32 @@ impl MirrorCache {
         format: ObjectFormat,
         patterns: &[String],
     ) -> anyhow::Result<Vec<RefEntry>> {
-        let (directory, repository) = (self.directory.clone(), self.repository());
-        let fetch = async {
-            let report = |time| self.report_cpu_time("fetching", time);
-            upstream.fetch(&repository, format, patterns, &report).await?;
-            let gc = self.spawn("-c gc.auto=6700 -c gc.autoDetach=false gc --auto --quiet")?;
-            self.finish(gc, "repacking the cache", "").await?;
-            spawn_blocking(move || {
-                fs::write(directory.join(SIZE_FILE), disk_usage(&directory).to_string())?;
-                anyhow::Ok(RefSnapshot::read(&repository, format)?.list)
-            })
-            .await?
-        };
-        let mut refs = self.discard_on_error(fetch.await).await?;
+        let repository = self.repository();
+        spawn_blocking(move || remove_leftovers(&repository)).await?;
+        let report = |time| self.report_cpu_time("fetching", time);
+        if let Err(error) = upstream.fetch(&self.repository(), format, patterns, &report).await {
+            let message = error.to_string();
+            if message.contains("cannot lock ref") {
+                // A ref that is corrupt, or that is no longer mirrored and conflicts with a new one.
+                self.discard().await;
+            } else if !HTTP_ERRORS.iter().any(|text| message.contains(text)) {
+                self.discard_if_damaged().await;
+            }
+            return Err(error);
+        }
+        let gc = self.spawn("-c gc.auto=6700 -c gc.autoDetach=false gc --auto --quiet")?;
+        self.finish(gc, "repacking the cache", "").await?;
+        let directory = self.directory.clone();
+        let repository = self.repository();
+        let snapshot = spawn_blocking(move || {
+            fs::write(directory.join(SIZE_FILE), disk_usage(&directory).to_string())?;
+            anyhow::Ok(RefSnapshot::read(&repository, format))
+        });
+        let snapshot = snapshot.await??;
+        if snapshot.is_err() {
+            self.discard().await;
+        }
+        let mut refs = snapshot?.list;
         refs.retain(|(name, _)| patterns.iter().any(|pattern| matches_pattern(pattern, name)));
         Ok(refs)
     }
@@ -114,8 +139,8 @@ impl MirrorCache {
     /// Returns the objects among `ids` that the copy has.
     pub(super) async fn existing(&self, ids: &[String]) -> anyhow::Result<Vec<String>> {
         let git = self.spawn("cat-file --batch-check=%(objectname) --buffer")?;
-        let output = self.finish(git, "comparing", &lines("", ids)).await;
-        let output = String::from_utf8(self.discard_on_error(output).await?)?;
+        let output = self.finish(git, "comparing", &lines("", ids)).await?;
+        let output = String::from_utf8(output)?;
         Ok(output.lines().filter(|line| !line.contains(' ')).map(str::to_owned).collect())
     }
 
@@ -131,8 +156,11 @@ impl MirrorCache {
             self.report(format!("searching for LFS pointers ({count} files)"));
         };
         let found =
-            trued_upstream::lfs::find_pointers(&self.git, &repository, tips, known, &report);
-        self.discard_on_error(found.await).await
+            trued_upstream::lfs::find_pointers(&self.git, &repository, tips, known, &report).await;
+        if found.is_err() {
+            self.discard_if_damaged().await;
+        }
+        found
     }
 
     /// Returns the size in bytes and the content of a thin pack from `known` to `tips`, or `None`
@@ -150,8 +178,7 @@ impl MirrorCache {
         let mut output = git.stdout.take().context("git has no output")?;
         let input = [lines("", tips), lines("^", known)].concat();
         let copy = async { anyhow::Ok(tokio::io::copy(&mut output, &mut file).await?) };
-        let packed = tokio::try_join!(copy, self.finish(git, "packing", &input));
-        let (size, _) = self.discard_on_error(packed).await?;
+        let (size, _) = tokio::try_join!(copy, self.finish(git, "packing", &input))?;
         file.flush().await?;
         file.rewind().await?;
         Ok(Some((size, ReaderStream::with_capacity(file, 128 << 10).boxed())))
@@ -162,22 +189,33 @@ impl MirrorCache {
         Ok(self.git.command(Some(&self.repository()), arguments).spawn()?)
     }
 
-    /// Waits for git to succeed, and returns its output.
+    /// Waits for a command that uses only the copy, and returns its output. If it fails although
+    /// it had enough resources, the copy is damaged and is deleted.
     async fn finish(&self, git: RunningGit, phase: &str, input: &str) -> anyhow::Result<Vec<u8>> {
         let report = |time| self.report_cpu_time(phase, time);
         let output = git
             .finish_with_progress(input.as_bytes(), MAX_OUTPUT, GIT_TIMEOUT, &self.cancel, &report)
             .await?;
+        if !output.ok() && !output.ran_out_of_resources() && !output.hit_disk_full() {
+            self.discard().await;
+        }
         ensure!(output.ok(), "git failed while {phase}: {}", output.error_message());
         Ok(output.stdout)
     }
 
-    async fn discard_on_error<T>(&self, result: anyhow::Result<T>) -> anyhow::Result<T> {
-        if result.is_err() {
-            let _ = tokio::fs::remove_dir_all(self.repository()).await;
-            let _ = tokio::fs::remove_file(self.directory.join(SIZE_FILE)).await;
+    async fn discard_if_damaged(&self) {
+        for arguments in CHECKS {
+            let Ok(git) = self.spawn(arguments) else { return };
+            if self.finish(git, "checking the cache", "").await.is_err() {
+                return;
+            }
         }
-        result
+    }
+
+    async fn discard(&self) {
+        tracing::warn!(directory = %self.directory.display(), "deleting a damaged mirror cache");
+        let _ = tokio::fs::remove_dir_all(self.repository()).await;
+        let _ = tokio::fs::remove_file(self.directory.join(SIZE_FILE)).await;
     }
 
     fn report_cpu_time(&self, phase: &str, time: Duration) {
@@ -227,6 +265,20 @@ fn evict(copies: &Path, max_bytes: u64) -> std::io::Result<()> {
     Ok(())
 }
 
+/// Deletes the locks and partial packs of an interrupted git. No ref name ends with `.lock`.
+fn remove_leftovers(directory: &Path) {
+    for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+        let path = entry.path();
+        let is_partial_pack = directory.ends_with("git/objects/pack")
+            && entry.file_name().as_encoded_bytes().starts_with(b"tmp_");
+        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+            remove_leftovers(&path);
+        } else if is_partial_pack || path.extension().is_some_and(|suffix| suffix == "lock") {
+            let _ = fs::remove_file(path);
+        }
+    }
+}
+
 /// Returns the bytes that a directory tree occupies, ignoring unreadable entries.
 fn disk_usage(directory: &Path) -> u64 {
     let size = |entry: fs::DirEntry| match entry.metadata() {
@@ -239,6 +291,96 @@ fn disk_usage(directory: &Path) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use axum::body::Bytes;
+    use axum::http::{Method, StatusCode};
+    use std::sync::Arc;
+    use std::sync::atomic::AtomicU16;
+    use trued_upstream::{Credentials, OutboundSettings, UpstreamOptions};
+
+    async fn run(git: &Git, repository: &Path, arguments: &str, input: &[u8]) -> Vec<u8> {
+        let arguments = "-c user.name=a -c user.email=a@b".split(' ').chain(arguments.split(' '));
+        let command = git.command(Some(repository), arguments.map(OsString::from).collect());
+        let output = command.run(input, 1 << 20, GIT_TIMEOUT, &CancellationToken::new()).await;
+        output.unwrap().stdout
+    }
+
+    /// Serves `source`. While `fault` is not 0, a request for a pack gets only that status.
+    async fn serve(cache: &MirrorCache, source: &Path, fault: Arc<AtomicU16>) -> Upstream {
+        let git = cache.git.clone();
+        let source = source.to_owned();
+        let respond = move |method: Method, body: Bytes| async move {
+            let headers = [("content-type", "application/x-git-upload-pack-advertisement")];
+            let (status, body) = match fault.load(Ordering::Relaxed) {
+                _ if method == Method::GET => {
+                    let refs = run(&git, &source, "upload-pack --advertise-refs .", b"").await;
+                    (200, [b"001e# service=git-upload-pack\n0000".to_vec(), refs].concat())
+                }
+                0 => (200, run(&git, &source, "upload-pack --stateless-rpc .", &body).await),
+                status => (status, b"0010ERR too busy".to_vec()),
+            };
+            (StatusCode::from_u16(status).unwrap(), headers, body)
+        };
+        let routes = axum::Router::new().fallback(respond);
+        let url = format!("http://{}/site", trued_runtime::testing::serve_http(routes).await);
+        let options = UpstreamOptions {
+            git: cache.git.clone(),
+            scratch: cache.temporary_directory(),
+            outbound: OutboundSettings::default(),
+            timeout: GIT_TIMEOUT,
+            cancel: CancellationToken::new(),
+        };
+        Upstream::connect(&url.parse().unwrap(), Credentials::default(), options).await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn copy_outlasts_failures_of_the_upstream_and_is_deleted_when_damaged() {
+        let scratch = tempfile::tempdir().unwrap();
+        let control = CallControl {
+            cancel: CancellationToken::new(),
+            idle_timeout: GIT_TIMEOUT,
+            progress: watch::Sender::new(None),
+        };
+        let cache = MirrorCache::lock(scratch.path(), "1".into(), Some(1 << 30), &control).await;
+        let cache = cache.unwrap();
+        let source = scratch.path().join("source");
+        fs::create_dir(&source).unwrap();
+        run(&cache.git, &source, "init --bare", b"").await;
+        let commit = async |message: &str| {
+            let script = format!(
+                "commit refs/heads/main\ncommitter a <a@b> 0 +0000\ndata <<E\n{message}\nE\n\n"
+            );
+            run(&cache.git, &source, "fast-import --force", script.as_bytes()).await;
+        };
+        let fault = Arc::new(AtomicU16::new(0));
+        let upstream = serve(&cache, &source, Arc::clone(&fault)).await;
+        let patterns = ["refs/heads/*".to_owned()];
+        let fetch = async || cache.fetch(&upstream, ObjectFormat::Sha1, &patterns).await;
+        let copy = cache.repository();
+        commit("one").await;
+        fetch().await.unwrap();
+
+        commit("two").await;
+        for status in [502, 200] {
+            fault.store(status, Ordering::Relaxed);
+            fetch().await.unwrap_err();
+            assert!(copy.join("refs/heads/main").exists(), "{status}");
+        }
+        fault.store(0, Ordering::Relaxed);
+        let leftovers = ["refs/heads/main.lock", "objects/pack/tmp_pack_x"].map(|f| copy.join(f));
+        for file in &leftovers {
+            fs::write(file, "").unwrap();
+        }
+        fetch().await.unwrap();
+        assert!(!leftovers.iter().any(|file| file.exists()));
+
+        let tip = fs::read_to_string(copy.join("refs/heads/main")).unwrap();
+        let object = copy.join("objects").join(&tip[..2]).join(tip[2..].trim());
+        fs::remove_file(&object).unwrap();
+        fs::write(&object, "damaged").unwrap();
+        fetch().await.unwrap_err();
+        assert!(!copy.exists());
+        assert_eq!(fetch().await.unwrap().len(), 1);
+    }
 
     #[test]
     fn evicts_the_oldest_copies_unless_they_are_in_use() {
