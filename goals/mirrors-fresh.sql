@@ -8,9 +8,8 @@
 -- health:     routine
 --
 -- A mirror stays due until a pull succeeds. Failing mirrors come last, so that an upstream that is
--- down does not delay the others. The priority is below that of scrubs and repacks, which would
--- never finish if every pull preempted them. `progress` shows that a pull had an effect although
--- the next one is already due.
+-- down does not delay the others. `progress` shows that a pull had an effect although the next one
+-- is already due.
 SELECT m.repository_id, m.url, m.pulled_at, COALESCE(m.pulled_at, 0) AS progress,
        CASE WHEN m.error IS NULL THEN 15 ELSE 12 END AS priority,
        COALESCE('the last pull failed: ' || m.error, 'a pull is due') AS reason

@@ -2,7 +2,7 @@
 -- summary:    Every in-doubt push is recovered.
 -- subject:    repository
 -- repair:     recover-push
--- triggers:   adoption-requested, repair-finished
+-- triggers:   push-in-doubt, adoption-requested, fileserver-changed, repair-finished
 -- population: repositories
 -- param:      after = 5s
 --

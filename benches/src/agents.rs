@@ -212,6 +212,7 @@ async fn status(State(agents): AgentsState, Path(name): Path<String>) -> Respons
         quotas_digest: String::new(),
         public_key: agents.public_key,
         locks_removed: 0,
+        bytes_per_second: 0,
         highest_repair_epoch: 0,
         highest_push_epoch: 0,
         highest_repository: RepositoryId(0),

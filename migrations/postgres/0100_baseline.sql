@@ -95,6 +95,7 @@ CREATE TABLE fileservers (
     -- when an operator declared the fileserver permanently lost
     lost_at                BIGINT,
     locks_removed          BIGINT NOT NULL DEFAULT 0,        -- stale git lock files removed by the agent
+    bytes_per_second       BIGINT NOT NULL DEFAULT 0,        -- the agent's limit on replica transfers, or 0
     -- whether placement may choose this fileserver, ignoring free space
     accepts_replicas       BOOLEAN GENERATED ALWAYS AS (
         intent = 'serve' AND health = 'online' AND counts_for_replication AND empty_since IS NULL
@@ -734,6 +735,7 @@ CREATE TABLE findings (
     deferral            JSONB,                            -- why the repair is waiting
     tries               INTEGER NOT NULL DEFAULT 0,       -- failed attempts
     ineffective         INTEGER NOT NULL DEFAULT 0,       -- successful attempts that did not resolve the finding
+    waited_ms           BIGINT NOT NULL DEFAULT 0,        -- how long consecutive attempts could not proceed
     -- end of a successful attempt, until the next evaluation checks it
     repaired_at         BIGINT,
     next_at             BIGINT NOT NULL,                  -- earliest time of the next attempt
@@ -800,6 +802,7 @@ CREATE TABLE attempts (
     state          TEXT NOT NULL CHECK (state IN ('queued', 'running')),  -- running once claimed
     priority_class BIGINT NOT NULL,                  -- the finding's priority class
     priority       INTEGER NOT NULL,                 -- the finding's priority at admission
+    optional       BOOLEAN NOT NULL DEFAULT FALSE,   -- optional work is claimed after all other work
     plan           JSONB NOT NULL,                   -- complete repair plan
     source_id      BIGINT,                           -- source fileserver, copied from the plan
     destination_id BIGINT,                           -- destination fileserver, copied from the plan
@@ -813,7 +816,7 @@ CREATE TABLE attempts (
     CHECK (state = 'queued' OR (worker IS NOT NULL AND lease_until IS NOT NULL))
 ) WITH (fillfactor = 70);
 CREATE UNIQUE INDEX attempts_one_per_repository ON attempts (repository_id) WHERE repository_id IS NOT NULL;
-CREATE INDEX attempts_queued ON attempts (priority DESC, id) WHERE state = 'queued';
+CREATE INDEX attempts_queued ON attempts (optional, priority DESC, id) WHERE state = 'queued';
 CREATE INDEX attempts_by_lease ON attempts (lease_until) WHERE state = 'running';
 CREATE INDEX attempts_started ON attempts (queued_at);
 CREATE UNIQUE INDEX attempts_one_per_subject ON attempts (subject) WHERE repository_id IS NULL;
@@ -1148,13 +1151,13 @@ CREATE VIEW placements AS
    WHERE p.removed_at IS NULL AND r.state = 'live' AND f.counts_for_replication;
 
 -- Every combination of repository and fileserver. The planner evaluates placement rules against
--- this view, for a few repositories at a time, to find the destinations that they forbid.
+-- this view, for a few repositories at a time, to find the destinations that they forbid. Removed
+-- repositories are included, because evacuations move their replicas.
 CREATE VIEW possible_placements AS
-  SELECT p.id AS repository_id, p.name AS repository, p.bytes, p.replication_factor,
-         f.id AS fileserver_id, f.name AS fileserver, k.name AS rack
+  SELECT p.id AS repository_id, COALESCE(p.removed_name, p.name) AS repository, p.bytes,
+         p.replication_factor, f.id AS fileserver_id, f.name AS fileserver, k.name AS rack
     FROM repositories p CROSS JOIN fileservers f
-    JOIN racks k ON k.id = f.rack_id
-   WHERE p.removed_at IS NULL;
+    JOIN racks k ON k.id = f.rack_id;
 
 -- Goals that have findings, with their repair. ready_since reads all of a goal's findings.
 CREATE VIEW goal_backlogs AS

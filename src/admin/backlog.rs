@@ -1,6 +1,7 @@
 //! Operation that lists the backlog.
 
 use super::error::AdminError;
+use super::forecasts::throughput;
 use super::pagination::truncate_page;
 use super::state::Admin;
 use super::{fileservers, goals, overrides};
@@ -134,6 +135,16 @@ fn report_only_note(states: &[GoalStatus], entries: &[GoalEntry]) -> Option<Stri
     ))
 }
 
+/// Names the limits that slow down the attempts of the listed goals. Their findings name only the
+/// concurrency limit that those attempts fill.
+async fn throughput_note(admin: &Admin, rows: &[BacklogRow]) -> Result<Option<String>, AdminError> {
+    let limits = throughput::binding_limits(admin, admin.db.now().await?).await?;
+    let listed = limits.iter().filter(|(goal, _)| rows.iter().any(|row| row.goal == **goal));
+    let notes: Vec<_> =
+        listed.map(|(goal, limit)| format!("{goal} is limited by {limit}")).collect();
+    Ok((!notes.is_empty()).then(|| notes.join("; ")))
+}
+
 /// Lists the open findings that need a repair.
 ///
 /// # Errors
@@ -145,7 +156,7 @@ pub async fn list(admin: &Admin, query: BacklogQuery) -> Result<BacklogList, Adm
     let (findings, more) = truncate_page(rows, limit);
     let is_empty = findings.is_empty() && query.after.is_none();
     let note = match (is_empty, filter == BacklogFilter::default()) {
-        (false, _) => None,
+        (false, _) => throughput_note(admin, &findings).await?,
         (true, false) => query.explain_empty(admin).await?,
         (true, true) => report_only_note(&states(&admin.db).await?, &goals::entries(admin).await?),
     };

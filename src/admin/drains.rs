@@ -11,7 +11,6 @@ use trued_api_types::{
 use trued_db::audit::AuditEvent;
 use trued_db::drains::{self, Drain, EvacuationTotals};
 use trued_db::{Database, fileservers, flows};
-use trued_goals::value::ParamValue;
 use trued_model::attempt::Step;
 use trued_model::fleet::{Fileserver, Health, Intent};
 use trued_model::forecast::{BacklogSample, Forecast, forecast};
@@ -30,16 +29,11 @@ use super::error::{AdminError, MAX_REASON_BYTES};
 use super::fileservers::{find, record_audit, with_audit};
 use super::forecasts::{self, Outlook};
 use super::health_checks::STALLED_AFTER;
-use super::overrides::{format_timestamp, load_overrides};
-use super::repositories::goals_with_step;
 use super::state::Admin;
 
 /// Maximum number of findings examined for blockers. At most [`MAX_BLOCKERS`] are reported.
 const MAX_FINDINGS_SCANNED: i64 = 500;
 const MAX_BLOCKERS: usize = 50;
-
-/// Maximum number of removed repositories that a blocker names.
-const MAX_REMOVED_NAMED: i64 = 5;
 
 /// Starts evacuating all of the given fileservers, or none.
 ///
@@ -221,13 +215,17 @@ async fn drain_details(
     if drain.lost_at.is_none() {
         let online = drain.health == Health::Online.as_str();
         blockers.extend(unreachable_blocker(&drain.name, online));
-        if left > 0 {
-            blockers.extend(retention_blocker(admin, drain.id, &drain.name).await?);
-        }
     }
     let (repair_blockers, bottleneck) =
         if left > 0 { repair_blockers(admin, drain.id).await? } else { (Vec::new(), None) };
     blockers.extend(repair_blockers);
+    let serving = || outlooks.iter().filter(|outlook| outlook.serves_drains && left > 0);
+    // The findings of an observed goal have no repair, so the search for blockers skips them.
+    blockers.extend(serving().filter(|outlook| outlook.is_observed).map(|outlook| DrainBlocker {
+        subject: format!("goal {}", outlook.forecast.goal),
+        reason: "it is in observe mode, so its findings are not repaired".to_owned(),
+    }));
+    let bottleneck = serving().find_map(|outlook| outlook.throughput_limit.clone()).or(bottleneck);
     let [seconds_left, min_seconds_left, max_seconds_left] =
         forecast_seconds(estimate.filter(|_| left > 0 && blockers.is_empty()));
     Ok(DrainDetails {
@@ -257,7 +255,6 @@ async fn find_blockers(
 ) -> Result<Vec<DrainBlocker>, AdminError> {
     let mut all: Vec<DrainBlocker> =
         unreachable_blocker(name, health == Health::Online).into_iter().collect();
-    all.extend(retention_blocker(admin, id, name).await?);
     all.extend(repair_blockers(admin, id).await?.0);
     Ok(all)
 }
@@ -283,55 +280,6 @@ async fn repair_blockers(
     let bottleneck =
         forecasts::bottleneck_limit(found.iter().filter_map(|finding| finding.deferral.as_ref()));
     Ok((found.into_iter().filter_map(finding_blocker).take(MAX_BLOCKERS).collect(), bottleneck))
-}
-
-/// Reports replicas of removed repositories that are retained for undelete. They do not block a
-/// lost fileserver.
-async fn retention_blocker(
-    admin: &Admin,
-    id: FileserverId,
-    name: &str,
-) -> Result<Option<DrainBlocker>, AdminError> {
-    let count = drains::count_removed(&admin.db, id).await?;
-    if count == 0 {
-        return Ok(None);
-    }
-    let latest = drains::latest_removed(&admin.db, id, MAX_REMOVED_NAMED).await?;
-    let Some(&(_, _, removed_at)) = latest.first() else { return Ok(None) };
-    let end = removal_retention(admin).await?.map_or_else(String::new, |retention| {
-        format!(" at {}", format_timestamp(removed_at.saturating_add(retention)))
-    });
-    let names: Vec<_> = latest.iter().map(|(id, name, _)| format!("{name} (ID {id})")).collect();
-    let more = if count > MAX_REMOVED_NAMED {
-        format!(" and {} more", count - MAX_REMOVED_NAMED)
-    } else {
-        String::new()
-    };
-    let reason = format!(
-        "{} of removed repositories, kept until their retention period ends{end}: {}{more}; to \
-         finish sooner, run `trued repo undelete ID` and remove the repository again after the \
-         evacuation, or see docs/runbook/DRAIN_STALLED.md",
-        format_count(count, "replica"),
-        names.join(", ")
-    );
-    Ok(Some(DrainBlocker { subject: name.to_owned(), reason }))
-}
-
-/// Returns how long removed repositories are kept: the `retention` parameter of the goal that
-/// purges them, with overrides applied. Returns `None` if no such goal is running.
-async fn removal_retention(admin: &Admin) -> Result<Option<DurationMs>, AdminError> {
-    let overrides = load_overrides(&admin.db, &admin.config_overrides).await?;
-    let purging = goals_with_step(admin, Step::Purge);
-    let retention = (admin.hooks.goals)()
-        .into_iter()
-        .filter(|entry| purging.contains(&entry.name))
-        .filter_map(|entry| entry.with_overrides(&overrides).running)
-        .filter_map(|goal| match goal.params.get("retention") {
-            Some(ParamValue::Integer(retention)) => Some(*retention),
-            _ => None,
-        })
-        .min();
-    Ok(retention)
 }
 
 /// Returns a blocker if the finding needs an operator. Limits and cooldowns clear by themselves;
@@ -455,12 +403,7 @@ pub async fn ensure_retirable(admin: &Admin, fileserver: &Fileserver) -> Result<
         return Ok(());
     }
     let name = &fileserver.name;
-    let hint = match retention_blocker(admin, fileserver.id, name).await? {
-        Some(blocker) if fileserver.intent == Intent::Evacuate => {
-            format!("its evacuation is blocked by {}", blocker.reason)
-        }
-        _ => format!("trued fileserver evacuate {name} --watch, then retire it"),
-    };
+    let hint = format!("trued fileserver evacuate {name} --watch, then retire it");
     let replicas = format_count(replica_count, "replica");
     Err(AdminError::unsafe_now(format!("fileserver {name} still stores {replicas}")).hint(hint))
 }
@@ -621,6 +564,8 @@ mod tests {
                 ..trued_api_types::GoalForecast::default()
             },
             serves_drains: true,
+            is_observed: false,
+            throughput_limit: None,
             start_limit: Some(2),
         };
         assert_eq!(likely(&moving, &[outlook(None)], 6_000), Some(600_000));

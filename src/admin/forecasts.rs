@@ -2,7 +2,7 @@
 
 use super::health_checks::STALLED_AFTER;
 use super::state::Admin;
-use super::{limits, status};
+use super::{limits, overrides, status};
 use trued_api_types::GoalForecast;
 use trued_db::report::trend::{self, FindingSample};
 use trued_db::{circuit_breakers, pauses};
@@ -13,6 +13,8 @@ use trued_model::forecast::{BacklogSample, Forecast, forecast};
 use trued_model::goal::GoalMode;
 use trued_model::grant::Role;
 use trued_model::{DurationMs, Timestamp};
+
+pub(super) mod throughput;
 
 /// Number of each goal's findings that are checked for blockers. Blocked findings outlast the
 /// others, so they soon appear in the sample.
@@ -27,6 +29,10 @@ pub(super) struct Outlook {
     pub(super) forecast: GoalForecast,
     /// Whether its repair adds or removes the replicas that a drain waits for.
     pub(super) serves_drains: bool,
+    /// Whether the goal is in observe mode. Its findings are then not part of the backlog.
+    pub(super) is_observed: bool,
+    /// The limit that slows down its attempts after their admission, if any.
+    pub(super) throughput_limit: Option<String>,
     /// The repair's limit on starts per minute, if more findings than that are open.
     pub(super) start_limit: Option<i64>,
 }
@@ -36,7 +42,13 @@ pub(super) struct Outlook {
 /// # Errors
 /// Fails on a database error.
 pub async fn rows(admin: &Admin, now: Timestamp) -> trued_db::Result<Vec<GoalForecast>> {
-    Ok(outlooks(admin, now).await?.into_iter().map(|outlook| outlook.forecast).collect())
+    Ok(of_backlog(&outlooks(admin, now).await?))
+}
+
+/// Returns the forecasts of the goals whose findings are in the backlog.
+pub(super) fn of_backlog(outlooks: &[Outlook]) -> Vec<GoalForecast> {
+    let repaired = outlooks.iter().filter(|outlook| !outlook.is_observed);
+    repaired.map(|outlook| outlook.forecast.clone()).collect()
 }
 
 pub(super) async fn outlooks(admin: &Admin, now: Timestamp) -> trued_db::Result<Vec<Outlook>> {
@@ -45,19 +57,26 @@ pub(super) async fn outlooks(admin: &Admin, now: Timestamp) -> trued_db::Result<
     if goals.is_empty() {
         return Ok(Vec::new());
     }
-    let (entries, repairs) = ((admin.hooks.goals)(), admin.limits.repairs.snapshot());
+    let entries = (admin.hooks.goals)();
+    let overrides = overrides::load_overrides(db, &admin.config_overrides).await?;
+    let repairs = admin.limits.repairs.snapshot();
+    let mut throughput_limits = throughput::binding_limits(admin, now).await?;
     let (breakers, pauses) = (circuit_breakers::all(db).await?, pauses::all(db).await?);
     let limits = limits::rows(admin).await?;
     let workers = status::role_count(&status::components(admin, now).await?, Role::Worker);
     let mut outlooks = Vec::new();
     for (name, samples) in goals {
         let entry = entries.iter().find(|entry| entry.name == name);
-        let goal = entry.and_then(|entry| entry.running.as_deref());
-        if goal.is_some_and(|goal| goal.repair.is_none() || goal.mode != GoalMode::Repair) {
+        let goal = entry.and_then(|entry| entry.with_overrides(&overrides).running);
+        let goal = goal.as_deref();
+        if entry.is_some() && goal.is_none_or(|goal| goal.repair.is_none()) {
             continue;
         }
+        let is_observed = goal.is_some_and(|goal| goal.mode != GoalMode::Repair);
         let repair = goal.and_then(|goal| repairs.by_name.get(goal.repair.as_deref()?));
-        let blocked = if workers.is_outage() {
+        let blocked = if is_observed {
+            Some("the goal is in observe mode".to_owned())
+        } else if workers.is_outage() {
             Some("no worker is running".to_owned())
         } else if pauses.iter().any(|pause| pause.goal() == Some(name.as_str())) {
             Some("the goal is paused".to_owned())
@@ -74,11 +93,20 @@ pub(super) async fn outlooks(admin: &Admin, now: Timestamp) -> trued_db::Result<
         let left = samples.last().map_or(0, |last| last.left);
         let estimate =
             measured.map(|found| start_limit.map_or(found, |limit| found.limited(left, limit)));
-        let bottleneck = trend::top_deferral(db, &name).await?.as_ref().and_then(limit_name);
+        let deferral = trend::top_deferral(db, &name).await?;
+        // Faster attempts would not help findings that wait for the next minute's starts.
+        let waits_for_starts =
+            matches!(deferral, Some(Deferral::RepairAtLimit { per_minute: true, .. }));
+        let throughput_limit =
+            throughput_limits.remove(&name).filter(|_| !waits_for_starts && blocked.is_none());
+        let bottleneck = throughput_limit.clone().or_else(|| limit_name(deferral.as_ref()?));
         outlooks.push(Outlook {
             serves_drains: repair.is_some_and(|repair| {
-                matches!(repair.step, Step::Replicate | Step::Remove) && !repair.is_relocation()
+                matches!(repair.step, Step::Replicate | Step::Remove | Step::MoveRemoved)
+                    && !repair.is_relocation()
             }),
+            is_observed,
+            throughput_limit,
             start_limit: start_limit.filter(|limit| left > *limit),
             forecast: GoalForecast {
                 goal: name,

@@ -20,7 +20,7 @@ use trued_db::{Database, Result};
 use trued_model::circuit_breaker::{CircuitBreaker, PARTITIONED, START};
 use trued_model::finding::FindingState;
 use trued_model::fleet::{Fileserver, Health, Intent};
-use trued_model::goal::{GoalHealthCode, GoalState, GoalStatus, NO_DATA_CODE};
+use trued_model::goal::{GoalHealthCode, GoalState, GoalStatus, NO_DATA_CODE, SubjectKind};
 use trued_model::humanize::{format_count, format_list, format_list_with};
 use trued_model::{DurationMs, Timestamp};
 
@@ -28,14 +28,12 @@ use crate::overrides;
 use crate::state::Admin;
 
 pub use repairs::missing_repair_files;
+pub use trued_model::finding::STALLED_AFTER;
 
 mod dependencies;
 pub mod muted;
 mod repairs;
 mod service;
-
-/// Eligible work that makes no progress for this long is stalled.
-pub const STALLED_AFTER: DurationMs = 600_000;
 
 /// Window over which push failures are counted.
 pub const PUSH_FAILURE_WINDOW: DurationMs = 600_000;
@@ -94,6 +92,8 @@ pub struct HealthInputs<'a> {
     pub goals: &'a [GoalStatus],
     /// Health code of each goal that declares one; see [`goal_codes`].
     pub goal_codes: &'a BTreeMap<String, GoalHealthCode>,
+    /// Some of the repositories that each such goal returns; see [`goal_examples`].
+    pub goal_examples: &'a BTreeMap<String, Vec<String>>,
     /// Backlog counts.
     pub backlog: &'a BacklogCounts,
     /// Repositories by availability, if known.
@@ -263,7 +263,7 @@ fn run_check(code: &str, inputs: &HealthInputs<'_>) -> Option<HealthCode> {
         "REPAIR_INVALID" => repairs::invalid(inputs),
         "OVERRIDE_INVALID" => invalid_overrides(inputs),
         "BREAKER_OPEN" => circuit_breaker_tripped(inputs),
-        "BACKLOG_STALLED" => backlog_stalled(inputs),
+        "BACKLOG_STALLED" => backlog_stalled(inputs).or_else(|| long_waits(inputs)),
         "REDIS_DOWN" => dependencies::redis_down(inputs),
         "LFS_STORE_DOWN" => dependencies::lfs_store_down(inputs),
         "BACKUP_STORE_DOWN" => dependencies::backup_store_down(inputs),
@@ -417,8 +417,13 @@ fn backlog_stalled(inputs: &HealthInputs<'_>) -> CheckResult {
         (None, 1) => "; its 1 attempt has not finished".to_owned(),
         (None, count) => format!("; its {count} attempts have not finished"),
     };
+    let goals = inputs.backlog.goals.iter().filter(|entry| entry.repair == largest.repair);
+    let limit = goals
+        .filter_map(|entry| inputs.forecasts.iter().find(|forecast| forecast.goal == entry.goal))
+        .find_map(|forecast| forecast.bottleneck.as_ref())
+        .map_or_else(String::new, |limit| format!("; limited by {limit}"));
     let message = format!(
-        "no progress on {} ready for {} in {}{cause}{others}",
+        "no progress on {} ready for {} in {}{cause}{limit}{others}",
         format_count(largest.ready, "finding"),
         largest.repair,
         format_count(minutes, "minute"),
@@ -428,6 +433,19 @@ fn backlog_stalled(inputs: &HealthInputs<'_>) -> CheckResult {
         _ => "check that a worker is running; trued attempts shows each attempt's worker and age",
     };
     Some((message, hint.to_owned()))
+}
+
+/// Reports findings whose attempts keep waiting for something. Waits are not failures, so nothing
+/// else would report one that never ends.
+fn long_waits(inputs: &HealthInputs<'_>) -> CheckResult {
+    let waits = &inputs.backlog.long_waits;
+    let first = waits.keys().next()?;
+    let names = summarize_names(waits.keys().map(String::as_str))?;
+    let findings = format_count(waits.values().sum::<i64>(), "finding");
+    Some((
+        format!("{names}: {findings} could not be repaired for ten minutes"),
+        format!("trued backlog --goal {first} shows what the attempts wait for"),
+    ))
 }
 
 fn database_down(inputs: &HealthInputs<'_>) -> CheckResult {
@@ -609,6 +627,28 @@ fn invalid_overrides(inputs: &HealthInputs<'_>) -> CheckResult {
 pub fn goal_codes(admin: &Admin) -> BTreeMap<String, GoalHealthCode> {
     let entries = (admin.hooks.goals)().into_iter();
     entries.filter_map(|entry| Some((entry.name, entry.running?.health?))).collect()
+}
+
+/// Returns the names of a few repositories for each unmet goal whose code is about repositories.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn goal_examples(
+    db: &Database,
+    states: &[GoalStatus],
+    codes: &BTreeMap<String, GoalHealthCode>,
+) -> Result<BTreeMap<String, Vec<String>>> {
+    let mut examples = BTreeMap::new();
+    for status in states.iter().filter(|status| status.findings > 0) {
+        let subject = codes.get(&status.goal).and_then(|code| code.subject());
+        if subject == Some(SubjectKind::Repository) {
+            let limit = i64::try_from(MAX_NAMES).unwrap_or(1);
+            let rows = report::backlog::of_goal(db, &status.goal, limit).await?;
+            let names = rows.into_iter().filter_map(|(row, _)| row.repository);
+            examples.insert(status.goal.clone(), names.collect());
+        }
+    }
+    Ok(examples)
 }
 
 /// Returns the goal with the most findings among those that raise `code`. An unknown goal's last

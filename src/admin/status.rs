@@ -100,6 +100,7 @@ fn status_without_database(admin: &Admin, db_error: &str) -> FleetStatus {
     let inputs = HealthInputs {
         goals: &[],
         goal_codes: &BTreeMap::new(),
+        goal_examples: &BTreeMap::new(),
         backlog: &BacklogCounts::default(),
         repositories: None,
         roles: &[],
@@ -213,13 +214,15 @@ pub(super) async fn assess(
     let is_expected = |server: &&Fileserver| !health_checks::is_retired_or_lost(server, &drains);
     let expected: Vec<&Fileserver> = all.iter().filter(is_expected).collect();
     let roles = role_counts(&components, &expected);
-    let forecasts: Vec<_> = outlooks.iter().map(|outlook| outlook.forecast.clone()).collect();
+    let forecasts = forecasts::of_backlog(&outlooks);
     let goal_codes = health_checks::goal_codes(admin);
+    let goal_examples = health_checks::goal_examples(db, &states, &goal_codes).await?;
     let (redis, repairs) = (admin.redis_error(), admin.limits.repairs.load_error());
     let missing_files = health_checks::missing_repair_files(admin);
     let inputs = HealthInputs {
         goals: &states,
         goal_codes: &goal_codes,
+        goal_examples: &goal_examples,
         backlog: counts,
         repositories: repositories.as_ref(),
         roles: &roles,

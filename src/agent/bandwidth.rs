@@ -27,6 +27,12 @@ impl BandwidthLimiter {
         Self { rate: u64::try_from(rate).unwrap_or(0), reserved_until: Mutex::default() }
     }
 
+    /// Returns the rate, or 0 if it is unlimited.
+    #[must_use]
+    pub fn bytes_per_second(&self) -> i64 {
+        i64::try_from(self.rate).unwrap_or(i64::MAX)
+    }
+
     /// Waits until the rate allows `bytes` more bytes.
     pub async fn acquire(&self, bytes: usize) {
         if let Some(ready_at) = self.due(bytes, Instant::now()) {

@@ -94,6 +94,7 @@ impl StatusMonitor {
             quotas_digest,
             public_key: store.peers.identity().public_key(),
             locks_removed: store.inventory.locks_removed(),
+            bytes_per_second: store.bandwidth.bytes_per_second(),
             highest_repair_epoch: highest.repair,
             highest_push_epoch: highest.push,
             highest_repository: latest.highest_repository,

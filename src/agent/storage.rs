@@ -98,9 +98,10 @@ pub async fn verify(
 pub async fn scrub(
     store: &ReplicaStore,
     id: RepositoryId,
+    throttle: trued_git::GitThrottle,
     work: &OperationContext,
 ) -> Result<VerifyResponse, RpcError> {
-    scrub::scrub(store, id, work).await
+    scrub::scrub(store, id, throttle, work).await
 }
 
 /// Repacks a replica into one pack with a bitmap, a cruft pack and a commit-graph. Nothing that a

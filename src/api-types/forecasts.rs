@@ -1,5 +1,6 @@
 //! API types for completion forecasts.
 
+use crate::FleetStatus;
 use serde::{Deserialize, Serialize};
 use trued_model::humanize::format_number;
 use utoipa::ToSchema;
@@ -18,8 +19,8 @@ pub struct GoalForecast {
     pub min_seconds: Option<i64>,
     /// Upper bound of the estimate; null if the work may never finish at this rate.
     pub max_seconds: Option<i64>,
-    /// The limit that defers most of its findings, such as `per_fileserver on fs-07`; null if there
-    /// is none.
+    /// The limit that determines the rate, such as `per_fileserver on fs-07` or
+    /// `re-replicate.bytes_per_second`; null if there is none.
     pub bottleneck: Option<String>,
     /// Why some of its findings cannot be repaired now. There is then no estimate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -43,9 +44,13 @@ pub struct BacklogForecast {
 impl BacklogForecast {
     /// Combines per-goal forecasts. Returns `None` if there is no progress.
     #[must_use]
-    pub fn of(all: &[GoalForecast]) -> Option<Self> {
+    pub fn of(status: &FleetStatus) -> Option<Self> {
+        let all = &status.forecasts;
+        let mut unmet = status.goals.iter().filter(|goal| goal.findings > 0);
+        let is_open_ended = unmet.any(|goal| goal.is_paused() || goal.is_lower_bound);
         let latest = |field: fn(&GoalForecast) -> Option<i64>| -> Option<i64> {
-            all.iter().map(field).collect::<Option<Vec<_>>>()?.into_iter().max()
+            let times = all.iter().map(field).collect::<Option<Vec<_>>>()?;
+            times.into_iter().max().filter(|_| !is_open_ended)
         };
         let per_hour: i64 = all.iter().map(|forecast| forecast.per_hour).sum();
         (per_hour > 0).then(|| Self {

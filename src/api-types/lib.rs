@@ -260,7 +260,7 @@ pub struct BacklogList {
     #[serde(default)]
     pub next: Option<String>,
     /// Explains an empty result that does not mean all goals are met, such as for report-only
-    /// goals.
+    /// goals. Otherwise names the limits that slow down the listed goals' attempts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
 }

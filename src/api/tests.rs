@@ -263,6 +263,7 @@ fn status(name: &str, number: u8) -> AgentStatus {
         quotas_digest: String::new(),
         public_key: public_key(number),
         locks_removed: 0,
+        bytes_per_second: 0,
         highest_repair_epoch: 0,
         highest_push_epoch: 0,
         highest_repository: trued_model::id::RepositoryId(0),

@@ -86,6 +86,8 @@ async fn list(global: &GlobalArgs, filter: &FindingFilterArgs, limit: u32) -> an
             "the backlog is empty"
         };
         eprintln!("{}", list.note.as_deref().unwrap_or(empty_message));
+    } else if let Some(note) = &list.note {
+        eprintln!("{note}");
     }
     Ok(Exit::Done)
 }

@@ -438,13 +438,10 @@ fn backlog_line(status: &FleetStatus) -> String {
 
 /// Formats the backlog's completion rate and the estimated time until it is empty.
 fn forecast_line(status: &FleetStatus) -> Option<String> {
-    let forecast = BacklogForecast::of(&status.forecasts)?;
+    let forecast = BacklogForecast::of(status)?;
     let empty =
         |likely| format!("   empty in {}", format_estimate(likely, forecast.least, forecast.most));
-    let has_no_end =
-        |goal: &GoalSummary| goal.findings > 0 && (goal.is_paused() || goal.is_lower_bound);
-    let is_open_ended = status.goals.iter().any(has_no_end);
-    let end = forecast.likely.filter(|_| !is_open_ended).map_or_else(String::new, empty);
+    let end = forecast.likely.map_or_else(String::new, empty);
     Some(format!("            done {}{end}", forecast.rate()))
 }
 

@@ -211,8 +211,8 @@ async fn decide(
         seed: shared.rng.next(),
     };
     let RoundDecisions { admitted, deferred, yielding } = group_decisions(admit(&input), &ready);
-    for repository in yielding {
-        let cancelled = attempts::preempt(db, repository, &definitions.preemptible_names()).await?;
+    for attempt in yielding {
+        let cancelled = attempts::preempt(db, attempt).await?;
         add(&shared.metrics.cancelled, u64::from(cancelled));
     }
     let admitted = oscillation::hold_oscillating(shared, admitted, &fleet, now).await?;
@@ -360,8 +360,8 @@ fn arriving_bytes(running: &[Attempt]) -> PerId<FileserverId, i64> {
 struct RoundDecisions {
     admitted: Vec<(Finding, Plan)>,
     deferred: Vec<(FindingId, Deferral, Option<Timestamp>)>,
-    /// Repositories whose read-only attempt must yield to a more urgent finding.
-    yielding: Vec<RepositoryId>,
+    /// Attempts that must yield to a more urgent finding.
+    yielding: Vec<AttemptId>,
 }
 
 fn group_decisions(decisions: Vec<Admission>, ready: &[Finding]) -> RoundDecisions {
@@ -373,7 +373,7 @@ fn group_decisions(decisions: Vec<Admission>, ready: &[Finding]) -> RoundDecisio
             Admission::Defer { deferral, until, .. } => {
                 decided.deferred.push((finding.id, deferral, until));
             }
-            Admission::Preempt { .. } => decided.yielding.extend(finding.subject.repository()),
+            Admission::Preempt { attempt, .. } => decided.yielding.push(attempt),
         }
     }
     decided

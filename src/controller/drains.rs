@@ -52,7 +52,7 @@ async fn poll(shared: &ControllerContext, after: RepositoryId) -> trued_db::Resu
         tracing::info!(
             target: "trued::event", kind = "replicas.forgotten", replicas = deleted,
             "deleted the records of {} on lost fileservers; their repositories are fully \
-             replicated elsewhere or were removed",
+             replicated elsewhere, or were removed and cannot be copied",
             format_count(deleted, "replica"),
         );
     }

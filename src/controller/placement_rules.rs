@@ -129,7 +129,9 @@ impl PlacementRules {
 /// Returns the finding's repair if it creates a replica or may require more of them.
 pub(super) fn placing_repair<'a>(repairs: &'a RepairSet, finding: &Finding) -> Option<&'a Repair> {
     let repair = repairs.get(finding.repair.as_deref()?)?;
-    (repair.step.creates_replica() || repair.step == Step::SetReplication).then_some(repair)
+    (repair.step.creates_replica()
+        || matches!(repair.step, Step::MoveRemoved | Step::SetReplication))
+    .then_some(repair)
 }
 
 /// Returns an error if a finding's goal may be a rule that this controller does not enforce yet.

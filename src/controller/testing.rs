@@ -425,6 +425,7 @@ pub(crate) fn idle_status(public_key: trued_model::key::PublicKey) -> AgentStatu
         quotas_digest: String::new(),
         public_key,
         locks_removed: 0,
+        bytes_per_second: 0,
         highest_repair_epoch: 0,
         highest_push_epoch: 0,
         highest_repository: RepositoryId(0),

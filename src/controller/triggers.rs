@@ -35,6 +35,8 @@ pub(super) struct EventTimes {
     latest: BTreeMap<GoalEvent, Timestamp>,
     /// Goals that had an unchecked repair at the last poll, with the time of that poll.
     repaired: BTreeMap<String, Timestamp>,
+    /// When each goal was last noticed to have a finding for a repository that another repaired.
+    affected: BTreeMap<String, Timestamp>,
     /// Goals whose circuit breaker was tripped at the last poll.
     tripped: BTreeSet<String>,
 }
@@ -43,7 +45,9 @@ impl EventTimes {
     /// Whether one of the goal's events occurred since its last evaluation started.
     pub(super) fn is_pending(&self, goal: &Goal, status: &GoalStatus) -> bool {
         let noticed_at = |event: &GoalEvent| match event {
-            GoalEvent::RepairFinished => self.repaired.get(&goal.name),
+            GoalEvent::RepairFinished => {
+                self.repaired.get(&goal.name).max(self.affected.get(&goal.name))
+            }
             event => self.latest.get(event),
         };
         goal.triggers.iter().filter_map(noticed_at).any(|at| Some(*at) >= status.evaluated_at)
@@ -69,7 +73,9 @@ impl EventTimes {
 
     fn record(&mut self, events: BTreeSet<GoalEvent>, now: Timestamp) {
         // After a backward clock step, no evaluation would be later than the stored times.
-        self.latest.values_mut().for_each(|at| *at = now.min(*at));
+        for at in self.latest.values_mut().chain(self.affected.values_mut()) {
+            *at = now.min(*at);
+        }
         self.latest.extend(events.into_iter().map(|event| (event, now)));
     }
 }
@@ -112,12 +118,14 @@ async fn poll(shared: &ControllerContext, since: Timestamp) -> Result<Timestamp>
     let started_at = db.now().await?;
     let events = change_probes::events_since(db, since).await?;
     let repaired = change_probes::goals_with_repairs(db).await?;
+    let affected = change_probes::goals_affected_by_repairs(db, since).await?;
     let breakers = circuit_breakers::all(db).await?;
     let tripped = breakers.iter().filter(|breaker| breaker.tripped);
     let now = db.now().await?;
     shared.events.send_modify(|times| {
         times.record(events, now);
         times.repaired = repaired.into_iter().map(|goal| (goal, now)).collect();
+        times.affected.extend(affected.into_iter().map(|goal| (goal, now)));
         times.tripped = tripped.filter_map(|breaker| breaker.goal().map(str::to_owned)).collect();
     });
     Ok(started_at)
@@ -162,6 +170,15 @@ mod tests {
         assert!(!times.is_pending(&goal(), &status));
         times.repaired.insert("g".to_owned(), 9);
         assert!(times.is_pending(&goal(), &status));
+    }
+
+    #[test]
+    fn repair_by_another_goal_stays_pending_through_the_debounce() {
+        let mut times = EventTimes::default();
+        times.affected.insert("g".to_owned(), 9);
+        times.record(BTreeSet::new(), 60_000);
+        assert!(times.is_pending(&goal(), &evaluated(1, 1)));
+        assert!(!times.is_pending(&goal(), &evaluated(10, 1)));
     }
 
     #[test]

@@ -100,6 +100,7 @@ struct PlanRow<'a> {
     source_id: Option<i64>,
     destination_id: Option<i64>,
     bytes: i64,
+    optional: bool,
 }
 
 impl<'a> From<&'a (Finding, Plan)> for PlanRow<'a> {
@@ -112,6 +113,7 @@ impl<'a> From<&'a (Finding, Plan)> for PlanRow<'a> {
             source_id: plan.source_id.map(|id| id.0),
             destination_id: plan.destination_id.map(|id| id.0),
             bytes: plan.bytes,
+            optional: plan.step.is_optional(finding.priority),
         }
     }
 }
@@ -140,28 +142,41 @@ async fn try_admit(db: &Database, rows: &[PlanRow<'_>]) -> Result<Vec<(AttemptId
     let mut tx = Tx::begin_non_durable(db).await?;
     let ready = lock_ready(&mut tx, &Ids(rows.iter().map(|row| row.finding_id).collect())).await?;
     let sql = tx.engine().sql(
-        "/* attempts::admit, sqlite */ INSERT INTO attempts (finding_id, goal, subject, \
-         repository_id, repair, step, number, state, priority_class, priority, plan, source_id, \
-         destination_id, bytes, queued_at) \
-         SELECT f.id, f.goal, f.subject, a.value->>'repository_id', f.repair, a.value->>'step', 1 \
-         + COALESCE((SELECT max(h.number) FROM attempt_history h \
-         WHERE h.finding_id = f.id), 0), 'queued', f.priority_class, f.priority, a.value->'plan', \
-         a.value->>'source_id', a.value->>'destination_id', a.value->>'bytes', (SELECT now \
-         FROM clock) FROM json_each($1) AS a JOIN findings f ON f.id = a.value->>'finding_id' \
-         WHERE f.repair IS NOT NULL AND f.id IN (SELECT value FROM json_each($2)) ORDER BY a.key \
-         ON CONFLICT DO NOTHING RETURNING id, finding_id",
-        "/* attempts::admit, postgres */ INSERT INTO attempts (finding_id, goal, subject, \
-         repository_id, repair, step, number, state, priority_class, priority, plan, source_id, \
-         destination_id, bytes, queued_at) \
-         SELECT f.id, f.goal, f.subject, a.repository_id, f.repair, a.step, 1 + COALESCE((SELECT \
-         max(h.number) FROM attempt_history h \
-         WHERE h.finding_id = f.id), 0), 'queued', f.priority_class, f.priority, a.plan, \
-         a.source_id, a.destination_id, a.bytes, (SELECT now FROM clock) FROM ROWS \
-         FROM (jsonb_to_recordset($1) AS (finding_id BIGINT, repository_id BIGINT, step TEXT, \
-         plan JSONB, source_id BIGINT, destination_id BIGINT, bytes BIGINT)) WITH ORDINALITY AS a \
-         (finding_id, repository_id, step, plan, source_id, destination_id, bytes, place) \
-         JOIN findings f ON f.id = a.finding_id WHERE f.repair IS NOT NULL AND f.id = ANY($2) \
-         ORDER BY a.place ON CONFLICT DO NOTHING RETURNING id, finding_id",
+        r"/* attempts::admit, sqlite */
+          INSERT INTO attempts (finding_id, goal, subject, repository_id, repair, step, number,
+                                state, priority_class, priority, optional, plan, source_id,
+                                destination_id, bytes, queued_at)
+          SELECT f.id, f.goal, f.subject, a.value->>'repository_id', f.repair, a.value->>'step',
+                 1 + COALESCE((SELECT max(h.number) FROM attempt_history h
+                                WHERE h.finding_id = f.id), 0),
+                 'queued', f.priority_class, f.priority, a.value->>'optional', a.value->'plan',
+                 a.value->>'source_id', a.value->>'destination_id', a.value->>'bytes',
+                 (SELECT now FROM clock)
+            FROM json_each($1) AS a
+            JOIN findings f ON f.id = a.value->>'finding_id'
+           WHERE f.repair IS NOT NULL AND f.id IN (SELECT value FROM json_each($2))
+           ORDER BY a.key
+              ON CONFLICT DO NOTHING
+          RETURNING id, finding_id",
+        r"/* attempts::admit, postgres */
+          INSERT INTO attempts (finding_id, goal, subject, repository_id, repair, step, number,
+                                state, priority_class, priority, optional, plan, source_id,
+                                destination_id, bytes, queued_at)
+          SELECT f.id, f.goal, f.subject, a.repository_id, f.repair, a.step,
+                 1 + COALESCE((SELECT max(h.number) FROM attempt_history h
+                                WHERE h.finding_id = f.id), 0),
+                 'queued', f.priority_class, f.priority, a.optional, a.plan, a.source_id,
+                 a.destination_id, a.bytes, (SELECT now FROM clock)
+            FROM ROWS FROM (jsonb_to_recordset($1) AS (
+                     finding_id BIGINT, repository_id BIGINT, step TEXT, optional BOOLEAN,
+                     plan JSONB, source_id BIGINT, destination_id BIGINT, bytes BIGINT))
+                 WITH ORDINALITY AS a (finding_id, repository_id, step, optional, plan, source_id,
+                                       destination_id, bytes, place)
+            JOIN findings f ON f.id = a.finding_id
+           WHERE f.repair IS NOT NULL AND f.id = ANY($2)
+           ORDER BY a.place
+              ON CONFLICT DO NOTHING
+          RETURNING id, finding_id",
     );
     let created: Vec<(AttemptId, FindingId)> = within!(&mut tx, c => sqlx::query_as(sql)
         .bind(Json(rows)).bind(&ready).fetch_all(c).await)
@@ -192,10 +207,10 @@ async fn lock_ready(tx: &mut Tx, ids: &Ids) -> Result<Ids> {
     Ok(Ids(ready.sql_context("locking ready findings")?))
 }
 
-/// Claims up to `limit` queued attempts whose step is in `steps`, highest priority first. In one
-/// transaction, each gets a lease and its repository's incremented repair epoch. An attempt without
-/// a repository has its own epoch, incremented on each claim. An attempt whose repository no longer
-/// exists ends as stale instead.
+/// Claims up to `limit` queued attempts whose step is in `steps`: due work before optional work,
+/// and then by priority. In one transaction, each gets a lease and its repository's incremented
+/// repair epoch. An attempt without a repository has its own epoch, incremented on each claim. An
+/// attempt whose repository no longer exists ends as stale instead.
 ///
 /// # Errors
 /// Fails on a database error.
@@ -222,7 +237,8 @@ async fn has_queued(db: &Database, steps: &Strings) -> Result<bool> {
         // Fetches the first row by index. With `EXISTS`, a query planner that expects many matches
         // scans past all finished attempts.
         "/* attempts::has_queued, postgres */ SELECT (SELECT id FROM attempts \
-         WHERE state = 'queued' AND step = ANY($1) ORDER BY priority DESC, id LIMIT 1) IS NOT NULL",
+         WHERE state = 'queued' AND step = ANY($1) \
+         ORDER BY optional, priority DESC, id LIMIT 1) IS NOT NULL",
     );
     on!(db, p => sqlx::query_scalar(sql).bind(steps).fetch_one(p).await)
         .sql_context("checking for queued attempts")
@@ -240,9 +256,9 @@ async fn try_claim(
     let sql = tx.engine().sql(
         "/* attempts::choose, sqlite */ SELECT id, step FROM attempts \
           WHERE state = 'queued' AND step IN (SELECT value FROM json_each($1)) \
-          ORDER BY priority DESC, id LIMIT $2",
+          ORDER BY optional, priority DESC, id LIMIT $2",
         "/* attempts::choose, postgres */ SELECT id, step FROM attempts WHERE state = 'queued' \
-         AND step = ANY($1) ORDER BY priority DESC, id LIMIT $2 FOR UPDATE SKIP LOCKED",
+         AND step = ANY($1) ORDER BY optional, priority DESC, id LIMIT $2 FOR UPDATE SKIP LOCKED",
     );
     let selected: Vec<(i64, String)> = within!(&mut tx, c => sqlx::query_as(sql)
         .bind(steps).bind(limit).fetch_all(c).await)
@@ -254,9 +270,9 @@ async fn try_claim(
     let outliving = selected.iter().filter(|(_, step)| outlives(step)).map(|(id, _)| *id);
     let outliving = Ids(outliving.collect());
     let selected = Ids(selected.into_iter().map(|(id, _)| id).collect());
-    increment_epochs(&mut tx, &selected).await?;
+    increment_epochs(&mut tx, &selected, &outliving).await?;
     increment_tombstone_epochs(&mut tx, &outliving).await?;
-    let rows = assign_to_worker(&mut tx, &selected, worker, lease).await?;
+    let rows = assign_to_worker(&mut tx, &selected, &outliving, worker, lease).await?;
     let mut claimed: Vec<Attempt> = rows::convert_all(rows)?;
     let locking =
         claimed.iter().filter(|attempt| attempt.plan.write_lock).map(|attempt| attempt.id.0);
@@ -268,47 +284,49 @@ async fn try_claim(
         .collect());
     completion::finish_vanished(&mut tx, &vanished).await?;
     tx.commit().await?;
-    claimed.sort_by_key(|attempt| (Reverse(attempt.priority), attempt.id));
+    claimed.sort_by_key(|attempt| (attempt.is_optional(), Reverse(attempt.priority), attempt.id));
     Ok(claimed)
 }
 
 /// Increments the repair epoch of each attempt's repository. A repository has at most one live
-/// attempt.
-async fn increment_epochs(tx: &mut Tx, attempts: &Ids) -> Result<()> {
+/// attempt. `outliving` lists the attempts that also run on a removed repository.
+async fn increment_epochs(tx: &mut Tx, attempts: &Ids, outliving: &Ids) -> Result<()> {
     let sql = tx.engine().sql(
-        "/* attempts::increment_epochs, sqlite */ UPDATE repositories \
-         SET repair_epoch = repair_epoch + 1 WHERE id IN (SELECT a.repository_id FROM attempts a \
-         JOIN repositories p ON p.id = a.repository_id WHERE a.id IN (SELECT value \
-         FROM json_each($1)) AND (a.step IN ('purge', 'back-up', 'verify-backup', \
-         'expire-backups') OR p.removed_at IS NULL))",
-        "/* attempts::increment_epochs, postgres */ UPDATE repositories \
-         SET repair_epoch = repair_epoch + 1 WHERE id = ANY (ARRAY(SELECT a.repository_id \
-         FROM attempts a JOIN repositories p ON p.id = a.repository_id WHERE a.id = ANY($1) \
-         AND (a.step IN ('purge', 'back-up', 'verify-backup', \
-         'expire-backups') OR p.removed_at IS NULL)))",
+        r"/* attempts::increment_epochs, sqlite */
+          UPDATE repositories SET repair_epoch = repair_epoch + 1
+           WHERE id IN (SELECT a.repository_id
+                          FROM attempts a JOIN repositories p ON p.id = a.repository_id
+                         WHERE a.id IN (SELECT value FROM json_each($1))
+                           AND (p.removed_at IS NULL
+                                OR a.id IN (SELECT value FROM json_each($2))))",
+        r"/* attempts::increment_epochs, postgres */
+          UPDATE repositories SET repair_epoch = repair_epoch + 1
+           WHERE id = ANY (ARRAY(SELECT a.repository_id
+                                   FROM attempts a JOIN repositories p ON p.id = a.repository_id
+                                  WHERE a.id = ANY($1)
+                                    AND (p.removed_at IS NULL OR a.id = ANY($2))))",
     );
-    within!(tx, c => sqlx::query(sql).bind(attempts).execute(c).await.map(drop))
+    within!(tx, c => sqlx::query(sql).bind(attempts).bind(outliving).execute(c).await.map(drop))
         .sql_context("incrementing repair epochs")
 }
 
 /// Increments the repair epoch in tombstones, so that attempts on deleted repositories are also
-/// fenced. `attempts` is usually empty.
-async fn increment_tombstone_epochs(tx: &mut Tx, attempts: &Ids) -> Result<()> {
-    if attempts.0.is_empty() {
+/// fenced. `outliving` is usually empty.
+async fn increment_tombstone_epochs(tx: &mut Tx, outliving: &Ids) -> Result<()> {
+    if outliving.0.is_empty() {
         return Ok(());
     }
     let sql = tx.engine().sql(
-        "/* attempts::increment_tombstone_epochs, sqlite */ UPDATE tombstones \
-         SET repair_epoch = repair_epoch + 1 WHERE repository_id IN (SELECT repository_id \
-         FROM attempts WHERE id IN (SELECT value FROM json_each($1)) \
-         AND step IN ('purge', 'back-up', 'verify-backup', 'expire-backups'))",
-        "/* attempts::increment_tombstone_epochs, postgres */ UPDATE tombstones \
-         SET repair_epoch = repair_epoch + 1 \
-         WHERE repository_id = ANY (ARRAY(SELECT repository_id FROM attempts WHERE id = ANY($1) \
-         AND step IN ('purge', 'back-up', 'verify-backup', \
-         'expire-backups')))",
+        r"/* attempts::increment_tombstone_epochs, sqlite */
+          UPDATE tombstones SET repair_epoch = repair_epoch + 1
+           WHERE repository_id IN (SELECT repository_id FROM attempts
+                                    WHERE id IN (SELECT value FROM json_each($1)))",
+        r"/* attempts::increment_tombstone_epochs, postgres */
+          UPDATE tombstones SET repair_epoch = repair_epoch + 1
+           WHERE repository_id = ANY (ARRAY(SELECT repository_id FROM attempts
+                                             WHERE id = ANY($1)))",
     );
-    within!(tx, c => sqlx::query(sql).bind(attempts).execute(c).await.map(drop))
+    within!(tx, c => sqlx::query(sql).bind(outliving).execute(c).await.map(drop))
         .sql_context("incrementing tombstone repair epochs")
 }
 
@@ -316,43 +334,56 @@ async fn increment_tombstone_epochs(tx: &mut Tx, attempts: &Ids) -> Result<()> {
 async fn assign_to_worker(
     tx: &mut Tx,
     selected: &Ids,
+    outliving: &Ids,
     worker: &str,
     lease: DurationMs,
 ) -> Result<Vec<AttemptRow>> {
     let sql = tx.engine().sql(
-        "/* attempts::claim, sqlite */ UPDATE attempts \
-         SET state = 'running', worker = $2, epoch = COALESCE((SELECT p.repair_epoch \
-         FROM repositories p WHERE p.id = attempts.repository_id), (SELECT t.repair_epoch \
-         FROM tombstones t WHERE t.repository_id = attempts.repository_id), epoch + 1), \
-         lease_until = (SELECT now FROM clock) + $3, started_at = (SELECT now \
-         FROM clock), progress = NULL WHERE id IN (SELECT value FROM json_each($1)) \
-         AND state = 'queued' AND (repository_id IS NULL OR EXISTS (SELECT 1 FROM repositories p \
-         WHERE p.id = attempts.repository_id \
-         AND (p.removed_at IS NULL OR attempts.step IN ('purge', 'back-up', 'verify-backup', \
-         'expire-backups'))) OR (step IN ('purge', 'back-up', 'verify-backup', \
-         'expire-backups') \
-         AND EXISTS (SELECT 1 FROM tombstones t WHERE t.repository_id = attempts.repository_id))) \
-         RETURNING id, finding_id, goal, subject, repair, number, state, priority_class, \
-         priority, plan, epoch, worker, lease_until, queued_at, started_at, progress",
+        r"/* attempts::claim, sqlite */
+          UPDATE attempts
+             SET state = 'running', worker = $2, progress = NULL,
+                 lease_until = (SELECT now FROM clock) + $3, started_at = (SELECT now FROM clock),
+                 epoch = COALESCE((SELECT p.repair_epoch FROM repositories p
+                                    WHERE p.id = attempts.repository_id),
+                                  (SELECT t.repair_epoch FROM tombstones t
+                                    WHERE t.repository_id = attempts.repository_id),
+                                  epoch + 1)
+           WHERE id IN (SELECT value FROM json_each($1)) AND state || '' = 'queued'
+             AND (repository_id IS NULL
+                  OR EXISTS (SELECT 1 FROM repositories p
+                              WHERE p.id = attempts.repository_id
+                                AND (p.removed_at IS NULL
+                                     OR attempts.id IN (SELECT value FROM json_each($4))))
+                  OR (id IN (SELECT value FROM json_each($4))
+                      AND EXISTS (SELECT 1 FROM tombstones t
+                                   WHERE t.repository_id = attempts.repository_id)))
+          RETURNING id, finding_id, goal, subject, repair, number, state, priority_class, priority,
+                    plan, epoch, worker, lease_until, queued_at, started_at, progress",
         // Forces a lookup by ID: the index of queued attempts also contains every dead entry since
         // the last vacuum.
-        "/* attempts::claim, postgres */ UPDATE attempts \
-         SET state = 'running', worker = $2, epoch = COALESCE((SELECT p.repair_epoch \
-         FROM repositories p WHERE p.id = attempts.repository_id), (SELECT t.repair_epoch \
-         FROM tombstones t WHERE t.repository_id = attempts.repository_id), epoch + 1), \
-         lease_until = (SELECT now FROM clock) + $3, started_at = (SELECT now \
-         FROM clock), progress = NULL WHERE id = ANY($1) AND state || '' = 'queued' \
-         AND (repository_id IS NULL OR EXISTS (SELECT 1 FROM repositories p \
-         WHERE p.id = attempts.repository_id \
-         AND (p.removed_at IS NULL OR attempts.step IN ('purge', 'back-up', 'verify-backup', \
-         'expire-backups'))) OR (step IN ('purge', 'back-up', 'verify-backup', \
-         'expire-backups') \
-         AND EXISTS (SELECT 1 FROM tombstones t WHERE t.repository_id = attempts.repository_id))) \
-         RETURNING id, finding_id, goal, subject, repair, number, state, priority_class, \
-         priority, plan, epoch, worker, lease_until, queued_at, started_at, progress",
+        r"/* attempts::claim, postgres */
+          UPDATE attempts
+             SET state = 'running', worker = $2, progress = NULL,
+                 lease_until = (SELECT now FROM clock) + $3, started_at = (SELECT now FROM clock),
+                 epoch = COALESCE((SELECT p.repair_epoch FROM repositories p
+                                    WHERE p.id = attempts.repository_id),
+                                  (SELECT t.repair_epoch FROM tombstones t
+                                    WHERE t.repository_id = attempts.repository_id),
+                                  epoch + 1)
+           WHERE id = ANY($1) AND state || '' = 'queued'
+             AND (repository_id IS NULL
+                  OR EXISTS (SELECT 1 FROM repositories p
+                              WHERE p.id = attempts.repository_id
+                                AND (p.removed_at IS NULL OR attempts.id = ANY($4)))
+                  OR (id = ANY($4)
+                      AND EXISTS (SELECT 1 FROM tombstones t
+                                   WHERE t.repository_id = attempts.repository_id)))
+          RETURNING id, finding_id, goal, subject, repair, number, state, priority_class, priority,
+                    plan, epoch, worker, lease_until, queued_at, started_at, progress",
     );
-    within!(tx, c => sqlx::query_as(sql).bind(selected).bind(worker).bind(lease).fetch_all(c).await)
-        .sql_context("claiming attempts")
+    within!(tx, c => sqlx::query_as(sql)
+        .bind(selected).bind(worker).bind(lease).bind(outliving).fetch_all(c).await)
+    .sql_context("claiming attempts")
 }
 
 /// Renews the lease and records progress. Returns `false` if the worker no longer owns the attempt.

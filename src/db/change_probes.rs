@@ -10,7 +10,7 @@ use trued_model::Timestamp;
 use trued_model::goal::GoalEvent;
 
 /// Statements that return whether their event occurred after `$1`.
-const PROBES: [(GoalEvent, &str); 6] = [
+const PROBES: [(GoalEvent, &str); 7] = [
     (
         GoalEvent::ReplicaStale,
         "/* change_probes::replica_stale */ SELECT EXISTS (SELECT 1 FROM \
@@ -49,6 +49,15 @@ const PROBES: [(GoalEvent, &str); 6] = [
          ORDER BY closed_at DESC LIMIT 1000) u GROUP BY u.repository_id HAVING count(*) > 20 \
          AND (count(CASE WHEN u.closed_at <= $1 THEN 1 END) <= 20 \
          OR max(CASE WHEN u.base_version % 20 = 0 THEN u.closed_at END) > $1))",
+    ),
+    // Repeats for ten seconds, because goals allow a late router some time.
+    (
+        GoalEvent::PushInDoubt,
+        r"/* change_probes::push_in_doubt */
+          SELECT EXISTS (SELECT 1
+                           FROM (SELECT lease_until FROM pushes WHERE state = 'open' LIMIT 1000) u
+                          WHERE u.lease_until > CAST($1 AS BIGINT) - 10000
+                            AND u.lease_until < (SELECT now FROM clock))",
     ),
     // Over-replicated repositories share the index and may be numerous, so they count towards the
     // limit.
@@ -114,4 +123,24 @@ pub async fn goals_with_repairs(db: &Database) -> Result<Vec<String>> {
     )
     .fetch_all(p).await)
     .sql_context("probing for repaired findings")
+}
+
+/// Returns the goals that have a finding for a repository on which another goal's attempt succeeded
+/// after `since`. That attempt may have resolved the finding, as a resync does for a last replica.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn goals_affected_by_repairs(db: &Database, since: Timestamp) -> Result<Vec<String>> {
+    on!(db, p => sqlx::query_scalar(
+        r"/* change_probes::goals_affected_by_repairs */
+          SELECT DISTINCT f.goal || ''
+            FROM (SELECT goal, repository_id, outcome FROM attempt_history
+                   WHERE finished_at > $1
+                   ORDER BY finished_at DESC LIMIT 1000) h
+           CROSS JOIN findings f
+           WHERE f.repository_id = h.repository_id AND h.outcome = 'succeeded'
+             AND f.goal <> h.goal",
+    )
+    .bind(since).fetch_all(p).await)
+    .sql_context("probing for findings of repaired repositories")
 }

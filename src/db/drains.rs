@@ -2,8 +2,8 @@
 //!
 //! An evacuation starts in the same transaction as its capacity check, so two evacuations never
 //! rely on the same free space. A lost fileserver is never contacted again. Each of its replica
-//! rows is deleted under the repository lock, and only if enough healthy replicas exist elsewhere
-//! or the repository was removed.
+//! rows is deleted under the repository lock, and only if enough healthy replicas exist elsewhere.
+//! For a removed repository, it is also deleted if it cannot be replaced.
 use std::collections::BTreeSet;
 
 use sqlx::types::Json;
@@ -138,29 +138,59 @@ pub(super) async fn lock(tx: &mut Tx) -> Result<Vec<(FileserverId, String)>> {
     within!(tx, c => sqlx::query_as(sql).fetch_all(c).await).sql_context("locking fileservers")
 }
 
-/// Sums the replicas that must be created if all `leaving` fileservers are evacuated.
+/// Sums the replicas that must be created if all `leaving` fileservers are evacuated. A removed
+/// repository needs at most one replica on each remaining fileserver.
 async fn compute_totals(tx: &mut Tx, leaving: &Ids) -> Result<EvacuationTotals> {
     let context = "computing the capacity needed for an evacuation";
     let sql = tx.engine().sql(
-        "/* drains::compute_demand, sqlite */ \
-         SELECT count(*), COALESCE(max(replication_factor), 0), COALESCE(sum(missing * bytes), \
-         0), COALESCE(sum(bytes), 0), COALESCE(max(bytes), 0) \
-         FROM (SELECT p.replication_factor, p.bytes, p.replication_factor - (SELECT count(*) \
-         FROM replicas o JOIN fileservers f ON f.id = o.fileserver_id \
-         WHERE o.repository_id = p.id AND o.state = 'live' AND f.counts_for_replication \
-         AND f.id NOT IN (SELECT value FROM json_each($1))) AS missing FROM repositories p \
-         WHERE p.removed_at IS NULL AND p.id IN (SELECT repository_id FROM replicas \
-         WHERE fileserver_id IN (SELECT value FROM json_each($1)) \
-         AND state IN ('live', 'leaving'))) AS short WHERE missing > 0",
-        "/* drains::compute_demand, postgres */ \
-         SELECT count(*), COALESCE(max(replication_factor), 0), CAST(COALESCE(sum(missing * \
-         bytes), 0) AS BIGINT), CAST(COALESCE(sum(bytes), 0) AS BIGINT), COALESCE(max(bytes), 0) \
-         FROM (SELECT p.replication_factor, p.bytes, p.replication_factor - (SELECT count(*) \
-         FROM replicas o JOIN fileservers f ON f.id = o.fileserver_id \
-         WHERE o.repository_id = p.id AND o.state = 'live' AND f.counts_for_replication \
-         AND f.id <> ALL($1)) AS missing FROM repositories p WHERE p.removed_at IS NULL \
-         AND p.id IN (SELECT repository_id FROM replicas WHERE fileserver_id = ANY($1) \
-         AND state IN ('live', 'leaving'))) AS short WHERE missing > 0",
+        r"/* drains::compute_demand, sqlite */
+          WITH leaving AS (SELECT value AS id FROM json_each($1)),
+          wanted AS (
+            SELECT p.id, p.bytes, p.removed_at IS NOT NULL AS is_removed,
+                   CASE WHEN p.removed_at IS NOT NULL AND s.remaining < p.replication_factor
+                        THEN s.remaining ELSE p.replication_factor END AS factor
+              FROM (SELECT count(*) AS remaining FROM fileservers
+                     WHERE id NOT IN (SELECT id FROM leaving)) AS s
+             CROSS JOIN repositories p
+             WHERE p.id IN (SELECT repository_id FROM replicas
+                             WHERE fileserver_id IN (SELECT id FROM leaving) AND state <> 'creating')
+          ), short AS (
+            SELECT w.bytes, w.factor, w.factor - (
+                     SELECT count(*) FROM replicas o JOIN fileservers f ON f.id = o.fileserver_id
+                      WHERE o.repository_id = w.id AND f.counts_for_replication
+                        AND (o.state = 'live' OR (w.is_removed AND o.in_sync))
+                        AND f.id NOT IN (SELECT id FROM leaving)) AS missing
+              FROM wanted w
+          )
+          SELECT count(*), COALESCE(max(factor), 0),
+                 CAST(COALESCE(sum(missing * bytes), 0) AS BIGINT),
+                 CAST(COALESCE(sum(bytes), 0) AS BIGINT), COALESCE(max(bytes), 0)
+            FROM short
+           WHERE missing > 0",
+        r"/* drains::compute_demand, postgres */
+          WITH leaving AS (SELECT unnest(CAST($1 AS BIGINT[])) AS id),
+          wanted AS (
+            SELECT p.id, p.bytes, p.removed_at IS NOT NULL AS is_removed,
+                   CASE WHEN p.removed_at IS NOT NULL AND s.remaining < p.replication_factor
+                        THEN s.remaining ELSE p.replication_factor END AS factor
+              FROM (SELECT count(*) AS remaining FROM fileservers
+                     WHERE id NOT IN (SELECT id FROM leaving)) AS s
+             CROSS JOIN repositories p
+             WHERE p.id IN (SELECT repository_id FROM replicas
+                             WHERE fileserver_id = ANY($1) AND state <> 'creating')
+          ), short AS (
+            SELECT w.bytes, w.factor, w.factor - (
+                     SELECT count(*) FROM replicas o JOIN fileservers f ON f.id = o.fileserver_id
+                      WHERE o.repository_id = w.id AND f.counts_for_replication
+                        AND (o.state = 'live' OR (w.is_removed AND o.in_sync))
+                        AND f.id NOT IN (SELECT id FROM leaving)) AS missing
+              FROM wanted w
+          )
+          SELECT count(*), COALESCE(max(factor), 0),
+                 CAST(COALESCE(sum(missing * bytes), 0) AS BIGINT),
+                 CAST(COALESCE(sum(bytes), 0) AS BIGINT), COALESCE(max(bytes), 0)
+            FROM short
+           WHERE missing > 0",
     );
     let (repositories, max_replication_factor, bytes, unique_bytes, largest_bytes) =
         within!(&mut *tx, c => sqlx::query_as::<_, (i64, i64, i64, i64, i64)>(sql).bind(leaving).fetch_one(c).await)
@@ -293,44 +323,6 @@ async fn repositories_page(
     )
     .bind(id).bind(after).bind(BATCH_SIZE).fetch_all(p).await)
     .sql_context("listing a fileserver's repositories")
-}
-
-/// Counts a fileserver's replicas of removed repositories. They are purged when the retention
-/// period ends.
-///
-/// # Errors
-/// Fails on a database error.
-pub async fn count_removed(db: &Database, id: FileserverId) -> Result<i64> {
-    // The first condition matches a small partial index.
-    on!(db, p => sqlx::query_scalar(
-        "/* drains::count_removed */ SELECT count(*) FROM replicas r \
-         JOIN repositories p ON p.id = r.repository_id WHERE r.state IN ('leaving', 'removing') \
-         AND r.fileserver_id = $1 AND r.state = 'removing' AND p.removed_at IS NOT NULL",
-    )
-    .bind(id).fetch_one(p).await)
-    .sql_context("counting replicas of removed repositories")
-}
-
-/// Returns the ID, former name and removal time of up to `limit` removed repositories that have a
-/// replica on a fileserver, most recently removed first.
-///
-/// # Errors
-/// Fails on a database error.
-pub async fn latest_removed(
-    db: &Database,
-    id: FileserverId,
-    limit: i64,
-) -> Result<Vec<(RepositoryId, String, Timestamp)>> {
-    // CROSS JOIN makes SQLite start from the same partial index as `count_removed`.
-    on!(db, p => sqlx::query_as(
-        "/* drains::latest_removed */ SELECT p.id, COALESCE(p.removed_name, p.name), p.removed_at \
-         FROM replicas r CROSS JOIN repositories p WHERE p.id = r.repository_id \
-         AND r.state IN ('leaving', 'removing') AND r.fileserver_id = $1 \
-         AND r.state = 'removing' AND p.removed_at IS NOT NULL \
-         ORDER BY p.removed_at DESC, p.id LIMIT $2",
-    )
-    .bind(id).bind(limit).fetch_all(p).await)
-    .sql_context("listing replicas of removed repositories")
 }
 
 /// Confirms that a fileserver returned with an empty storage root. Marks its replicas as corrupt in
@@ -466,9 +458,10 @@ pub async fn blockers(
 }
 
 /// Deletes replica rows of lost fileservers for one batch of repositories with IDs above `after`. A
-/// row is deleted only if the repository was removed, or if its replication factor is met by live,
-/// in-sync, verified replicas on countable online fileservers. Returns the number deleted and the
-/// next cursor (`None` to start over).
+/// row is deleted only if the replication factor is met by live, in-sync, verified replicas on
+/// countable online fileservers. The row of a removed repository stays while it is in sync and a
+/// replacement is needed and possible. Returns the number deleted and the next cursor (`None` to
+/// start over).
 ///
 /// # Errors
 /// Fails on a database error.
@@ -523,28 +516,56 @@ async fn try_delete(db: &Database, ids: &Ids) -> Result<u64> {
     let mut tx = Tx::begin(db).await?;
     repositories::lock_all(&mut tx, ids).await?;
     let sql = tx.engine().sql(
-        "/* drains::forget, sqlite */ DELETE FROM replicas WHERE repository_id IN (SELECT value \
-         FROM json_each($1)) AND fileserver_id IN (SELECT id FROM fileservers \
-         WHERE lost_at IS NOT NULL AND intent = 'evacuate' AND health <> 'online') \
-         AND (EXISTS (SELECT 1 FROM repositories p WHERE p.id = replicas.repository_id \
-         AND p.removed_at IS NOT NULL) OR (NOT EXISTS (SELECT 1 FROM pushes u \
-         WHERE u.repository_id = replicas.repository_id AND u.state = 'open') \
-         AND (SELECT count(*) FROM replicas o JOIN fileservers g ON g.id = o.fileserver_id \
-         WHERE o.repository_id = replicas.repository_id AND o.state = 'live' AND o.in_sync \
-         AND o.verified_at IS NOT NULL AND g.counts_for_replication \
-         AND g.health = 'online') >= (SELECT p.replication_factor FROM repositories p \
-         WHERE p.id = replicas.repository_id)))",
-        "/* drains::forget, postgres */ DELETE FROM replicas WHERE repository_id = ANY($1) \
-         AND fileserver_id IN (SELECT id FROM fileservers WHERE lost_at IS NOT NULL \
-         AND intent = 'evacuate' AND health <> 'online') AND (EXISTS (SELECT 1 \
-         FROM repositories p WHERE p.id = replicas.repository_id \
-         AND p.removed_at IS NOT NULL) OR (NOT EXISTS (SELECT 1 FROM pushes u \
-         WHERE u.repository_id = replicas.repository_id AND u.state = 'open') \
-         AND (SELECT count(*) FROM replicas o JOIN fileservers g ON g.id = o.fileserver_id \
-         WHERE o.repository_id = replicas.repository_id AND o.state = 'live' AND o.in_sync \
-         AND o.verified_at IS NOT NULL AND g.counts_for_replication \
-         AND g.health = 'online') >= (SELECT p.replication_factor FROM repositories p \
-         WHERE p.id = replicas.repository_id)))",
+        r"/* drains::forget, sqlite */
+          DELETE FROM replicas
+           WHERE repository_id IN (SELECT value FROM json_each($1))
+             AND fileserver_id IN (SELECT id FROM fileservers
+                                    WHERE lost_at IS NOT NULL AND intent = 'evacuate'
+                                      AND health <> 'online')
+             AND (SELECT CASE
+                    WHEN p.removed_at IS NULL THEN
+                      NOT EXISTS (SELECT 1 FROM pushes u
+                                   WHERE u.repository_id = p.id AND u.state = 'open')
+                      AND p.replication_factor <= (
+                        SELECT count(*) FROM replicas o JOIN fileservers g ON g.id = o.fileserver_id
+                         WHERE o.repository_id = p.id AND o.state = 'live' AND o.in_sync
+                           AND o.verified_at IS NOT NULL
+                           AND g.counts_for_replication AND g.health = 'online')
+                    ELSE NOT replicas.in_sync OR (
+                      SELECT count(*) = 0 OR count(*) >= p.replication_factor
+                             OR count(CASE WHEN g.intent <> 'evacuate' THEN 1 END) >= (
+                                  SELECT count(*) FROM fileservers
+                                   WHERE intent IN ('serve', 'quiesce'))
+                        FROM replicas o JOIN fileservers g ON g.id = o.fileserver_id
+                       WHERE o.repository_id = p.id AND o.in_sync
+                         AND (g.lost_at IS NULL OR g.health = 'online'))
+                    END
+                    FROM repositories p WHERE p.id = replicas.repository_id)",
+        r"/* drains::forget, postgres */
+          DELETE FROM replicas
+           WHERE repository_id = ANY($1)
+             AND fileserver_id IN (SELECT id FROM fileservers
+                                    WHERE lost_at IS NOT NULL AND intent = 'evacuate'
+                                      AND health <> 'online')
+             AND (SELECT CASE
+                    WHEN p.removed_at IS NULL THEN
+                      NOT EXISTS (SELECT 1 FROM pushes u
+                                   WHERE u.repository_id = p.id AND u.state = 'open')
+                      AND p.replication_factor <= (
+                        SELECT count(*) FROM replicas o JOIN fileservers g ON g.id = o.fileserver_id
+                         WHERE o.repository_id = p.id AND o.state = 'live' AND o.in_sync
+                           AND o.verified_at IS NOT NULL
+                           AND g.counts_for_replication AND g.health = 'online')
+                    ELSE NOT replicas.in_sync OR (
+                      SELECT count(*) = 0 OR count(*) >= p.replication_factor
+                             OR count(CASE WHEN g.intent <> 'evacuate' THEN 1 END) >= (
+                                  SELECT count(*) FROM fileservers
+                                   WHERE intent IN ('serve', 'quiesce'))
+                        FROM replicas o JOIN fileservers g ON g.id = o.fileserver_id
+                       WHERE o.repository_id = p.id AND o.in_sync
+                         AND (g.lost_at IS NULL OR g.health = 'online'))
+                    END
+                    FROM repositories p WHERE p.id = replicas.repository_id)",
     );
     let deleted =
         within!(&mut tx, c => sqlx::query(sql).bind(ids).execute(c).await.map(|result| result.rows_affected()))

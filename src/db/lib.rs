@@ -69,6 +69,7 @@ pub mod quota_overrides;
 pub mod rebuild;
 pub mod removal_markers;
 pub mod removals;
+pub mod removed_replicas;
 pub mod repairs;
 pub mod replicas;
 pub mod report;

@@ -459,7 +459,8 @@ async fn ensure_restorable(tx: &mut Tx, id: RepositoryId) -> Result<()> {
     let (healthy, purging, lost): (i64, i64, i64) = within!(tx, c => sqlx::query_as(
         "/* repositories::ensure_restorable */ SELECT (SELECT count(*) FROM replicas \
          WHERE repository_id = $1 AND in_sync), (SELECT count(*) FROM attempts \
-         WHERE repository_id = $1 AND state = 'running'), (SELECT count(*) FROM attempt_history \
+         WHERE repository_id = $1 AND state = 'running' AND step <> 'move-removed'), \
+         (SELECT count(*) FROM attempt_history \
          WHERE repository_id = $1 AND step = 'purge' AND outcome = 'lost' \
          AND finished_at > (SELECT now FROM clock) - $2)",
     )

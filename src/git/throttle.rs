@@ -36,6 +36,12 @@ impl Default for GitThrottle {
 }
 
 impl GitThrottle {
+    /// Runs one second in three, whatever the load. For work that other repairs wait for.
+    #[must_use]
+    pub fn steady() -> Self {
+        Self { max_load: i64::MAX, ..Self::default() }
+    }
+
     /// Stops and resumes a process through `signal` until dropped. Reports the current state and
     /// the total running time to the callback.
     pub(super) async fn run(self, signal: impl Fn(Signal), on_progress: impl Fn(&str, Duration)) {

@@ -38,6 +38,7 @@ files!(
     "pushes-finish",
     "quarantine-purged",
     "racks-differ",
+    "removals-evacuate",
     "removals-finish",
     "repairs-progress",
     "replicas-exist",

@@ -3,7 +3,7 @@
 //! ```text
 //! queued ─▶ running ─▶ succeeded     the step completed; the goal may still be unmet
 //!    │         ├─────▶ failed        may be retried after backoff
-//!    │         ├─────▶ cancelled     by an operator, or the destination went down
+//!    │         ├─────▶ cancelled     by an operator, preempted, or it has to wait
 //!    │         └─────▶ lost          the lease expired; the outcome is unknown
 //!    └───────────────▶ stale         the finding or the plan no longer applies
 //! ```
@@ -26,7 +26,7 @@ words!(
         Succeeded = "succeeded",
         /// The step failed and may be retried.
         Failed = "failed",
-        /// Cancelled by an operator or preempted by a more urgent attempt.
+        /// Cancelled by an operator, preempted, or unable to proceed yet. Not a failure.
         Cancelled = "cancelled",
         /// The lease expired.
         Lost = "lost",
@@ -88,6 +88,8 @@ words!(
         Replicate = "replicate",
         /// Create an additional replica, then mark the finding's replica as leaving.
         Move = "move",
+        /// Move a replica of a removed repository off its fileserver.
+        MoveRemoved = "move-removed",
         /// Compare a replica's database record with its on-disk state.
         Verify = "verify",
         /// Check every object of a replica.
@@ -119,6 +121,9 @@ words!(
     }
 );
 
+/// From this priority on, a check follows up a suspected fault and is no longer optional.
+const DUE_PRIORITY: i32 = 500;
+
 impl Step {
     /// Returns the column that a goal must return to use this step, besides its subject.
     #[must_use]
@@ -134,7 +139,7 @@ impl Step {
     #[must_use]
     pub const fn transfers_data(self) -> bool {
         match self {
-            Self::Resync | Self::Replicate | Self::Move => true,
+            Self::Resync | Self::Replicate | Self::Move | Self::MoveRemoved => true,
             Self::Verify
             | Self::Scrub
             | Self::Repack
@@ -163,6 +168,20 @@ impl Step {
         )
     }
 
+    /// Returns whether the step is a background step that only checks or tidies, so that it can be
+    /// interrupted at any point and nothing waits for its result.
+    #[must_use]
+    pub const fn is_maintenance(self) -> bool {
+        matches!(self, Self::Scrub | Self::Repack | Self::VerifyBackup)
+    }
+
+    /// Returns whether the step is optional work at this priority. Optional work gives way to all
+    /// other work, which is *due*.
+    #[must_use]
+    pub const fn is_optional(self, priority: i32) -> bool {
+        (self.is_maintenance() || matches!(self, Self::Verify)) && priority < DUE_PRIORITY
+    }
+
     /// Returns whether the step acts on a repository as a whole, so its plan names no fileserver.
     #[must_use]
     pub const fn is_repository_wide(self) -> bool {
@@ -179,7 +198,14 @@ impl Step {
     /// Returns whether the step also runs after its repository was removed or purged.
     #[must_use]
     pub const fn outlives_repository(self) -> bool {
-        matches!(self, Self::Purge | Self::BackUp | Self::VerifyBackup | Self::ExpireBackups)
+        matches!(
+            self,
+            Self::MoveRemoved
+                | Self::Purge
+                | Self::BackUp
+                | Self::VerifyBackup
+                | Self::ExpireBackups
+        )
     }
 
     /// Returns whether the step inserts a replica row in state `creating`, which is deleted on
@@ -251,7 +277,11 @@ impl Plan {
     pub fn is_destructive(&self) -> bool {
         matches!(
             self.step,
-            Step::Remove | Step::PurgeUnreachable | Step::Purge | Step::ExpireBackups
+            Step::Remove
+                | Step::MoveRemoved
+                | Step::PurgeUnreachable
+                | Step::Purge
+                | Step::ExpireBackups
         ) || self.factor_change.is_some_and(FactorChange::lowers)
     }
 }
@@ -291,6 +321,14 @@ pub struct Attempt {
     pub started_at: Option<Timestamp>,
     /// The worker's latest progress message.
     pub progress: Option<String>,
+}
+
+impl Attempt {
+    /// Returns whether the attempt is [optional work](Step::is_optional).
+    #[must_use]
+    pub const fn is_optional(&self) -> bool {
+        self.plan.step.is_optional(self.priority)
+    }
 }
 
 /// The outcome of an attempt.

@@ -1,11 +1,11 @@
 //! Findings and deferrals. A finding is one subject's violation of one goal, and a deferral
 //! explains why its repair is waiting.
 
-use super::Timestamp;
 use super::fleet::MAX_REPLICATION_FACTOR;
 use super::goal::SubjectKind;
-use super::humanize::{format_count, format_size_pair};
+use super::humanize::{format_count, format_duration, format_size_pair};
 use super::id::{EvaluationId, FileserverId, FindingId, RepositoryId};
+use super::{DurationMs, Timestamp};
 use crate::words;
 use serde::{Deserialize, Serialize};
 
@@ -241,6 +241,9 @@ impl PriorityClass {
     }
 }
 
+/// Eligible work that makes no progress for this long is stalled.
+pub const STALLED_AFTER: DurationMs = 600_000;
+
 /// Why a finding's repair cannot start yet. Shown to operators verbatim.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(tag = "why", rename_all = "snake_case")]
@@ -282,6 +285,13 @@ pub enum Deferral {
     CoolingDown {
         /// End of the backoff, or `None` to wait for the next evaluation.
         until: Option<Timestamp>,
+    },
+    /// The last attempt could not proceed until something else happens.
+    Waiting {
+        /// What the attempt reported.
+        reason: String,
+        /// How long consecutive attempts have waited, in milliseconds.
+        waited_ms: DurationMs,
     },
     /// The step would leave too few replicas for a write quorum.
     QuorumAtRisk,
@@ -368,6 +378,9 @@ impl Deferral {
     /// Whether the wait ends by itself, as limits and cooldowns do.
     #[must_use]
     pub const fn is_transient(&self) -> bool {
+        if let Self::Waiting { waited_ms, .. } = self {
+            return *waited_ms < STALLED_AFTER;
+        }
         matches!(
             self,
             Self::RepositoryBusy
@@ -423,6 +436,10 @@ impl std::fmt::Display for Deferral {
             Self::CoolingDown { until: Some(_) } => f.write_str("backing off after an attempt"),
             Self::CoolingDown { until: None } => {
                 f.write_str("attempt finished; waiting for the next evaluation")
+            }
+            Self::Waiting { reason, .. } if self.is_transient() => f.write_str(reason),
+            Self::Waiting { reason, waited_ms } => {
+                write!(f, "{reason} (for {})", format_duration(*waited_ms))
             }
             Self::QuorumAtRisk => {
                 f.write_str("the step would leave too few replicas for a write quorum")

@@ -66,6 +66,8 @@ words!(
         InventoryDrift = "inventory-drift",
         /// A repository received more than 20 pushes within a minute.
         PushBurst = "push-burst",
+        /// The lease of an open push expired.
+        PushInDoubt = "push-in-doubt",
         /// A repository was created, renamed, labelled, removed or undeleted, or its replication
         /// factor changed.
         RepositoryChanged = "repository-changed",
@@ -84,7 +86,7 @@ words!(
         AdoptionRequested = "adoption-requested",
         /// A mirror was added or changed, or an immediate pull was requested.
         PullRequested = "pull-requested",
-        /// An attempt on one of the goal's own findings succeeded.
+        /// An attempt succeeded on one of the goal's findings, or on a repository that has one.
         RepairFinished = "repair-finished",
     }
 );

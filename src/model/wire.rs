@@ -192,6 +192,9 @@ pub struct AgentStatus {
     /// Stale git lock files removed since startup.
     #[serde(default)]
     pub locks_removed: i64,
+    /// The limit on all replica transfers, `agent.bytes_per_second`. 0 means unlimited.
+    #[serde(default)]
+    pub bytes_per_second: i64,
     /// The highest repair epoch seen for any repository.
     #[serde(default)]
     pub highest_repair_epoch: i64,

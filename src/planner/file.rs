@@ -130,6 +130,7 @@ pub const fn subject_of(step: Step) -> Option<SubjectKind> {
         Step::Resync
         | Step::Verify
         | Step::Move
+        | Step::MoveRemoved
         | Step::Scrub
         | Step::Repack
         | Step::PurgeUnreachable
@@ -150,16 +151,10 @@ impl Repair {
     }
 
     /// Returns whether attempts may be cancelled for a more urgent finding. True for checks and
-    /// maintenance.
+    /// for steps that may take hours.
     #[must_use]
     pub const fn is_preemptible(&self) -> bool {
-        matches!(self.step, Step::Verify | Step::PurgeUnreachable) || self.is_maintenance()
-    }
-
-    /// Returns whether the repair is non-urgent maintenance.
-    #[must_use]
-    pub const fn is_maintenance(&self) -> bool {
-        self.step.is_background()
+        matches!(self.step, Step::Verify | Step::PurgeUnreachable) || self.step.is_background()
     }
 
     /// Returns whether the repair only changes where a repository is stored, as opposed to adding

@@ -25,6 +25,7 @@ pub const SHIPPED: &[(&str, &str)] = &[
     ("expire-backups", include_str!("../../repairs/expire-backups.toml")),
     ("verify-backup", include_str!("../../repairs/verify-backup.toml")),
     ("evacuate", include_str!("../../repairs/evacuate.toml")),
+    ("move-removed", include_str!("../../repairs/move-removed.toml")),
     ("pull", include_str!("../../repairs/pull.toml")),
     ("purge", include_str!("../../repairs/purge.toml")),
     ("purge-unreachable", include_str!("../../repairs/purge-unreachable.toml")),

@@ -15,6 +15,7 @@ use super::view::{FleetView, RepositoryView, RuleResult, is_available};
 use crate::safety::check_removal;
 use crate::view::{InFlightLoad, NoLoad};
 
+mod removed;
 mod replication_factor;
 
 /// Salvage downloads every replica, so it is not planned for a finding that has already failed this
@@ -63,6 +64,9 @@ pub fn plan_with_load(
         .and_then(|id| fleet.repositories.get(&id))
         .ok_or_else(subject_missing)?;
     let planner = Planner { finding, repair, fleet, repository, in_flight };
+    if repair.step == Step::MoveRemoved {
+        return removed::plan(&planner, seed);
+    }
     if repair.is_relocation() {
         planner.require_rule_results()?;
     }
@@ -78,6 +82,7 @@ pub fn plan_with_load(
         Step::Resume => planner.unfinished_fileserver()?,
         // Only `Remove` reaches this arm. The other steps returned above.
         Step::Remove
+        | Step::MoveRemoved
         | Step::PurgeUnreachable
         | Step::Purge
         | Step::RecoverPush

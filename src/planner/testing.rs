@@ -131,6 +131,7 @@ pub fn repair(step: Step) -> Repair {
         Step::BackUp => "back-up",
         Step::VerifyBackup => "verify-backup",
         Step::ExpireBackups => "expire-backups",
+        Step::MoveRemoved => "move-removed",
         Step::PullMirror => "pull",
         Step::Exec => "tell",
     };
@@ -173,6 +174,7 @@ pub fn finding(id: i64, step: Step, subject: Subject) -> Finding {
         Step::BackUp => ("backups-current", 40),
         Step::VerifyBackup => ("backups-verified", 20),
         Step::ExpireBackups => ("backups-expire", 10),
+        Step::MoveRemoved => ("removals-evacuate", 150),
         Step::PullMirror => ("mirrors-fresh", 60),
         Step::Exec => ("things-told", 20),
     };

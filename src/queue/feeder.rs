@@ -2,8 +2,9 @@
 //!
 //! It runs in its own task and never cancels a claim in flight, so every claimed attempt is either
 //! forwarded or requeued. A permit is acquired *before* the claim and stays with the attempt, so
-//! claimed attempts can always start immediately. Deferrable steps (scrub and repack) never get all
-//! slots: scrubbing a large replica takes hours and must not delay the repair of a last replica.
+//! claimed attempts can always start immediately. Background steps never get all slots, because
+//! they take hours and must not delay the repair of a last replica. Maintenance gets only some of
+//! the background slots, because it pauses under load and must not delay a backup.
 
 use crate::NotificationListener;
 use futures::FutureExt as _;
@@ -17,7 +18,7 @@ use tokio_util::task::TaskTracker;
 use tracing::Span;
 use trued_db::{Database, DatabaseError, attempts};
 use trued_model::DurationMs;
-use trued_model::attempt::Attempt;
+use trued_model::attempt::{Attempt, Step};
 use trued_model::id::AttemptId;
 use trued_model::rng::Rng;
 use trued_runtime::telemetry::traces::{self, TraceParent};
@@ -33,10 +34,73 @@ const MAX_BACKOFF: Duration = Duration::from_secs(4);
 /// The attempts that a claim may return.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ClaimFilter {
-    /// Any attempt, in priority order.
+    /// Any attempt.
     Any,
-    /// Only attempts whose step is not deferrable.
+    /// Only attempts whose step is not maintenance.
+    NoMaintenance,
+    /// Only attempts whose step does not run in the background.
     UrgentOnly,
+}
+
+impl ClaimFilter {
+    pub(super) const fn allows(self, step: Step) -> bool {
+        match self {
+            Self::Any => true,
+            Self::NoMaintenance => !step.is_maintenance(),
+            Self::UrgentOnly => !step.is_background(),
+        }
+    }
+}
+
+/// Additional permits that the long-running steps need.
+#[derive(Clone)]
+pub(super) struct StepPermits {
+    background: Arc<Semaphore>,
+    /// Maintenance needs one of these as well as a background permit.
+    maintenance: Arc<Semaphore>,
+}
+
+impl StepPermits {
+    /// Gives three quarters of the slots to background steps, and half of them to maintenance. Each
+    /// kind gets at least one.
+    pub(super) fn new(concurrency: usize) -> Self {
+        let background = concurrency - (concurrency / 4).max(1);
+        Self {
+            background: Arc::new(Semaphore::new(background.max(1))),
+            maintenance: Arc::new(Semaphore::new((concurrency / 2).max(1))),
+        }
+    }
+
+    /// Returns the claim limit and filter for `free` slots. The limit assumes that every returned
+    /// attempt needs all the permits that the filter allows for.
+    fn limit_and_filter(&self, free: usize) -> (usize, ClaimFilter) {
+        match (self.background.available_permits(), self.maintenance.available_permits()) {
+            (0, _) => (free, ClaimFilter::UrgentOnly),
+            (background, 0) => (free.min(background), ClaimFilter::NoMaintenance),
+            (background, maintenance) => (free.min(background).min(maintenance), ClaimFilter::Any),
+        }
+    }
+
+    /// Waits until a claim could return steps that `filter` excluded.
+    async fn released(&self, filter: ClaimFilter) {
+        match filter {
+            ClaimFilter::Any => std::future::pending().await,
+            ClaimFilter::NoMaintenance => drop(self.maintenance.acquire().await),
+            ClaimFilter::UrgentOnly => drop(self.background.acquire().await),
+        }
+    }
+
+    /// Adds the permits that `step` needs to the slot's own.
+    fn slot(&self, step: Step, permit: OwnedSemaphorePermit) -> Slot {
+        let mut slot = vec![permit];
+        if step.is_background() {
+            slot.extend(Arc::clone(&self.background).try_acquire_owned());
+        }
+        if step.is_maintenance() {
+            slot.extend(Arc::clone(&self.maintenance).try_acquire_owned());
+        }
+        slot
+    }
 }
 
 /// Storage from which attempts are claimed and to which they are requeued. Tests use an in-memory
@@ -61,9 +125,7 @@ pub(super) struct SqlAttemptStore {
     /// Initial lease duration in milliseconds.
     pub(super) lease: DurationMs,
     /// Steps that the worker supports.
-    pub(super) steps: Vec<&'static str>,
-    /// The supported steps that are not deferrable.
-    pub(super) urgent_steps: Vec<&'static str>,
+    pub(super) steps: Vec<Step>,
 }
 
 impl AttemptStore for SqlAttemptStore {
@@ -73,11 +135,11 @@ impl AttemptStore for SqlAttemptStore {
         filter: ClaimFilter,
     ) -> BoxFuture<'_, trued_db::Result<Vec<Attempt>>> {
         let limit = i64::try_from(limit).unwrap_or(i64::MAX);
-        let steps = match filter {
-            ClaimFilter::Any => &self.steps,
-            ClaimFilter::UrgentOnly => &self.urgent_steps,
-        };
-        Box::pin(attempts::claim(&self.database, &self.worker, limit, self.lease, steps))
+        let steps = self.steps.iter().filter(|step| filter.allows(**step));
+        let steps: Vec<_> = steps.map(|step| step.as_str()).collect();
+        Box::pin(async move {
+            attempts::claim(&self.database, &self.worker, limit, self.lease, &steps).await
+        })
     }
 
     fn requeue(&self, id: AttemptId, epoch: i64) -> BoxFuture<'_, trued_db::Result<bool>> {
@@ -85,9 +147,8 @@ impl AttemptStore for SqlAttemptStore {
     }
 }
 
-/// Permits held while an attempt runs. A deferrable attempt also holds a permit from the smaller
-/// deferrable pool.
-pub(super) type Slot = (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>);
+/// Permits held while an attempt runs.
+pub(super) type Slot = Vec<OwnedSemaphorePermit>;
 
 /// Guard for a claimed attempt that has not started. Dropping it requeues the attempt.
 pub(super) struct ClaimedAttempt {
@@ -148,8 +209,8 @@ pub(super) struct Feeder {
     pub(super) store: Arc<dyn AttemptStore>,
     /// One permit per running attempt.
     pub(super) permits: Arc<Semaphore>,
-    /// Smaller pool of additional permits for deferrable attempts.
-    pub(super) deferrable_permits: Arc<Semaphore>,
+    /// Limits the slots of long-running steps.
+    pub(super) step_permits: StepPermits,
     /// Tracks the tasks that requeue attempts.
     pub(super) tasks: TaskTracker,
     /// Interval at which the database is polled when no notification arrives.
@@ -175,7 +236,7 @@ impl Feeder {
                 permits = self.take_permits() => permits,
             };
             listener.mark_seen();
-            let (limit, filter) = self.claim_limit_and_filter(permits.len());
+            let (limit, filter) = self.step_permits.limit_and_filter(permits.len());
             let wait = match self.claim(limit, filter).await {
                 Ok(attempts) if attempts.is_empty() => {
                     failures = 0;
@@ -203,7 +264,7 @@ impl Feeder {
                 () = stop.cancelled() => return,
                 () = out.closed() => return,
                 () = listener.notified(), if failures == 0 => {}
-                _ = self.deferrable_permits.acquire(), if failures == 0 && filter == ClaimFilter::UrgentOnly => {}
+                () = self.step_permits.released(filter), if failures == 0 => {}
                 () = tokio::time::sleep(wait) => {}
             }
         }
@@ -217,26 +278,6 @@ impl Feeder {
         claiming.await.unwrap_or_else(|_| {
             Err(DatabaseError::InvalidData("panic while claiming attempts".to_owned()))
         })
-    }
-
-    /// Returns the claim limit and filter for the given permits. The limit assumes that every
-    /// returned attempt may be deferrable.
-    fn claim_limit_and_filter(&self, permits: usize) -> (usize, ClaimFilter) {
-        match self.deferrable_permits.available_permits() {
-            0 => (permits, ClaimFilter::UrgentOnly),
-            deferrable_permits => (permits.min(deferrable_permits), ClaimFilter::Any),
-        }
-    }
-
-    /// Pairs `permit` with a deferrable permit if the attempt needs one.
-    fn acquire_slot(&self, attempt: &Attempt, permit: OwnedSemaphorePermit) -> Slot {
-        let is_deferrable = attempt.plan.step.is_background();
-        (
-            permit,
-            is_deferrable
-                .then(|| Arc::clone(&self.deferrable_permits).try_acquire_owned().ok())
-                .flatten(),
-        )
     }
 
     /// Waits for one permit, then takes the other free ones up to the batch size.
@@ -266,7 +307,9 @@ impl Feeder {
         let claims: Vec<_> = attempts
             .into_iter()
             .map(|attempt| ClaimedAttempt {
-                slot: permits.next().map(|permit| self.acquire_slot(&attempt, permit)),
+                slot: permits
+                    .next()
+                    .map(|permit| self.step_permits.slot(attempt.plan.step, permit)),
                 attempt: Some(attempt),
                 store: Arc::clone(&self.store),
                 tasks: self.tasks.clone(),

@@ -28,16 +28,13 @@ use trued_model::DurationMs;
 use trued_model::attempt::{Attempt, Step};
 use trued_model::rng::Rng;
 
-use super::feeder::{AttemptStore, ClaimedAttempt, Feeder, SqlAttemptStore};
+use super::feeder::{AttemptStore, ClaimedAttempt, Feeder, SqlAttemptStore, StepPermits};
 use super::{AttemptNotifier, NotificationListener};
 
 /// Processes one claimed attempt inside its `attempt.run` span. The handler must enforce its
 /// deadlines, renew its lease and record its outcome. It must return soon after the token passed to
 /// `run` is cancelled. A panic is logged, and the attempt is retried after its lease expires.
 pub type AttemptHandler = Arc<dyn Fn(Attempt) -> BoxFuture<'static, ()> + Send + Sync>;
-
-/// One in this many slots is reserved for urgent steps.
-const RESERVED_SLOT_DIVISOR: usize = 4;
 
 /// Settings of a worker pool.
 #[derive(Debug, Clone)]
@@ -66,13 +63,11 @@ pub async fn run(
     rng: Arc<Rng>,
     stop: CancellationToken,
 ) {
-    let urgent = config.steps.iter().filter(|step| !step.is_background());
     let store = Arc::new(SqlAttemptStore {
         database,
         worker: config.name.clone(),
         lease: config.lease_ms,
-        steps: config.steps.iter().map(|step| step.as_str()).collect(),
-        urgent_steps: urgent.map(|step| step.as_str()).collect(),
+        steps: config.steps.clone(),
     });
     run_with_store(&config, store, notifier, handler, rng, stop).await;
 }
@@ -95,10 +90,7 @@ pub(super) async fn run_with_store(
         poll_interval: config.poll_interval,
         store,
         permits: Arc::new(Semaphore::new(concurrency)),
-        // Reserve at least one slot unless there is only one.
-        deferrable_permits: Arc::new(Semaphore::new(
-            concurrency - (concurrency / RESERVED_SLOT_DIVISOR).max(usize::from(concurrency > 1)),
-        )),
+        step_permits: StepPermits::new(concurrency),
         listener: notifier.listen(),
         handler,
         rng: Arc::clone(&rng),
@@ -162,7 +154,7 @@ struct WorkerFactory {
     poll_interval: Duration,
     store: Arc<dyn AttemptStore>,
     permits: Arc<Semaphore>,
-    deferrable_permits: Arc<Semaphore>,
+    step_permits: StepPermits,
     listener: NotificationListener,
     handler: AttemptHandler,
     rng: Arc<Rng>,
@@ -178,7 +170,7 @@ impl WorkerFactory {
         let feeder = Feeder {
             store: Arc::clone(&self.store),
             permits: Arc::clone(&self.permits),
-            deferrable_permits: Arc::clone(&self.deferrable_permits),
+            step_permits: self.step_permits.clone(),
             tasks: self.tasks.clone(),
             poll_interval: self.poll_interval,
             rng: Arc::clone(&self.rng),

@@ -87,9 +87,7 @@ impl AttemptStore for MemoryStore {
             return async { Err(DatabaseError::Rejected("away".into())) }.boxed();
         }
         let mut queued = self.queued.lock().unwrap();
-        let fits = |candidate: &&Attempt| {
-            filter == ClaimFilter::Any || !candidate.plan.step.is_background()
-        };
+        let fits = |candidate: &&Attempt| filter.allows(candidate.plan.step);
         let ids: Vec<i64> =
             queued.values().filter(fits).take(limit).map(|candidate| candidate.id.0).collect();
         let claimed = ids.iter().filter_map(|id| queued.remove(id)).collect();
@@ -190,26 +188,30 @@ async fn claims_at_most_concurrency_limit() {
 }
 
 #[tokio::test]
-async fn deferrable_steps_leave_slot_for_urgent_ones() {
+async fn maintenance_leaves_slots_for_backups_and_backups_for_urgent_steps() {
     let (store, gate) = (MemoryStore::with(9), Arc::new(Semaphore::new(0)));
-    store
-        .queued
-        .lock()
-        .unwrap()
-        .values_mut()
-        .for_each(|candidate| candidate.plan.step = Step::Scrub);
+    for candidate in store.queued.lock().unwrap().values_mut() {
+        candidate.plan.step = Step::Scrub;
+    }
     let (handler, mut counts) = gated(&gate);
     let running = start(&store, workers(4, Duration::from_hours(1)), handler);
+    until(&mut counts, |count| count.0 >= 2).await;
+    let enqueue = |id, step| {
+        let mut attempt = attempt(id);
+        attempt.plan.step = step;
+        store.queued.lock().unwrap().insert(id, attempt);
+        running.notifier.notify(&[]);
+    };
+    let is_queued = |id| store.queued.lock().unwrap().contains_key(&id);
+    enqueue(10, Step::BackUp);
+    enqueue(11, Step::BackUp);
     until(&mut counts, |count| count.0 >= 3).await;
-    store.queued.lock().unwrap().insert(10, attempt(10));
-    running.notifier.notify(&[]);
+    assert!(!is_queued(10), "the backup should not wait for a scrub");
+    enqueue(12, Step::Resync);
     until(&mut counts, |count| count.0 == 4).await;
-    assert!(
-        !store.queued.lock().unwrap().contains_key(&10),
-        "the urgent attempt should not wait for a scrub"
-    );
-    gate.add_permits(10);
-    until(&mut counts, |count| count.1 == 10).await;
+    assert!(is_queued(11) && !is_queued(12), "the resync should not wait for a backup");
+    gate.add_permits(12);
+    until(&mut counts, |count| count.1 == 12).await;
     running.shutdown().await;
 }
 
@@ -292,7 +294,7 @@ async fn unstarted_claims_are_requeued_when_receiver_drops() {
     let feeder = super::feeder::Feeder {
         store: Arc::clone(&store) as Arc<dyn AttemptStore>,
         permits: Arc::new(Semaphore::new(3)),
-        deferrable_permits: Arc::new(Semaphore::new(3)),
+        step_permits: super::feeder::StepPermits::new(8),
         tasks: tasks.clone(),
         poll_interval: Duration::from_mins(1),
         rng: Arc::new(Rng::new(1)),

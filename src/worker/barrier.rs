@@ -3,6 +3,7 @@
 //! Steps first run optimistically. Only when a push invalidates their work do they raise the
 //! barrier, so attempts on idle repositories cost no extra SQL.
 
+use crate::completion::StepOutcome;
 use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -29,27 +30,37 @@ impl WriteBarrier {
     /// Raises the barrier and waits for the open push to close. Returns whether the repository is
     /// now quiescent. An expired barrier is not raised again until it has been released, which
     /// bounds the delay that a retry loop can impose on pushes.
+    ///
+    /// # Errors
+    /// Returns a wait if a push is in doubt or outlasts the barrier. No repair can record its result
+    /// then, and neither retries nor the write lock would help.
     pub(super) async fn raise(
         &self,
         db: &Database,
         repository: RepositoryId,
         epoch: i64,
-    ) -> trued_db::Result<bool> {
+    ) -> Result<bool, StepOutcome> {
         let mut slot = self.0.lock().await;
         if slot.is_none() {
             let until = barrier::raise(db, repository, epoch).await?;
             *slot =
                 until.map(|until| BarrierLease { repository, until, raised_at: Instant::now() });
         }
-        while slot.is_some_and(|lease| lease.raised_at.elapsed() < barrier::LIFETIME) {
+        let is_raised = || slot.is_some_and(|lease| lease.raised_at.elapsed() < barrier::LIFETIME);
+        if !is_raised() {
+            return Ok(false);
+        }
+        let reason = loop {
             match pushes::blockers(db, repository).await?.open_push {
-                None => return Ok(true),
-                // An in-doubt push does not close without recovery.
-                Some(push) if push.left_ms < 0 || push.undecided.is_some() => break,
+                None => return Ok(is_raised()),
+                Some(push) if push.left_ms < 0 || push.undecided.is_some() => {
+                    break "an in-doubt push must be recovered first";
+                }
+                Some(_) if !is_raised() => break "a push is still in progress",
                 Some(_) => tokio::time::sleep(POLL_INTERVAL).await,
             }
-        }
-        Ok(false)
+        };
+        Err(StepOutcome::Unavailable(reason.to_owned()))
     }
 
     /// Lets pushes continue. Does nothing if the barrier is not raised.

@@ -323,7 +323,8 @@ pub(super) enum StepOutcome {
     },
     /// There was nothing to do, or the plan was out of date.
     Stale(String),
-    /// A dependency was unreachable or busy. Uses no retry.
+    /// Something else must happen first, such as a push closing or an agent returning. Uses no
+    /// retry, and is reported only if the wait lasts.
     Unavailable(String),
     /// A push invalidated a comparison. The step is repeated once under the write barrier.
     ConcurrentPush,
@@ -350,7 +351,7 @@ impl StepOutcome {
             CallError::InvalidResponse { .. } => Self::failed(error.to_string()),
             CallError::Rejected(rejection) => match rejection.code {
                 RpcErrorCode::StaleEpoch => Self::StaleEpoch(rejection.message),
-                RpcErrorCode::Busy | RpcErrorCode::Cancelled => {
+                RpcErrorCode::Busy | RpcErrorCode::OverShare | RpcErrorCode::Cancelled => {
                     Self::Unavailable(rejection.message)
                 }
                 RpcErrorCode::SourceFailed => {

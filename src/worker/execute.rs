@@ -123,7 +123,7 @@ impl Worker {
         match barrier.raise(&self.database, repository, attempt.epoch).await {
             Ok(true) => self.run_step(attempt, control, barrier).boxed().await,
             Ok(false) => outcome,
-            Err(error) => error.into(),
+            Err(early_outcome) => early_outcome,
         }
     }
 
@@ -136,6 +136,7 @@ impl Worker {
     ) -> StepOutcome {
         let result = match attempt.plan.step {
             Step::Purge => steps::purge(self, attempt, control, barrier).await,
+            Step::MoveRemoved => steps::move_removed(self, attempt, control, barrier).boxed().await,
             Step::RecoverPush => steps::recover_push(self, attempt, control).await,
             Step::SetReplication => steps::set_replication(self, attempt).await,
             Step::BackUp => steps::back_up(self, attempt, control).boxed().await,

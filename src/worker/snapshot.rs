@@ -117,6 +117,7 @@ impl RepositorySnapshot {
             }
             Step::Replicate | Step::Move => self.require_accepts_replica(destination_id)?,
             Step::RecoverPush
+            | Step::MoveRemoved
             | Step::SetReplication
             | Step::BackUp
             | Step::VerifyBackup

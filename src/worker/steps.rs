@@ -16,6 +16,7 @@ mod backup;
 mod catch_up;
 mod compare;
 mod mirror;
+mod move_removed;
 mod prune;
 mod purge;
 mod recover_push;
@@ -32,6 +33,7 @@ mod verify;
 
 pub(super) use backup::{back_up, expire_backups, verify_backup};
 pub(super) use mirror::pull_mirror;
+pub(super) use move_removed::move_removed;
 pub(super) use purge::purge;
 pub(super) use recover_push::recover_push;
 pub(super) use set_replication::set_replication;
@@ -77,6 +79,7 @@ pub(super) async fn run(ctx: &StepContext<'_>, snapshot: RepositorySnapshot) -> 
         Step::Remove => remove::remove(ctx, snapshot).await,
         Step::Purge => purge::purge(ctx.worker, ctx.attempt, ctx.control, ctx.barrier).await,
         Step::RecoverPush
+        | Step::MoveRemoved
         | Step::SetReplication
         | Step::BackUp
         | Step::VerifyBackup
@@ -106,7 +109,8 @@ impl StepContext<'_> {
     }
 
     /// Raises the write barrier after a push invalidated try number `round`. The barrier is
-    /// released by [`Self::resume_pushes`] or when the attempt ends.
+    /// released by [`Self::resume_pushes`] or when the attempt ends. Ends the attempt as a wait if
+    /// the open push does not close.
     async fn pause_pushes(&self, round: u32) -> Result<(), StepOutcome> {
         let phase = format!("retrying after a concurrent push (try {round})");
         self.control.progress.send_replace(Some(OperationProgress { phase, bytes: 0, total: 0 }));

@@ -44,6 +44,7 @@ macro_rules! on_each_engine {
 mod concurrent_push;
 mod maintenance;
 mod removal;
+mod removed_repositories;
 mod replication_factor;
 mod retention;
 

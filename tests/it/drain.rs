@@ -502,6 +502,32 @@ fn lost_fileserver_is_replaced_and_can_be_retired() {
 }
 
 #[test]
+fn removed_repository_survives_evacuation_and_loss_of_its_fileservers() {
+    let mut up = LocalFleet::quiet(&["--fileservers", "5", "--no-respawn", "--grace", "1h"]);
+    small(&up.sources(), "gone", 3);
+    up.run_ok(&["repo", "import", up.sources().to_str().expect("text")]);
+    let holders: Vec<_> =
+        up.replicas("gone").into_iter().map(|replica| replica.fileserver).collect();
+    up.run_ok(&["repo", "remove", "gone", "--reason", "a test", "--yes"]);
+
+    up.run_ok(&["fileserver", "evacuate", &holders[0], "--watch", "--timeout", "150s"]);
+    up.run_ok(&["fileserver", "retire", &holders[0]]);
+    signal(agent_pid(up.process().pid(), &holders[1]), "KILL");
+    wait_until("the fileserver is offline", secs(60), || {
+        let health = up.json(&["fileserver", "show", &holders[1]])["health"].clone();
+        if health == "offline" { Ok(()) } else { Err(health.to_string()) }
+    });
+    let lost = ["fileserver", "lost", &holders[1], "--yes", "--reason", "fire"];
+    up.run_ok(&[&lost[..], &["--watch", "--timeout", "150s"]].concat());
+    assert!(!up.run_ok(&["repo", "list"]).contains("gone"), "the repository stays hidden");
+
+    up.run_ok(&["repo", "undelete", "gone", "--reason", "a test"]);
+    let replicas = up.replicas("gone");
+    assert_eq!(live_elsewhere(&replicas, &[&holders[0], &holders[1]]), 3);
+    assert_healthy(&replicas, &up.sources().join("gone"), 3);
+}
+
+#[test]
 fn ok_to_stop_protects_quorum_and_quiesce_waits() {
     let up = LocalFleet::quiet(&["--fileservers", "4"]);
     import_repositories(&up);

@@ -1,8 +1,9 @@
 //! Health checks for the service that Git clients receive, and each code's impact and remedy.
 
-use super::{CheckResult, HealthInputs, offline, summarize_names};
+use super::{CheckResult, HealthInputs, goal_raising, offline, summarize_names};
 use trued_api_types::{RepositoryGroup, RoleCount};
 use trued_model::finding::FindingState;
+use trued_model::goal::GoalHealthCode;
 use trued_model::grant::Role;
 use trued_model::humanize::{format_count, format_duration, format_list, format_number, pluralize};
 
@@ -68,6 +69,13 @@ fn format_examples(group: &RepositoryGroup) -> String {
     }
 }
 
+/// Names the repositories of the goal that raises `code`.
+fn format_goal_examples(inputs: &HealthInputs<'_>, code: GoalHealthCode) -> Option<String> {
+    let status = goal_raising(inputs, code)?;
+    let examples = inputs.goal_examples.get(&status.goal).filter(|names| !names.is_empty())?;
+    Some(format_examples(&RepositoryGroup { count: status.findings, examples: examples.clone() }))
+}
+
 /// Whether every repository is known to be fully replicated.
 fn is_all_healthy(inputs: &HealthInputs<'_>) -> bool {
     inputs.repositories.is_some_and(|counts| counts.healthy == counts.total())
@@ -81,6 +89,16 @@ pub(super) fn impact(code: &str, inputs: &HealthInputs<'_>) -> Option<String> {
         "LFS_STORE_DOWN" => "these components cannot transfer or back up LFS objects".to_owned(),
         "BACKUP_STORE_DOWN" => "these workers write and verify no backups".to_owned(),
         "KEYS_OUTDATED" => "the agent rejects new components and trusts revoked ones".to_owned(),
+        "NO_REPLICA" => {
+            format!(
+                "no intact copy of {}",
+                format_goal_examples(inputs, GoalHealthCode::NoReplica)?
+            )
+        }
+        "LAST_REPLICA" => {
+            let names = format_goal_examples(inputs, GoalHealthCode::LastReplica)?;
+            format!("one more failure could lose {names}")
+        }
         "REPOSITORY_UNAVAILABLE" => {
             let names = format_examples(&inputs.repositories?.unavailable);
             format!("reads and pushes fail for {names}")

@@ -30,6 +30,8 @@ pub(crate) fn goal(name: &str, state: GoalState, findings: i64) -> GoalStatus {
     }
 }
 
+static NO_EXAMPLES: BTreeMap<String, Vec<String>> = BTreeMap::new();
+
 pub(crate) fn facts<'a>(
     goals: &'a [GoalStatus],
     backlog: &'a BacklogCounts,
@@ -38,6 +40,7 @@ pub(crate) fn facts<'a>(
     HealthInputs {
         goals,
         goal_codes: &BUILTIN_CODES,
+        goal_examples: &NO_EXAMPLES,
         backlog,
         repositories: Some(&NO_REPOSITORIES),
         roles: &[],
@@ -321,6 +324,28 @@ fn muted_codes_are_listed_and_last_replica_cannot_be_muted() {
         );
         assert!(unmuted.muted.is_empty());
     }
+}
+
+#[test]
+fn replica_codes_name_their_repositories() {
+    let none = BacklogCounts::default();
+    for name in ["last-replicas-safe", "replicas-exist"] {
+        let goals = [goal(name, GoalState::Unmet, 5)];
+        let examples = BTreeMap::from([(name.to_owned(), vec!["a/b".to_owned(), "c".to_owned()])]);
+        let health =
+            report(&HealthInputs { goal_examples: &examples, ..facts(&goals, &none, &[]) });
+        let impact = health.details[0].impact.as_deref().unwrap();
+        assert!(impact.ends_with(" a/b, c and 3 more"), "{impact}");
+    }
+}
+
+#[test]
+fn wait_that_does_not_end_stalls_the_backlog() {
+    let backlog =
+        BacklogCounts { long_waits: [("a".to_owned(), 2)].into(), ..BacklogCounts::default() };
+    let health = report(&facts(&[], &backlog, &[]));
+    assert_eq!(health.codes, ["BACKLOG_STALLED"]);
+    assert_eq!(health.details[0].message, "a: 2 findings could not be repaired for ten minutes");
 }
 
 #[test]

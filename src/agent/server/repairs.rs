@@ -16,6 +16,7 @@ use axum::response::Response;
 use serde::Deserialize;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio_util::io::StreamReader;
+use trued_git::GitThrottle;
 use trued_model::fleet::ObjectFormat;
 use trued_model::grant::{Action, Grant};
 use trued_model::id::RepositoryId;
@@ -80,11 +81,14 @@ async fn check_replica(
     let (verify_mark, fingerprint) = begin_verification(&agent, id).await?;
     let store = Arc::clone(&agent.store);
     // Git failed while serving this replica, and refs and pack trailers may not reveal the cause.
-    let deep = is_scrub || store.inventory.needs_full_check(id, trued_runtime::clock::now());
+    let is_suspected = store.inventory.needs_full_check(id, trued_runtime::clock::now());
+    let deep = is_scrub || is_suspected;
+    // A check of suspected corruption keeps other repairs waiting, so it must not pause for load.
+    let throttle = if is_suspected { GitThrottle::steady() } else { GitThrottle::default() };
     Ok(operation::ndjson_stream(&agent.tasks, writer.cancel.clone(), move |work| async move {
         let _guards = (verify_mark, permit, writer);
         let mut response = if deep {
-            storage::scrub(&store, id, &work).await?
+            storage::scrub(&store, id, throttle, &work).await?
         } else {
             storage::verify(&store, id, &work).await?
         };

@@ -14,7 +14,7 @@ use trued_model::wire::{PruneRequest, PruneResponse, RpcError};
 /// lacks one fails before its quarantined copy is deleted.
 ///
 /// # Errors
-/// Like [`repack`](super::repack()). Returns `Failed` if readers still use the old packs.
+/// Like [`repack`](super::repack()). Returns `Busy` if readers still use the old packs.
 pub async fn prune(
     store: &ReplicaStore,
     id: RepositoryId,

@@ -51,7 +51,10 @@ pub(super) async fn repack(
     work: &OperationContext,
 ) -> Result<RepackResponse, RpcError> {
     let (replica, lock) = (replica_dir::open(store, id).await?, store.layout.lock(id));
-    let repacker = Repacker::new(store, id, &replica, &lock, work);
+    let mut repacker = Repacker::new(store, id, &replica, &lock, work);
+    if keep.is_some() {
+        repacker.throttle = GitThrottle::steady();
+    }
     let result = repacker.run(keep).await;
     if result.is_err() {
         // Temporary files may be as large as the replica. The next repack removes any that remain.
@@ -69,6 +72,7 @@ struct Repacker<'a> {
     context: GitContext<'a>,
     work: &'a OperationContext,
     format: ObjectFormat,
+    throttle: GitThrottle,
 }
 
 impl<'a> Repacker<'a> {
@@ -86,7 +90,7 @@ impl<'a> Repacker<'a> {
             cancel: &work.cancel,
             on_progress: None,
         };
-        Self { store, id, context, work, format: replica.format }
+        Self { store, id, context, work, format: replica.format, throttle: GitThrottle::default() }
     }
 
     async fn run(&self, keep: Option<&[String]>) -> Result<RepackResponse, RpcError> {
@@ -148,10 +152,9 @@ impl<'a> Repacker<'a> {
         }
         // Each push adds a pack. A multi-pack index keeps reads cheap meanwhile.
         self.write_indexes().await?;
-        // `Busy` would not count as an attempt and would be retried every few seconds.
         let message =
             format!("repack skipped: {count} old packs stay because readers are still using them");
-        Err(RpcError::new(RpcErrorCode::Failed, message))
+        Err(RpcError::new(RpcErrorCode::Busy, message))
     }
 
     /// Writes new packs and deletes the old ones. Returns how many could not be deleted.
@@ -181,7 +184,7 @@ impl<'a> Repacker<'a> {
             return Ok(());
         }
         let message = "not pruned yet: old packs stay because readers are still using them";
-        Err(RpcError::new(RpcErrorCode::Failed, message))
+        Err(RpcError::new(RpcErrorCode::Busy, message))
     }
 
     /// Returns those of `tips` that exist, or none if the history of one is incomplete. An
@@ -328,8 +331,7 @@ impl<'a> Repacker<'a> {
             command.run(input, 1 << 20, timeout, cancel).await
         } else {
             let git = command.spawn().map_err(|error| process_error(&error))?;
-            git.finish_throttled(input, GitThrottle::default(), GIT_TIMEOUT, cancel, on_progress)
-                .await
+            git.finish_throttled(input, self.throttle, GIT_TIMEOUT, cancel, on_progress).await
         };
         let output = output.map_err(|error| process_error(&error))?;
         if !output.ok() {

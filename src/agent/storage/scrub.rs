@@ -44,6 +44,7 @@ const IGNORED_FSCK_IDS: &[&str] = &[
 pub(super) async fn scrub(
     store: &ReplicaStore,
     id: RepositoryId,
+    throttle: GitThrottle,
     work: &OperationContext,
 ) -> Result<VerifyResponse, RpcError> {
     let failures = store.inventory.failures(id);
@@ -59,7 +60,7 @@ pub(super) async fn scrub(
         cancel: &work.cancel,
         on_progress: None,
     };
-    let problem = find_corruption(context, replica.format, work).await?;
+    let problem = find_corruption(context, replica.format, throttle, work).await?;
     if problem.is_none() {
         remove_invalid_indexes(context).await?;
         response.indexed &= packs::has_commit_graph(&replica.path.join("objects"));
@@ -78,9 +79,10 @@ pub(super) async fn scrub(
 async fn find_corruption(
     context: GitContext<'_>,
     format: ObjectFormat,
+    throttle: GitThrottle,
     work: &OperationContext,
 ) -> Result<Option<String>, RpcError> {
-    match run_fsck(context, work).await {
+    match run_fsck(context, throttle, work).await {
         Ok(None) => check_peeled_refs(context).await,
         // Corrupt data can crash git or make it run out of memory. File checksums separate that
         // from an overloaded host.
@@ -140,6 +142,7 @@ fn peeled_values(packed_refs: &str) -> BTreeSet<(String, String)> {
 /// Runs `git fsck` and returns its report of any corruption.
 async fn run_fsck(
     context: GitContext<'_>,
+    throttle: GitThrottle,
     work: &OperationContext,
 ) -> Result<Option<String>, RpcError> {
     let on_progress = |state: &str, run_time: Duration| {
@@ -149,10 +152,7 @@ async fn run_fsck(
     let command =
         context.git.command(Some(context.repository), fsck_arguments()).with_noise(is_benign);
     let git = command.spawn().map_err(|error| process_error(&error))?;
-    match git
-        .finish_throttled(b"", GitThrottle::default(), SCRUB_TIMEOUT, context.cancel, on_progress)
-        .await
-    {
+    match git.finish_throttled(b"", throttle, SCRUB_TIMEOUT, context.cancel, on_progress).await {
         Ok(output) => classify(&output),
         Err(GitError::OutputTooLarge(_)) => {
             Ok(Some("git fsck reported more errors than the output limit allows".to_owned()))

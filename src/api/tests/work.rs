@@ -215,44 +215,29 @@ async fn ui_bulk_action_applies_only_to_previewed_findings() {
 }
 
 #[tokio::test]
-async fn drain_reports_retained_replicas() {
+async fn goal_overridden_to_observe_mode_has_no_estimate() {
     let mut fixture = fixture().await;
     let admin = &mut fixture.api.admin;
     let goals = trued_goals::builtin::builtin_goals(admin.source.engine()).unwrap();
     let entries: Vec<_> =
         goals.into_iter().map(|goal| super::dry_runs::entry(&std::sync::Arc::new(goal))).collect();
     admin.hooks.goals = std::sync::Arc::new(move || entries.clone());
-    let (goal, key) = ("removals-finish", "param.retention");
-    trued_db::goal_overrides::put(&admin.db, goal, key, "2d", "ann", "test").await.unwrap();
-    fixture.add_fileservers(3).await;
-    let plan = fixture.plan("a/b").await;
-    let path = format!("/api/v1/imports/{}/finish", plan.id);
-    fixture.send("POST", &path, Some(ApiFixture::receipts(&plan, &[1, 1, 1]))).await;
-    trued_db::repositories::remove(&fixture.api.admin.db, plan.id).await.unwrap();
-    let removed = trued_db::repositories::removed_by_name(&fixture.api.admin.db, "a/b").await;
-    let end = removed.unwrap()[0].removed_at.unwrap() + 2 * 86_400_000;
-    let why = format!(
-        "1 replica of removed repositories, kept until their retention period ends at {}: \
-         a/b (ID {}); to finish sooner, run `trued repo undelete ID` and remove the repository \
-         again after the evacuation, or see docs/runbook/DRAIN_STALLED.md",
-        chrono::DateTime::from_timestamp_millis(end).unwrap().format("%Y-%m-%d %H:%M:%SZ"),
-        plan.id
-    );
-    let dry = json!({ "fileservers": ["fs-1"], "dry_run": true });
-    let (_, dry) = fixture.send("POST", "/api/v1/drains", Some(dry)).await;
-    let output = dry["message"].as_str().unwrap();
-    assert!(
-        output.ends_with(&format!("\nfs-1  blocked by fs-1: {why}")),
-        "the dry run lists the blocker: {output}"
-    );
-    let (_, evacuation) =
-        fixture.send("POST", "/api/v1/drains", Some(json!({ "fileservers": ["fs-1"] }))).await;
-    assert_eq!(evacuation["changed"], true, "{evacuation}");
-    let (_, list) = fixture.send("GET", "/api/v1/drains", None).await;
-    assert_eq!(list["drains"][0]["blockers"], json!([{ "subject": "fs-1", "reason": why }]));
-    let retire = Some(json!({ "intent": "retire" }));
-    let (_, refused) = fixture.send("PUT", "/api/v1/fileservers/fs-1/intent", retire).await;
-    assert_eq!(refused["hint"], format!("its evacuation is blocked by {why}"));
+    let db = admin.db.clone();
+    for sql in [
+        "INSERT INTO goal_states (goal, state, findings) VALUES ('replicas-suffice', 'unmet', 50)",
+        "INSERT INTO evaluations (goal, started_at, duration_ms, findings, opened, closed, changed) \
+         SELECT 'replicas-suffice', now - 9000, 1, 60, 60, 0, 0 FROM clock \
+         UNION ALL SELECT 'replicas-suffice', now, 1, 50, 0, 10, 0 FROM clock",
+    ] {
+        trued_db::with_pool!(&db, p => sqlx::query(sql).execute(p).await.map(drop)).unwrap();
+    }
+    let (_, status) = fixture.send("GET", "/api/v1/status", None).await;
+    assert!(status["forecasts"][0]["seconds"].is_i64(), "{status}");
+    trued_db::goal_overrides::put(&db, "replicas-suffice", "mode", "observe", "ann", "test")
+        .await
+        .unwrap();
+    let (_, status) = fixture.send("GET", "/api/v1/status", None).await;
+    assert_eq!(status["forecasts"], json!([]));
     fixture.scratch.close().await;
 }
 

@@ -94,7 +94,7 @@ impl OverviewPage {
     }
 
     fn forecast(&self) -> Option<BacklogForecast> {
-        BacklogForecast::of(&self.status.forecasts)
+        BacklogForecast::of(&self.status)
     }
 
     /// Returns the goals that are not met or need attention, each with its time remaining.
@@ -142,7 +142,7 @@ fn headline(status: &FleetStatus) -> Headline {
     if backlog.total > backlog.routine {
         let open = format_number(backlog.total);
         let running = format_number(backlog.running);
-        let _ = match BacklogForecast::of(&status.forecasts).and_then(|forecast| forecast.likely) {
+        let _ = match BacklogForecast::of(status).and_then(|forecast| forecast.likely) {
             Some(seconds) => {
                 let eta = format_duration(seconds * 1_000);
                 write!(subtitle, " {open} to repair, {running} running; about {eta} remaining.")

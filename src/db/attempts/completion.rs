@@ -10,7 +10,8 @@ use std::collections::BTreeSet;
 use sqlx::types::Json;
 use trued_model::attempt::{Attempt, AttemptOutcome, AttemptState};
 use trued_model::finding::{Deferral, FindingState};
-use trued_model::id::{AttemptId, RepositoryId};
+use trued_model::humanize::truncate;
+use trued_model::id::AttemptId;
 use trued_model::{DurationMs, MAX_LEASE_DURATION, Timestamp};
 
 use super::write_lock;
@@ -20,9 +21,19 @@ use crate::transaction::{Tx, retrying, within};
 use crate::values::{Ids, Strings};
 use crate::{Database, DatabaseError, Pools, Result, SqlContext, on, on_writer};
 
-/// Delay for a finding whose attempt was preempted or whose repository no longer exists. Long
-/// enough for the cause to pass or for an evaluation to close the finding.
+/// Delay for a finding whose optional attempt was preempted or whose repository no longer exists.
+/// Long enough for the cause to pass or for an evaluation to close the finding.
 const PREEMPTION_DELAY_MS: DurationMs = 60_000;
+
+/// Delay for a finding whose due attempt was preempted. The more urgent repair starts meanwhile.
+const DUE_PREEMPTION_DELAY_MS: DurationMs = 5_000;
+
+/// The most that one attempt adds to its finding's waiting time. An attempt may have worked for
+/// hours before it had to wait, and one interruption is not a stall.
+const MAX_WAIT_PER_ATTEMPT_MS: DurationMs = 120_000;
+
+/// Maximum length of the reason for a wait, in characters.
+const MAX_WAIT_REASON_LEN: usize = 300;
 
 /// How long an attempt may keep running after its finding closed. An evaluation often sees a
 /// successful repair before the worker reports it, and such an attempt should not be recorded as
@@ -60,6 +71,16 @@ impl FindingTransition {
         }
     }
 
+    /// Returns the finding's new waiting time, or `None` if it is unchanged. Only an attempt that
+    /// ran to its end shows that the wait is over.
+    const fn waited_ms(&self) -> Option<DurationMs> {
+        match &self.deferral {
+            Some(Deferral::Waiting { waited_ms, .. }) => Some(*waited_ms),
+            _ if self.failed || self.repaired => Some(0),
+            _ => None,
+        }
+    }
+
     /// Returns the transition for an attempt that ended in `state`. `until` is when `backoff` ends.
     const fn for_outcome(state: AttemptState, backoff: DurationMs, until: Timestamp) -> Self {
         match state {
@@ -86,7 +107,8 @@ impl FindingTransition {
 
 /// Moves an attempt to history and updates its finding, in one transaction. After success, the
 /// finding waits for the next evaluation. After failure, its failure count increases and it waits
-/// for `backoff`. After a stale or cancelled attempt, it is ready immediately or after `backoff`.
+/// for `backoff`. After a stale attempt, it is ready immediately or after `backoff`. A cancelled
+/// attempt had to wait for something, which adds to the finding's waiting time.
 ///
 /// Returns `false` without writing if the attempt is not running under `epoch`.
 ///
@@ -129,20 +151,31 @@ async fn try_finish(
 ) -> Result<bool> {
     let mut tx = Tx::begin(db).await?;
     let sql = tx.engine().sql(
-        "/* attempts::lock_running, sqlite */ SELECT id FROM attempts \
-          WHERE id = $1 AND epoch = $2 AND state = 'running'",
-        "/* attempts::lock_running, postgres */ SELECT id FROM attempts \
-          WHERE id = $1 AND epoch = $2 AND state = 'running' FOR UPDATE",
+        r"/* attempts::lock_running, sqlite */
+          SELECT a.started_at, (SELECT f.waited_ms FROM findings f WHERE f.id = a.finding_id)
+            FROM attempts a
+           WHERE a.id = $1 AND a.epoch = $2 AND a.state = 'running'",
+        r"/* attempts::lock_running, postgres */
+          SELECT a.started_at, (SELECT f.waited_ms FROM findings f WHERE f.id = a.finding_id)
+            FROM attempts a
+           WHERE a.id = $1 AND a.epoch = $2 AND a.state = 'running'
+             FOR UPDATE OF a",
     );
-    let found: Vec<i64> =
-        within!(&mut tx, c => sqlx::query_scalar(sql).bind(id).bind(epoch).fetch_all(c).await)
+    let found: Option<(Option<Timestamp>, Option<DurationMs>)> =
+        within!(&mut tx, c => sqlx::query_as(sql).bind(id).bind(epoch).fetch_optional(c).await)
             .sql_context("finishing an attempt")?;
-    if found.is_empty() {
-        return Ok(false);
-    }
+    let Some((started_at, waited_ms)) = found else { return Ok(false) };
     let now = now(&mut tx).await?;
-    let transition = FindingTransition::for_outcome(outcome, backoff, now + backoff);
-    archive(&mut tx, &Ids(found), outcome, &report.message, report.bytes, &transition, now).await?;
+    let transition = if outcome == AttemptState::Cancelled {
+        let added = (now - started_at.unwrap_or(now) + backoff).clamp(0, MAX_WAIT_PER_ATTEMPT_MS);
+        let reason = truncate(&report.message, MAX_WAIT_REASON_LEN);
+        let waited_ms = waited_ms.unwrap_or(0) + added;
+        FindingTransition::waiting(Deferral::Waiting { reason, waited_ms }, backoff)
+    } else {
+        FindingTransition::for_outcome(outcome, backoff, now + backoff)
+    };
+    let ids = Ids(vec![id.0]);
+    archive(&mut tx, &ids, outcome, &report.message, report.bytes, &transition, now).await?;
     tx.commit().await?;
     Ok(true)
 }
@@ -205,21 +238,28 @@ async fn update_findings(
     // If the goal has since become report-only, the finding has no repair and must not become
     // ready.
     let sql = tx.engine().sql(
-        "/* attempts::update_findings, sqlite */ UPDATE findings \
-         SET state = CASE WHEN repair IS NULL THEN 'waiting' ELSE $2 END, deferral = $3, next_at \
-         = $4, tries = tries + $5, repaired_at = CASE WHEN $6 THEN $7 ELSE repaired_at END \
-         WHERE state = 'running' AND id IN (SELECT finding_id FROM attempts \
-         WHERE id IN (SELECT value FROM json_each($1)))",
-        "/* attempts::update_findings, postgres */ UPDATE findings \
-         SET state = CASE WHEN repair IS NULL THEN 'waiting' ELSE $2 END, deferral = $3, next_at \
-         = $4, tries = tries + $5, repaired_at = CASE WHEN $6 THEN $7 ELSE repaired_at END \
-         WHERE state = 'running' AND id = ANY (ARRAY(SELECT finding_id FROM attempts \
-         WHERE id = ANY($1)))",
+        r"/* attempts::update_findings, sqlite */
+          UPDATE findings
+             SET state = CASE WHEN repair IS NULL THEN 'waiting' ELSE $2 END,
+                 deferral = $3, next_at = $4, tries = tries + $5,
+                 repaired_at = CASE WHEN $6 THEN $7 ELSE repaired_at END,
+                 waited_ms = COALESCE($8, waited_ms)
+           WHERE state = 'running'
+             AND id IN (SELECT finding_id FROM attempts
+                         WHERE id IN (SELECT value FROM json_each($1)))",
+        r"/* attempts::update_findings, postgres */
+          UPDATE findings
+             SET state = CASE WHEN repair IS NULL THEN 'waiting' ELSE $2 END,
+                 deferral = $3, next_at = $4, tries = tries + $5,
+                 repaired_at = CASE WHEN $6 THEN $7 ELSE repaired_at END,
+                 waited_ms = COALESCE($8, waited_ms)
+           WHERE state = 'running'
+             AND id = ANY (ARRAY(SELECT finding_id FROM attempts WHERE id = ANY($1)))",
     );
     within!(tx, c => sqlx::query(sql)
         .bind(attempts).bind(transition.state.as_str()).bind(transition.deferral.as_ref().map(Json))
         .bind(now + transition.wait).bind(i32::from(transition.failed)).bind(transition.repaired).bind(now)
-        .execute(c).await.map(drop))
+        .bind(transition.waited_ms()).execute(c).await.map(drop))
     .sql_context("updating the findings of finished attempts")
 }
 
@@ -415,42 +455,31 @@ async fn cancel_for_reason(db: &Database, limit: i64, reason: ObsoleteReason) ->
     Ok(ids.0.len() as u64)
 }
 
-/// Cancels a repository's live attempt if its repair is preemptible, and returns whether it did.
-/// The finding waits one minute so that the more urgent repair can start.
+/// Cancels a live attempt in favour of a more urgent repair. Returns `false` if it had already
+/// ended. Its finding waits briefly so that the other repair can start, and counts no failure.
 ///
 /// # Errors
 /// Fails on a database error.
-pub async fn preempt(db: &Database, id: RepositoryId, preemptible: &[&str]) -> Result<bool> {
-    let preemptible = Strings(preemptible.iter().map(|&repair| repair.to_owned()).collect());
-    retrying!(try_preempt(db, id, &preemptible).await)
+pub async fn preempt(db: &Database, id: AttemptId) -> Result<bool> {
+    retrying!(try_preempt(db, id).await)
 }
 
-async fn try_preempt(db: &Database, id: RepositoryId, preemptible: &Strings) -> Result<bool> {
+async fn try_preempt(db: &Database, id: AttemptId) -> Result<bool> {
     let mut tx = Tx::begin(db).await?;
     let sql = tx.engine().sql(
-        "/* attempts::preempted, sqlite */ SELECT id FROM attempts \
-          WHERE repository_id = $1 AND repair IN (SELECT value FROM json_each($2))",
-        "/* attempts::preempted, postgres */ SELECT id FROM attempts \
-          WHERE repository_id = $1 AND repair = ANY($2) FOR UPDATE",
+        "/* attempts::preempted, sqlite */ SELECT optional FROM attempts WHERE id = $1",
+        "/* attempts::preempted, postgres */ SELECT optional FROM attempts WHERE id = $1 FOR UPDATE",
     );
-    let found: Vec<i64> =
-        within!(&mut tx, c => sqlx::query_scalar(sql).bind(id).bind(preemptible).fetch_all(c).await)
+    let found: Option<bool> =
+        within!(&mut tx, c => sqlx::query_scalar(sql).bind(id).fetch_optional(c).await)
             .sql_context("preempting an attempt")?;
-    if found.is_empty() {
-        return Ok(false);
-    }
+    let Some(is_optional) = found else { return Ok(false) };
     let now = now(&mut tx).await?;
-    let transition = FindingTransition::retry(PREEMPTION_DELAY_MS, now + PREEMPTION_DELAY_MS);
-    archive(
-        &mut tx,
-        &Ids(found),
-        AttemptState::Cancelled,
-        "preempted by a more urgent repair",
-        0,
-        &transition,
-        now,
-    )
-    .await?;
+    let delay = if is_optional { PREEMPTION_DELAY_MS } else { DUE_PREEMPTION_DELAY_MS };
+    let transition = FindingTransition::retry(delay, now + delay);
+    let message = "preempted by a more urgent repair";
+    archive(&mut tx, &Ids(vec![id.0]), AttemptState::Cancelled, message, 0, &transition, now)
+        .await?;
     tx.commit().await?;
     Ok(true)
 }
@@ -509,7 +538,8 @@ async fn record_batch(
              FROM clock), ended AS (DELETE FROM attempts a WHERE a.id = ANY($1) \
              AND a.state || '' = 'running' AND a.epoch = ($2::BIGINT[])[array_position($1, a.id)] \
              RETURNING *, array_position($1, a.id) AS place), moved AS (UPDATE findings f \
-             SET state = $5, deferral = $6, next_at = at.now, repaired_at = at.now FROM at \
+             SET state = $5, deferral = $6, next_at = at.now, repaired_at = at.now, \
+             waited_ms = 0 FROM at \
              WHERE f.id = ANY (ARRAY(SELECT finding_id FROM ended)) \
              AND f.state = 'running'), unlocked AS (UPDATE repositories p \
              SET write_lock_until = NULL, write_lock_reason = NULL, write_lock_attempt = NULL \

@@ -3,8 +3,9 @@
 use super::super::{Database, DatabaseError, Result, on};
 use super::selective;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use trued_model::Timestamp;
-use trued_model::finding::{Deferral, FindingState};
+use trued_model::finding::{Deferral, FindingState, STALLED_AFTER};
 
 pub use trued_api_types::BacklogRow;
 
@@ -38,6 +39,8 @@ pub struct BacklogCounts {
     /// Ready findings per repair: the repair, the count, and the earliest time at which one became
     /// ready.
     pub ready: Vec<(String, i64, Timestamp)>,
+    /// By goal, the findings whose attempts have been unable to proceed for [`STALLED_AFTER`].
+    pub long_waits: BTreeMap<String, i64>,
 }
 
 impl BacklogCounts {
@@ -96,22 +99,23 @@ pub async fn by_fileserver(db: &Database) -> Result<Vec<(i64, i64)>> {
 /// # Errors
 /// Fails on a database error, or on an unknown state written by a newer version.
 pub async fn counts(db: &Database) -> Result<BacklogCounts> {
-    type Row = (String, String, String, i64, i64, Timestamp, Timestamp);
+    type Row = (String, String, String, i64, i64, Timestamp, Timestamp, i64);
     let rows: Vec<Row> = on!(db, p => sqlx::query_as(
         "/* report::backlog::counts */
          SELECT state, repair, goal, count(*),
                 count(CASE WHEN tries >= $1 AND repaired_at IS NULL THEN 1 END),
-                min(opened_at), min(next_at)
+                min(opened_at), min(next_at), count(CASE WHEN waited_ms >= $2 THEN 1 END)
            FROM findings WHERE repair IS NOT NULL
           GROUP BY state, repair, goal ORDER BY state, repair, goal",
     )
     .bind(FAILING_AFTER)
+    .bind(STALLED_AFTER)
     .fetch_all(p)
     .await)
     .map_err(|source| DatabaseError::Sql { context: "counting the backlog", source })?;
     let mut counts =
         BacklogCounts { oldest: rows.iter().map(|row| row.5).min(), ..BacklogCounts::default() };
-    for (state, repair, goal, count, failing, _, since) in rows {
+    for (state, repair, goal, count, failing, _, since, long_waits) in rows {
         let state: FindingState = parse_state(&state)?;
         match counts.states.iter_mut().find(|(entry, _)| *entry == state) {
             Some((_, total)) => *total += count,
@@ -122,6 +126,9 @@ pub async fn counts(db: &Database) -> Result<BacklogCounts> {
                 Some(entry) => (entry.1, entry.2) = (entry.1 + count, entry.2.min(since)),
                 None => counts.ready.push((repair.clone(), count, since)),
             }
+        }
+        if long_waits > 0 && state != FindingState::Blocked {
+            *counts.long_waits.entry(goal.clone()).or_default() += long_waits;
         }
         counts.goals.push(GoalBacklog { goal, repair, state, count, failing });
     }

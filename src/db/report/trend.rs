@@ -5,6 +5,7 @@ use super::super::{Database, DatabaseError, Result, on};
 use super::backlog::FAILING_AFTER;
 use trued_model::finding::Deferral;
 use trued_model::forecast::BacklogSample;
+use trued_model::id::FileserverId;
 use trued_model::{DurationMs, Timestamp};
 
 /// Evaluations per goal used for a forecast. This is one hour at the default schedule.
@@ -141,4 +142,75 @@ pub async fn sample(db: &Database, goal: &str, limit: i64) -> Result<Vec<Finding
         is_ineffective: ineffective > 0,
     });
     Ok(samples.collect())
+}
+
+/// A recent or live attempt, with what is needed to tell which limit slows it down.
+#[derive(Debug, Clone, Default, PartialEq, Eq, sqlx::FromRow)]
+pub struct AttemptSample {
+    /// Goal name.
+    pub goal: String,
+    /// Repair name.
+    pub repair: String,
+    /// The fileserver that sends data, if the attempt is a transfer.
+    pub source_id: Option<FileserverId>,
+    /// The fileserver that receives it.
+    pub destination_id: Option<FileserverId>,
+    /// Bytes transferred, or expected while the attempt is live.
+    pub bytes: i64,
+    /// Admission time.
+    pub queued_at: Timestamp,
+    /// Claim time, or `None` while no worker has a slot for it.
+    pub started_at: Option<Timestamp>,
+    /// End time, or `None` while the attempt is live.
+    pub finished_at: Option<Timestamp>,
+}
+
+/// Returns the live attempts, and the transfers among the last 1,000 attempts that ended after
+/// `since`.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn recent_attempts(db: &Database, since: Timestamp) -> Result<Vec<AttemptSample>> {
+    on!(db, p => sqlx::query_as(
+        r"/* report::trend::recent_attempts */
+          SELECT goal, repair, source_id, destination_id, bytes, queued_at, started_at, finished_at
+            FROM (SELECT goal, repair, source_id, destination_id, bytes, queued_at, started_at,
+                         finished_at, outcome
+                    FROM attempt_history
+                   WHERE finished_at > $1
+                   ORDER BY finished_at DESC LIMIT 1000) h
+           WHERE outcome = 'succeeded' AND source_id IS NOT NULL
+           UNION ALL
+          SELECT goal, repair, source_id, destination_id, bytes, queued_at, started_at, NULL
+            FROM attempts",
+    )
+    .bind(since)
+    .fetch_all(p)
+    .await)
+    .map_err(|source| DatabaseError::Sql { context: "reading recent attempts", source })
+}
+
+/// A fileserver whose agent limits the combined rate of its transfers.
+#[derive(Debug, Clone, PartialEq, Eq, sqlx::FromRow)]
+pub struct AgentCap {
+    /// Fileserver ID.
+    pub id: FileserverId,
+    /// Fileserver name.
+    pub name: String,
+    /// The agent's limit.
+    pub bytes_per_second: i64,
+}
+
+/// Returns the fileservers that set `agent.bytes_per_second`.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn agent_caps(db: &Database) -> Result<Vec<AgentCap>> {
+    on!(db, p => sqlx::query_as(
+        r"/* report::trend::agent_caps */
+          SELECT id, name, bytes_per_second FROM fileservers WHERE bytes_per_second > 0",
+    )
+    .fetch_all(p)
+    .await)
+    .map_err(|source| DatabaseError::Sql { context: "reading the agents' limits", source })
 }

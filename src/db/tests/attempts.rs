@@ -453,16 +453,63 @@ on_each_engine! {
         assert_eq!((finding.state, finding.tries), (FindingState::Ready, 0));
     }
 
-    async fn only_yielding_repairs_are_preempted(db) {
+    async fn due_attempts_are_claimed_before_optional_ones(db) {
+        let mut admitted = setup(db, 2).await;
+        admitted[0].0.priority = 50;
+        admitted[0].1.step = Step::Verify;
+        execute(db, "UPDATE findings SET priority = 10").await;
+        attempts::admit(db, &admitted).await.unwrap();
+        execute(db, "UPDATE attempts SET priority = 50 WHERE step = 'verify'").await;
+        let steps: Vec<_> = Step::ALL.iter().map(|step| step.as_str()).collect();
+        let claimed = attempts::claim(db, "w", 1, 60_000, &steps).await.unwrap();
+        assert_eq!(claimed[0].finding_id, admitted[1].0.id);
+    }
+
+    async fn waits_add_up_without_failing_until_an_attempt_ends(db) {
+        let admitted = setup(db, 1).await;
+        let run = async |event| {
+            execute(db, "UPDATE findings SET state = 'ready'").await;
+            attempts::admit(db, &admitted).await.unwrap();
+            let running = claim_one(db).await;
+            let outcome = AttemptOutcome { event, message: "busy".into(), bytes: 0, blame: None };
+            assert!(attempts::finish(db, running.id, running.epoch, &outcome, 120_000).await.unwrap());
+            let counts = crate::report::backlog::counts(db).await.unwrap();
+            (finding(db, &running).await, counts.long_waits.len())
+        };
+        for _ in 0..4 {
+            let (finding, stalled) = run(AttemptEvent::Cancel).await;
+            assert_eq!((finding.tries, stalled), (0, 0));
+            assert_eq!(finding.deferral.unwrap().to_string(), "busy");
+        }
+        let (finding, stalled) = run(AttemptEvent::Cancel).await;
+        assert_eq!((finding.tries, stalled), (0, 1));
+        assert!(!finding.deferral.unwrap().is_transient());
+        assert_eq!(run(AttemptEvent::Succeed).await.1, 0);
+    }
+
+    async fn success_affects_other_goals_of_the_repository(db) {
         let admitted = setup(db, 1).await;
         attempts::admit(db, &admitted).await.unwrap();
         let running = claim_one(db).await;
-        let id = running.plan.repository_id.unwrap();
-        assert!(!attempts::preempt(db, id, &["verify", "scrub"]).await.unwrap());
-        assert!(attempts::preempt(db, id, &["verify", "re-replicate"]).await.unwrap());
-        assert!(!attempts::preempt(db, id, &["verify", "re-replicate"]).await.unwrap());
+        let event = AttemptEvent::Succeed;
+        let outcome = AttemptOutcome { event, message: String::new(), bytes: 0, blame: None };
+        attempts::finish(db, running.id, running.epoch, &outcome, 0).await.unwrap();
+        let affected =
+            async |since| crate::change_probes::goals_affected_by_repairs(db, since).await.unwrap();
+        assert!(affected(0).await.is_empty());
+        execute(db, "UPDATE findings SET goal = 'other'").await;
+        assert_eq!(affected(0).await, ["other"]);
+        assert!(affected(db.now().await.unwrap()).await.is_empty());
+    }
+
+    async fn preempted_attempt_is_not_a_failure(db) {
+        let admitted = setup(db, 1).await;
+        attempts::admit(db, &admitted).await.unwrap();
+        let running = claim_one(db).await;
+        assert!(attempts::preempt(db, running.id).await.unwrap());
+        assert!(!attempts::preempt(db, running.id).await.unwrap());
         let finding = finding(db, &running).await;
-        assert_eq!(finding.state, FindingState::Waiting);
+        assert_eq!((finding.state, finding.tries), (FindingState::Waiting, 0));
         assert!(matches!(finding.deferral, Some(Deferral::CoolingDown { until: Some(_) })));
     }
 

@@ -45,6 +45,7 @@ fn status(root: &str) -> AgentStatus {
         quotas_digest: String::new(),
         public_key: component("fs1", 1).public_key,
         locks_removed: 0,
+        bytes_per_second: 0,
         highest_repair_epoch: 0,
         highest_push_epoch: 0,
         highest_repository: RepositoryId(0),

@@ -3,6 +3,7 @@
 use super::{
     evaluate, execute, fileservers, on_each_engine, online, query_i64, repository, repository_rows,
 };
+use crate::removed_replicas::{self, RemovedReplica};
 use crate::{Database, Pools, drains, maintenance_leases, repositories};
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -218,7 +219,7 @@ on_each_engine! {
         assert!(drains::all(db).await.unwrap()[0].lost_at.is_some());
     }
 
-    async fn lost_replicas_of_removed_repositories_are_deleted(db) {
+    async fn lost_replicas_of_removed_repositories_are_replaced_if_possible(db) {
         let on = fileservers(db, 3).await;
         let both = repository(db, "both", 3, &on[..2]).await;
         let one = repository(db, "one", 1, &on[..1]).await;
@@ -228,17 +229,29 @@ on_each_engine! {
         execute(db, "UPDATE repositories SET removed_at = 7").await;
         goes_offline(db, on[0]).await;
         drains::evacuate(db, &[on[0]], true, true, |_, _| Ok::<_, ()>(())).await.unwrap().unwrap();
-        assert_eq!(drains::delete_lost_replicas(db, RepositoryId(0)).await.unwrap(), (2, None));
-        assert_eq!(drains::count_removed(db, on[0]).await.unwrap(), 0);
-        assert_eq!(
-            drains::count_removed(db, on[1]).await.unwrap(),
-            1,
-            "it can still be undeleted from this fileserver"
-        );
-        let latest = drains::latest_removed(db, on[1], 5).await.unwrap();
-        assert_eq!(latest, [(both.id, "both".to_owned(), 7)]);
+        let delete = async || drains::delete_lost_replicas(db, RepositoryId(0)).await.unwrap().0;
+        assert_eq!(delete().await, 1, "the replica that has a source stays until it is replaced");
+        let epoch = repositories::by_id(db, both.id).await.unwrap().unwrap().repair_epoch;
+        let copy = RemovedReplica { repository: both.id, fileserver: on[2], epoch };
+        removed_replicas::invalidate(db, copy).await.unwrap();
+        assert_eq!(delete().await, 0);
+        removed_replicas::finish_copy(db, copy, 9, on[0]).await.unwrap();
+        assert_eq!(delete().await, 1);
+        assert_eq!(query_i64(db, "SELECT count(*) FROM replicas WHERE in_sync").await, 2);
         assert_eq!(query_i64(db, "SELECT count(*) FROM repositories").await, 1);
         assert_eq!(query_i64(db, "SELECT removed_at FROM tombstones WHERE name = 'one'").await, 7);
+    }
+
+    async fn evacuation_needs_space_for_removed_repositories(db) {
+        let on = fileservers(db, 4).await;
+        let removed = repository(db, "removed", 3, &on[..3]).await;
+        repositories::remove(db, removed.id).await.unwrap();
+        let to_copy = async |ids: &[FileserverId]| {
+            let count = |_: &[_], totals: &drains::EvacuationTotals| Ok::<_, ()>(totals.repositories);
+            drains::evacuate(db, ids, false, false, count).await.unwrap().unwrap()
+        };
+        assert_eq!(to_copy(&[on[0]]).await, 1);
+        assert_eq!(to_copy(&[on[0], on[3]]).await, 0, "both remaining fileservers store it");
     }
 
     async fn replicas_of_two_lost_fileservers_are_deleted_together(db) {

@@ -20,6 +20,13 @@ use trued_model::{DurationMs, Timestamp};
 /// them may be the real fix.
 pub const DEPRIORITIZE_AFTER: i32 = 3;
 
+/// After this many attempts, optional work no longer gives way to routine work. Otherwise a scrub
+/// would never finish on a mirror that is pulled every minute.
+const MAX_YIELDS: i32 = 20;
+
+/// Work below this priority is routine. An operator's request has at least this priority.
+const REQUEST_PRIORITY: i32 = 100;
+
 /// The input to a dispatch round.
 #[derive(Debug, Clone)]
 pub struct SchedulerInput<'a> {
@@ -95,7 +102,7 @@ pub const fn recheck_delay(deferral: &Deferral) -> Option<DurationMs> {
         | Deferral::FileserverAtLimit { .. }
         | Deferral::RackAtLimit { .. }
         | Deferral::FleetAtLimit { .. } => None,
-        Deferral::RepositoryBusy | Deferral::SubjectBusy => Some(5_000),
+        Deferral::RepositoryBusy | Deferral::SubjectBusy | Deferral::Waiting { .. } => Some(5_000),
         Deferral::FileserverDown { .. }
         | Deferral::QuorumAtRisk
         | Deferral::ReplicaNeeded { .. } => Some(10_000),
@@ -135,15 +142,33 @@ pub fn admit(input: &SchedulerInput<'_>) -> Vec<Admission> {
     decisions
 }
 
-/// Whether a finding takes precedence over checks and maintenance of its repository, whatever their
-/// priority.
+fn step_of(finding: &Finding, repairs: &RepairSet) -> Option<Step> {
+    Some(repairs.get(finding.repair.as_ref()?)?.step)
+}
+
+/// Whether a finding restores redundancy or lets pushes continue. It then takes precedence over
+/// every preemptible repair of its repository, whatever their priority.
 ///
 /// A repair that keeps failing loses this precedence: it may need a check to finish and expose a
 /// corrupt source.
-fn restores_redundancy(finding: &Finding, repairs: &RepairSet) -> bool {
-    let repair = finding.repair.as_ref().and_then(|name| repairs.get(name));
-    repair.is_some_and(|repair| matches!(repair.step, Step::Resync | Step::Replicate))
-        && finding.tries.saturating_add(finding.ineffective) < DEPRIORITIZE_AFTER
+fn restores_service(finding: &Finding, repairs: &RepairSet) -> bool {
+    matches!(step_of(finding, repairs), Some(Step::Resync | Step::Replicate | Step::RecoverPush))
+        && !keeps_failing(finding)
+}
+
+fn keeps_failing(finding: &Finding) -> bool {
+    finding.tries.saturating_add(finding.ineffective) >= DEPRIORITIZE_AFTER
+}
+
+/// Whether a finding takes precedence over optional work, whatever their priority. One that keeps
+/// failing does not, or a mirror whose upstream is gone would interrupt every scrub.
+fn displaces_optional(finding: &Finding, repairs: &RepairSet) -> bool {
+    !is_optional(finding, repairs) && !keeps_failing(finding)
+}
+
+/// Whether a finding is [optional work](Step::is_optional).
+fn is_optional(finding: &Finding, repairs: &RepairSet) -> bool {
+    step_of(finding, repairs).is_some_and(|step| step.is_optional(finding.priority))
 }
 
 /// Groups findings by subject, for the subjects whose findings may be decided out of priority
@@ -153,7 +178,9 @@ fn group_competing_findings(
     repairs: &RepairSet,
 ) -> BTreeMap<Subject, Vec<usize>> {
     let reordered = findings.iter().filter(|candidate| {
-        candidate.ineffective >= DEPRIORITIZE_AFTER || restores_redundancy(candidate, repairs)
+        candidate.ineffective >= DEPRIORITIZE_AFTER
+            || restores_service(candidate, repairs)
+            || is_optional(candidate, repairs)
     });
     let mut competing: BTreeMap<Subject, Vec<usize>> =
         reordered.map(|candidate| (candidate.subject.exclusion_key(), Vec::new())).collect();
@@ -204,7 +231,8 @@ impl<'a> DispatchRound<'a> {
     }
 
     /// Findings about the same subject that are decided before this one: those with fewer
-    /// ineffective attempts, and those that would preempt it as soon as it started.
+    /// ineffective attempts, those that would preempt it as soon as it started, and the recovery of
+    /// a push, without which no repair can record its result.
     fn findings_decided_first(&self, index: usize) -> Vec<usize> {
         let findings = self.input.findings;
         let candidate = &findings[index];
@@ -212,15 +240,19 @@ impl<'a> DispatchRound<'a> {
             return Vec::new();
         };
         let preemptible = self.repair_of(candidate).is_ok_and(Repair::is_preemptible);
-        let goes_first = |other: &Finding| {
+        let repairs = self.input.repairs;
+        let recovers_push = |finding| step_of(finding, repairs) == Some(Step::RecoverPush);
+        let goes_first = |other: &'a Finding| {
             (candidate.ineffective >= DEPRIORITIZE_AFTER
                 && other.ineffective < candidate.ineffective)
-                || (preemptible && restores_redundancy(other, self.input.repairs))
+                || ((preemptible || recovers_push(other)) && restores_service(other, repairs))
+                || (is_optional(candidate, repairs) && displaces_optional(other, repairs))
         };
         let mut before: Vec<usize> =
             indexes.iter().copied().filter(|other| goes_first(&findings[*other])).collect();
         before.sort_by_key(|other| {
-            (findings[*other].ineffective, Reverse(findings[*other].priority), *other)
+            let finding = &findings[*other];
+            (!recovers_push(finding), finding.ineffective, Reverse(finding.priority), *other)
         });
         before
     }
@@ -233,7 +265,7 @@ impl<'a> DispatchRound<'a> {
             return Err(Deferral::CoolingDown { until: Some(finding.next_at) });
         }
         let blocking_attempt = self.blocking_attempt(finding, repair)?;
-        if let Some(deferral) = self.limits.exhausted(finding.priority_class, repair) {
+        if let Some(deferral) = self.limits.exhausted(finding, repair) {
             return Err(deferral);
         }
         // Derive a per-finding seed that is stable across replays.
@@ -243,7 +275,7 @@ impl<'a> DispatchRound<'a> {
         let plan = plan_with_load(finding, repair, self.input.fleet, &in_flight, seed)?;
         // A preemption reserves its slot too. Otherwise one free slot would cancel maintenance in
         // many repositories.
-        self.limits.reserve(finding.priority_class, repair, &plan)?;
+        self.limits.reserve(finding, repair, &plan)?;
         self.reserved.insert(finding.subject.exclusion_key());
         Ok(match blocking_attempt {
             Some(attempt) => Admission::Preempt { finding: index, attempt },
@@ -291,18 +323,32 @@ impl<'a> DispatchRound<'a> {
         if self.preempts(finding, repair, attempt) { Ok(Some(attempt.id)) } else { Err(busy()) }
     }
 
-    /// Whether a finding may cancel the live attempt of its repository. Only verify and
-    /// maintenance are ever cancelled, and maintenance never cancels anything.
+    /// Whether a finding may cancel the live attempt of its repository.
     fn preempts(&self, finding: &Finding, repair: &Repair, attempt: &Attempt) -> bool {
-        let preemptible =
-            self.input.repairs.get(&attempt.repair).is_some_and(Repair::is_preemptible);
-        if !preemptible || repair.is_maintenance() || self.is_obsolete(finding, repair) {
+        let repairs = self.input.repairs;
+        let preemptible = repairs.get(&attempt.repair).is_some_and(Repair::is_preemptible);
+        if !preemptible || repair.step.is_maintenance() || self.is_obsolete(finding, repair) {
             return false;
         }
+        let is_last_replica = finding.priority_class == PriorityClass::LastReplica;
         let urgency = |class, priority| (class == PriorityClass::LastReplica, priority);
-        restores_redundancy(finding, self.input.repairs)
-            || urgency(finding.priority_class, finding.priority)
-                > urgency(attempt.priority_class, attempt.priority)
+        let is_more_urgent = urgency(finding.priority_class, finding.priority)
+            > urgency(attempt.priority_class, attempt.priority);
+        let is_due = !is_optional(finding, repairs);
+        if restores_service(finding, repairs) {
+            true
+        } else if attempt.plan.step == Step::PurgeUnreachable {
+            // A leaked secret stays readable until the purge ends.
+            is_last_replica
+        } else if !attempt.is_optional() {
+            // A cancelled worker runs until its next lease renewal, so two steps that write to the
+            // backup store must not replace each other.
+            is_due && is_more_urgent && !repair.step.is_background()
+        } else if attempt.number > MAX_YIELDS {
+            is_due && (is_last_replica || finding.priority >= REQUEST_PRIORITY)
+        } else {
+            is_more_urgent || displaces_optional(finding, repairs)
+        }
     }
 
     /// Whether the replica has changed since the evaluation, so that the worker's recheck would

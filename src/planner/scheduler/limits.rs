@@ -5,13 +5,16 @@
 //! gets the repair's full limits, so ordinary work cannot starve last replicas. The start rate
 //! applies only to ordinary work: last-replica repairs are rare, back off, and are still subject to
 //! concurrency limits.
+//!
+//! Only the fleet's limit is shared between repairs. Optional work gets at most half of it, because
+//! it may pause for hours while it holds a slot.
 
 use crate::Repair;
 use crate::view::FleetView;
 use crate::view::InFlightLoad;
 use std::collections::{BTreeMap, BTreeSet};
 use trued_model::attempt::{Attempt, Plan};
-use trued_model::finding::{Deferral, PriorityClass};
+use trued_model::finding::{Deferral, Finding, PriorityClass};
 use trued_model::fleet::Fileserver;
 use trued_model::id::{FileserverId, RackId};
 use trued_model::per_id::PerId;
@@ -47,6 +50,8 @@ pub struct LimitTracker<'a> {
     fleet_in_flight: u32,
     /// Attempts of all repairs, by pool kind.
     in_fleet: BTreeMap<PoolKind, u32>,
+    /// Optional attempts of all repairs.
+    optional: u32,
     /// Pools by kind and repair name.
     pools: BTreeMap<PoolKind, BTreeMap<String, Pool>>,
     /// Attempts admitted in the last minute, by repair.
@@ -71,6 +76,7 @@ impl<'a> LimitTracker<'a> {
             fleet,
             fleet_in_flight,
             in_fleet: BTreeMap::new(),
+            optional: 0,
             pools: BTreeMap::new(),
             started: started.clone(),
             busy: PerId::default(),
@@ -79,14 +85,15 @@ impl<'a> LimitTracker<'a> {
         };
         for attempt in running {
             limits.add_attempt(attempt.priority_class, &attempt.repair, &attempt.plan);
+            limits.optional += u32::from(attempt.is_optional());
         }
         limits
     }
 
-    /// Returns the fleet or repair limit that blocks any attempt in this priority class, regardless
-    /// of its plan.
-    pub fn exhausted(&self, class: PriorityClass, repair: &Repair) -> Option<Deferral> {
-        let kind = PoolKind::of(class);
+    /// Returns the fleet or repair limit that blocks any attempt on this finding, regardless of its
+    /// plan.
+    pub fn exhausted(&self, finding: &Finding, repair: &Repair) -> Option<Deferral> {
+        let kind = PoolKind::of(finding.priority_class);
         let at_limit = |limit, per_minute| Deferral::RepairAtLimit {
             repair: repair.name.clone(),
             limit,
@@ -94,6 +101,10 @@ impl<'a> LimitTracker<'a> {
         };
         if count_for(&self.in_fleet, &kind) >= self.fleet_in_flight {
             return Some(Deferral::FleetAtLimit { limit: self.fleet_in_flight });
+        }
+        let optional_limit = (self.fleet_in_flight / 2).max(1);
+        if repair.step.is_optional(finding.priority) && self.optional >= optional_limit {
+            return Some(Deferral::FleetAtLimit { limit: optional_limit });
         }
         if self
             .pool(kind, &repair.name)
@@ -119,12 +130,13 @@ impl<'a> LimitTracker<'a> {
     /// Returns the limit that was reached. Nothing is reserved in that case.
     pub fn reserve(
         &mut self,
-        class: PriorityClass,
+        finding: &Finding,
         repair: &Repair,
         plan: &Plan,
     ) -> Result<(), Deferral> {
-        self.allows(class, repair, plan)?;
-        self.add_attempt(class, &repair.name, plan);
+        self.allows(finding, repair, plan)?;
+        self.add_attempt(finding.priority_class, &repair.name, plan);
+        self.optional += u32::from(plan.step.is_optional(finding.priority));
         *self.started.entry(repair.name.clone()).or_insert(0) += 1;
         // A resync may have to rebuild the replica next to the old one, so reserve its full size.
         if let Some(destination) = plan.destination_id.filter(|_| plan.step.transfers_data()) {
@@ -138,15 +150,10 @@ impl<'a> LimitTracker<'a> {
     ///
     /// # Errors
     /// Returns the limit that was reached.
-    pub fn allows(
-        &self,
-        class: PriorityClass,
-        repair: &Repair,
-        plan: &Plan,
-    ) -> Result<(), Deferral> {
-        let load = self.load(class, repair);
+    pub fn allows(&self, finding: &Finding, repair: &Repair, plan: &Plan) -> Result<(), Deferral> {
+        let load = self.load(finding.priority_class, repair);
         let deferral = endpoints(plan).into_iter().find_map(|id| load.limit_deferral(id));
-        self.exhausted(class, repair).or(deferral).map_or(Ok(()), Err)
+        self.exhausted(finding, repair).or(deferral).map_or(Ok(()), Err)
     }
 
     fn pool(&self, kind: PoolKind, repair: &str) -> Option<&Pool> {

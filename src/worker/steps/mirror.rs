@@ -16,7 +16,9 @@ use trued_model::DurationMs;
 use trued_model::attempt::Attempt;
 use trued_model::checksum::RefTarget;
 use trued_model::humanize::{format_count, truncate};
+use trued_model::id::RepositoryId;
 use trued_model::mirror::{MirrorCredentials, matches_pattern, plan_pull};
+use trued_model::push::RefUpdateError;
 use trued_model::wire::OperationProgress;
 use trued_object_store::StoreError;
 use trued_object_store::lfs::{LfsObject, LfsStore};
@@ -56,9 +58,29 @@ pub(crate) async fn pull_mirror(
         Err(error) => {
             let message = truncate(&format!("{error:#}"), MAX_ERROR_LEN);
             mirrors::record_error(&worker.database, id, &message).await?;
+            if must_wait(worker, id, &error).await? {
+                return Err(StepOutcome::Unavailable(message));
+            }
             Err(StepOutcome::failed(message))
         }
     }
+}
+
+/// Whether a pull ended because the repository cannot take an update at the moment.
+async fn must_wait(
+    worker: &Worker,
+    id: RepositoryId,
+    error: &anyhow::Error,
+) -> trued_db::Result<bool> {
+    use RefUpdateError::{DatabaseDown, NoAuthoritativeReplica, NoQuorum, Push, ShuttingDown};
+    Ok(match error.downcast_ref() {
+        Some(DatabaseDown | NoAuthoritativeReplica | NoQuorum(_) | ShuttingDown) => true,
+        Some(Push(_)) => {
+            let blockers = trued_db::pushes::blockers(&worker.database, id).await?;
+            blockers.open_push.is_some() || blockers.lock.is_some()
+        }
+        _ => false,
+    })
 }
 
 /// One pull of one mirror.

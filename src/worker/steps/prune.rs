@@ -48,12 +48,13 @@ pub(super) async fn prune(ctx: &StepContext<'_>, snapshot: RepositorySnapshot) -
         deleted.push(format_count(response.quarantined, "quarantined replica"));
     }
     if response.orphan {
-        // The goal cannot detect why an orphan must stay, so fail to make attempts back off.
+        // The goal cannot detect why an orphan must stay. Unlike a stale attempt, a wait that
+        // lasts is reported.
         let purged = purge(ctx.worker, ctx.attempt, ctx.control, ctx.barrier).await;
         purged.map_err(|outcome| match outcome {
-            StepOutcome::Stale(reason) => {
-                StepOutcome::failed(format!("cannot delete the orphaned replica yet: {reason}"))
-            }
+            StepOutcome::Stale(reason) => StepOutcome::Unavailable(format!(
+                "cannot delete the orphaned replica yet: {reason}"
+            )),
             other => other,
         })?;
         deleted.push("an orphaned replica".to_owned());

@@ -221,7 +221,7 @@ async fn fenced_checksum(
 }
 
 /// Quarantines a replica in state `removing` and records the result. Idempotent.
-async fn quarantine(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot) -> StepResult {
+pub(super) async fn quarantine(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot) -> StepResult {
     ctx.resume_pushes().await;
     // A route in the routing map may list no other replica.
     route_leases::wait_for_outdated(&ctx.worker.database, ctx.repository()).await;

@@ -137,19 +137,26 @@ async fn reuse_existing(
     ctx: &StepContext<'_>,
     snapshot: &RepositorySnapshot,
 ) -> Result<CopyResponse, StepOutcome> {
-    if let Some(name) =
-        ctx.stored_repository_name().await?.filter(|name| *name != snapshot.repository.name)
-    {
-        let (destination, id) = (snapshot.name(ctx.destination_id()), ctx.repository());
-        return Err(StepOutcome::failed(format!(
-            "{destination} has a replica with ID {id} that belongs to {name}: nothing was \
-             overwritten; an operator must resolve this"
-        )));
-    }
+    require_own_replica(ctx, snapshot).await?;
     let mut response = sync_from_source(ctx, snapshot).await?;
     response.message =
         format!("updated the replica left by an earlier attempt: {}", response.message);
     Ok(response)
+}
+
+/// Fails if the replica on the destination belongs to another repository with the same ID.
+pub(super) async fn require_own_replica(
+    ctx: &StepContext<'_>,
+    snapshot: &RepositorySnapshot,
+) -> Result<(), StepOutcome> {
+    let stored = ctx.stored_repository_name().await?;
+    let Some(name) = stored.filter(|name| *name != snapshot.repository.name) else { return Ok(()) };
+    Err(StepOutcome::failed(format!(
+        "{} has a replica with ID {} that belongs to {name}: nothing was overwritten; an operator \
+         must resolve this",
+        snapshot.name(ctx.destination_id()),
+        ctx.repository()
+    )))
 }
 
 /// Makes the new replica live and returns whether it is in sync. `copied` is the result of this

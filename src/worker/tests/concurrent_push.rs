@@ -55,6 +55,31 @@ on_each_engine! {
         tokio::join!(pushing, checking);
     }
 
+    async fn in_doubt_push_makes_steps_wait_without_failing(scratch) {
+        let steps = [
+            (Step::Verify, None, 1),
+            (Step::Scrub, None, 1),
+            (Step::Resync, Some(1), 3),
+            (Step::Replicate, Some(1), 4),
+            (Step::Move, Some(1), 4),
+            (Step::Remove, None, 1),
+        ];
+        for (step, source, destination) in steps {
+            let mut fleet = fleet(ScratchDatabase::sibling(&scratch).await.unwrap(), 4, 3).await;
+            fleet.query_i64(
+                "INSERT INTO pushes (repository_id, state, base_version, epoch, router, commands, \
+                 voters, opened_at, lease_until) VALUES (1, 'open', 1, 1, 'r', '[]', '[]', 1, 1) \
+                 RETURNING id",
+            ).await;
+            fleet.admit_for(fleet.replica_subject(3), step, source, destination).await;
+            let (outcome, message) = fleet.run_until_idle().await;
+            assert_eq!(outcome, "cancelled", "{step}: {message}");
+            assert_eq!(message, "an in-doubt push must be recovered first", "{step}");
+            let counted = "SELECT count(*) FROM findings WHERE tries > 0 OR repaired_at IS NOT NULL";
+            assert_eq!(fleet.query_i64(counted).await, 0, "{step}");
+        }
+    }
+
     async fn resync_keeps_corrupt_sibling_out_of_sync(scratch) {
         let mut fleet = fleet(scratch, 3, 3).await;
         fleet

@@ -331,6 +331,7 @@ async fn skips_repack_while_replaced_packs_are_in_use() {
     let before = packs();
     let error = storage::repack(&fileserver.store, ID, &operation_context()).await.unwrap_err();
     assert!(error.message.contains("readers are still using them"), "{error}");
+    assert_eq!(error.code, trued_model::wire::RpcErrorCode::Busy, "waiting is not a failure");
     assert_eq!(packs(), before);
     let index = fs::read(fileserver.path().join("objects/pack/multi-pack-index")).unwrap();
     let index = String::from_utf8_lossy(&index);

@@ -280,7 +280,9 @@ impl TestFileserver {
     }
 
     pub(super) async fn scrub(&self) -> VerifyResponse {
-        storage::scrub(&self.store, ID, &operation_context()).await.unwrap()
+        storage::scrub(&self.store, ID, trued_git::GitThrottle::steady(), &operation_context())
+            .await
+            .unwrap()
     }
 
     pub(super) async fn repack(&self) -> RepackResponse {

@@ -252,6 +252,96 @@ fn verify_preempts_scrub_but_not_vice_versa() {
     assert!(verified.describe(1).contains("another attempt is running on this repository"));
 }
 
+/// Builds a finding of repository 1 at the priority that the shipped goals give routine work.
+fn routine(id: i64, step: Step) -> Finding {
+    let on_repository =
+        |priority| Finding { priority, ..finding(id, step, Subject::Repository(RepositoryId(1))) };
+    match step {
+        Step::BackUp => on_repository(40),
+        Step::PullMirror => on_repository(15),
+        Step::VerifyBackup => on_repository(20),
+        Step::ExpireBackups => on_repository(10),
+        Step::RecoverPush => on_repository(400),
+        _ => replica_finding(id, step, 1, 1),
+    }
+}
+
+fn while_running(running: &Finding, waiting: Finding) -> SchedulerFixture {
+    SchedulerFixture::new(4, 4)
+        .with_repository(1, &[1, 2, 3])
+        .with_running(running, 1)
+        .with_finding(waiting)
+}
+
+#[test]
+fn optional_work_gives_way_to_all_due_work() {
+    for optional in [Step::Scrub, Step::Repack, Step::Verify, Step::VerifyBackup] {
+        for due in [Step::BackUp, Step::PullMirror, Step::Purge, Step::PurgeUnreachable] {
+            let fixture = while_running(&routine(1, optional), routine(2, due));
+            assert_eq!(preemptions(&fixture), 1, "{due} preempts {optional}");
+            let fixture = while_running(&routine(1, due), routine(2, optional));
+            assert_eq!(preemptions(&fixture), 0, "{optional} does not preempt {due}");
+            let fixture = SchedulerFixture::new(3, 3)
+                .with_repository(1, &[1, 2, 3])
+                .with_finding(routine(1, optional))
+                .with_finding(routine(2, due));
+            for seed in 0..8 {
+                let first = fixture.admit(seed).remove(0);
+                assert!(matches!(first, Admission::Admit { finding: 1, .. }), "{due}: {first:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn optional_work_that_keeps_yielding_finishes_unless_an_operator_waits() {
+    let mut fixture = while_running(&routine(1, Step::Scrub), routine(2, Step::BackUp));
+    fixture.running[0].number = MAX_YIELDS + 1;
+    assert_eq!(preemptions(&fixture), 0);
+    fixture.findings[0].priority = REQUEST_PRIORITY;
+    assert_eq!(preemptions(&fixture), 1);
+}
+
+#[test]
+fn optional_work_leaves_fleet_slots_for_due_work() {
+    let mut fixture = SchedulerFixture::new(3, 3);
+    fixture.fleet_in_flight = 2;
+    for id in 1..=3 {
+        let step = if id == 3 { Step::Purge } else { Step::Repack };
+        let finding = Finding { priority: 10, ..replica_finding(id, step, id, 1) };
+        fixture = fixture.with_repository(id, &[1, 2, 3]).with_finding(finding);
+    }
+    assert!(fixture.describe(1).contains("replica:3:1: purge on fs-01"), "{}", fixture.describe(1));
+}
+
+#[test]
+fn writers_of_the_backup_store_do_not_preempt_each_other() {
+    let fixture = while_running(&routine(1, Step::ExpireBackups), routine(2, Step::BackUp));
+    assert_eq!(preemptions(&fixture), 0);
+}
+
+#[test]
+fn purge_of_a_secret_yields_only_to_restore_service() {
+    let purge = routine(1, Step::PurgeUnreachable);
+    assert_eq!(preemptions(&while_running(&purge, deep_check(2, 2))), 0);
+    assert_eq!(preemptions(&while_running(&purge, under_replicated(2, 1))), 1);
+}
+
+#[test]
+fn push_recovery_goes_before_checks_and_resyncs() {
+    let recovery = routine(3, Step::RecoverPush);
+    assert_eq!(preemptions(&while_running(&deep_check(1, 1), recovery.clone())), 1);
+    let fixture = SchedulerFixture::new(3, 3)
+        .with_repository(1, &[1, 2, 3])
+        .with_stale_replica(1, 2)
+        .with_finding(deep_check(1, 1))
+        .with_finding(Finding { priority: 500, ..replica_finding(2, Step::Resync, 1, 2) })
+        .with_finding(recovery);
+    for seed in 0..8 {
+        assert!(matches!(fixture.admit(seed)[0], Admission::Admit { finding: 2, .. }));
+    }
+}
+
 #[test]
 fn preempts_verify_only_if_urgent_repair_can_start() {
     let fixture = SchedulerFixture::new(3, 3)

@@ -41,7 +41,7 @@ pub(super) async fn read(
     let first = usize::try_from(repository.id.0 + i64::from(attempt.number)).unwrap_or(0);
     let first = first.checked_rem(replicas.len()).unwrap_or(0);
     replicas.rotate_left(first);
-    let mut failure = StepOutcome::failed("no healthy replica is reachable");
+    let mut failure = StepOutcome::Unavailable("no healthy replica is reachable".into());
     for replica in &replicas {
         match Box::pin(read_replica(worker, &replica.endpoint, repository, haves)).await {
             Ok(content) => return Ok(content),
@@ -63,9 +63,13 @@ async fn read_replica(
     let rpc_error = |error| StepOutcome::from_rpc_error(error, None);
     let listed = worker.agents.select_refs(agent, id, format, &client, &all, timeout).await;
     let (checksum, listing) = listed.map_err(rpc_error)?;
-    let version = version_of(worker, repository, &checksum).await?.ok_or_else(|| {
-        StepOutcome::failed(format!("{} does not have the authoritative checksum", agent.name))
-    })?;
+    let Some(version) = version_of(worker, repository, &checksum).await? else {
+        if pushes::blockers(&worker.database, id).await?.open_push.is_some() {
+            return Err(StepOutcome::Unavailable("a push is still in progress".into()));
+        }
+        let message = format!("{} does not have the authoritative checksum", agent.name);
+        return Err(StepOutcome::failed(message));
+    };
     let list = listing.refs.into_iter().map(|(name, target)| (name.0, target)).collect();
     let refs = RefSnapshot { head: listing.head, list };
     let mut wants = refs.tips();
