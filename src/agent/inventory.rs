@@ -168,6 +168,11 @@ impl Inventory {
         self.inner.lock().entries.get(&id).is_some_and(|entry| entry.changed)
     }
 
+    /// Whether a repair is writing to the repository.
+    pub(super) fn is_being_written(&self, id: RepositoryId) -> bool {
+        self.inner.lock().is_being_written(id)
+    }
+
     /// Records that the agent modified or verified this repository. See
     /// [`super::store::ReplicaStore::record_write`].
     pub(super) fn record_write(&self, id: RepositoryId) -> io::Result<i64> {

@@ -77,6 +77,18 @@ where
         .into_response()
 }
 
+/// Like [`ndjson_stream`], for a step of a push. The progress lines only show that the agent is
+/// alive while it waits for its disk. A disconnect drops `step`.
+pub(super) fn push_step<T: Serialize + Send + 'static>(
+    tasks: &Shutdown,
+    step: impl Future<Output = Result<T, RpcError>> + Send + 'static,
+) -> Response {
+    ndjson_stream(tasks, CancellationToken::new(), |work| async move {
+        let result = work.cancel.run_until_cancelled(step).await;
+        result.unwrap_or_else(|| Err(RpcError::new(RpcErrorCode::Cancelled, "the caller left")))
+    })
+}
+
 /// Runs an operation that returns a single value. A disconnect cancels the token, but `tasks` still
 /// awaits the operation.
 ///

@@ -28,7 +28,7 @@ use trued_model::wire::{RpcError, RpcErrorCode};
 
 use super::fencing::PushPurpose;
 use super::server::AgentState;
-use super::storage::{self, PreparedPush};
+use super::storage;
 use super::store::OperationContext;
 use sessions::ActiveBatch;
 
@@ -56,9 +56,9 @@ pub struct PushSettings {
     /// time. A waiting push is indistinguishable from one whose router has died. Default: 30
     /// seconds, well below the time that a repack waits.
     pub pin_timeout: Duration,
-    /// How long a push stays prepared after its vote: a base time plus a time per command. Default:
-    /// ten seconds plus one millisecond.
-    pub prepare_timeout: (Duration, Duration),
+    /// How long a push stays prepared after its vote, or after the router last renewed it. Default:
+    /// ten seconds.
+    pub prepare_timeout: Duration,
     /// Loose ref threshold and idle time. Above the threshold, refs are packed after a push once
     /// the repository has been idle for that time, because a new push would cancel the packing.
     /// Default: 2,000 refs, which take 50 ms to read, and ten seconds.
@@ -73,7 +73,7 @@ impl Default for PushSettings {
             announce_timeout: Duration::from_mins(1),
             ready_timeout: Duration::from_mins(10),
             pin_timeout: Duration::from_secs(30),
-            prepare_timeout: (Duration::from_secs(10), Duration::from_millis(1)),
+            prepare_timeout: Duration::from_secs(10),
             pack_refs_after: (2_000, Duration::from_secs(10)),
         }
     }
@@ -111,7 +111,7 @@ pub(super) async fn prepare(
 /// Commits or aborts a prepared push. For a limited time, a retry returns the same response.
 ///
 /// # Errors Returns `NotFound` for an unknown push, or `Cancelled` if it has already ended another
-/// way. See also [`PreparedPush::commit`].
+/// way. See also [`storage::PreparedPush::commit`].
 pub(super) async fn finish(
     agent: &AgentState,
     id: RepositoryId,
@@ -161,7 +161,7 @@ async fn run_push(
     batch.prepared(epoch, decision_sender);
     let vote_delivered = vote_sender.send(Ok(vote)).is_ok();
     let decision = if vote_delivered {
-        wait_for_decision(&agent, &prepared, decision_receiver, &writer.cancel).await
+        wait_for_decision(&batch, decision_receiver, &writer.cancel).await
     } else {
         None
     };
@@ -232,18 +232,15 @@ async fn pack_refs_when_idle(
 /// Waits for the decision to commit or abort. Returns `None` on a fence, a newer push, shutdown or
 /// timeout.
 async fn wait_for_decision(
-    agent: &AgentState,
-    prepared: &PreparedPush,
+    batch: &ActiveBatch,
     mut decision_receiver: mpsc::Receiver<PushDecision>,
     cancel: &CancellationToken,
 ) -> Option<PushDecision> {
-    let (base, per_command) = agent.pushes.settings().prepare_timeout;
-    let count = u32::try_from(prepared.count()).unwrap_or(u32::MAX);
     tokio::select! {
         biased;
         () = cancel.cancelled() => None,
         decision = decision_receiver.recv() => decision,
-        () = tokio::time::sleep(base + per_command.saturating_mul(count)) => None,
+        () = batch.abandoned() => None,
     }
 }
 

@@ -1,5 +1,5 @@
-//! Keeps the ref checksum and loose refs of recently pushed replicas, so that a push reads only the
-//! refs that it changes.
+//! Keeps the ref checksum and loose refs of recently used replicas, so that a push reads only the
+//! refs that it changes, and a listing need not parse `packed-refs`.
 //!
 //! An entry is used without reading the loose refs only if the last change was this agent's push,
 //! and the metadata of a few files is unchanged since. They include a ref that it wrote, so a
@@ -133,7 +133,17 @@ impl RefCache {
         Ok(LockedRefs { cache: Arc::clone(self), source, view })
     }
 
-    fn load(&self, source: &RefSource, force: bool) -> Result<Arc<RefView>, RpcError> {
+    /// Returns the kept refs, however old, if they were read from the current `packed-refs`.
+    pub(crate) fn peek(&self, source: &RefSource) -> Option<Arc<RefView>> {
+        let view = Arc::clone(&self.0.lock().by_id.get(&source.id)?.view);
+        (view.format() == source.format && view.has_current_packed_refs()).then_some(view)
+    }
+
+    /// Returns the replica's refs. With `force`, reads the loose refs even if the entry is valid.
+    ///
+    /// # Errors
+    /// Returns `Corrupt` or `Busy`.
+    pub(crate) fn load(&self, source: &RefSource, force: bool) -> Result<Arc<RefView>, RpcError> {
         let cached = self.0.lock().by_id.get(&source.id).cloned();
         let view = match &cached {
             Some(entry) if !force && entry.validity.is_current() => {

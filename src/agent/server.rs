@@ -224,6 +224,7 @@ fn routes(agent: &Arc<AgentState>) -> Router {
         .route("/v1/traffic", get(metadata::traffic))
         .route("/v1/quarantine", get(repairs::list_quarantine))
         .route("/v1/repositories/{id}/refs", get(objects::list_refs).post(objects::select_refs))
+        .route("/v1/repositories/{id}/version", get(objects::version))
         .route("/v1/repositories/{id}/inspect", post(objects::inspect))
         .route("/v1/repositories/{id}/pins", post(objects::pin))
         .route("/v1/repositories/{id}/pins/{pin}", delete(objects::release))
@@ -248,6 +249,7 @@ fn routes(agent: &Arc<AgentState>) -> Router {
             put(pushes::pack).get(pushes::staged_pack),
         )
         .route("/v1/repositories/{id}/pushes/{ingest}/prepare", post(pushes::prepare))
+        .route("/v1/repositories/{id}/pushes/{ingest}/renew", post(pushes::renew))
         .route("/v1/repositories/{id}/pushes/{ingest}/finish", post(pushes::finish))
         .route("/v1/repositories/{id}/fence", post(pushes::fence))
         .route("/v1/repositories/{id}/catch-up", post(pushes::resync_for_recovery))

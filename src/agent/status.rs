@@ -26,8 +26,9 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 const SELF_TEST_INTERVAL: Duration = Duration::from_secs(10);
 /// A disk that takes longer than this for one sample is reported as unresponsive.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout of the self-test.
-const SELF_TEST_TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout of the self-test. A failure stops pushes to this fileserver, so it must allow for
+/// several syncs on a disk that is merely busy.
+const SELF_TEST_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// Samples the fileserver's health in the background.
 #[derive(Debug)]

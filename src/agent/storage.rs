@@ -18,6 +18,7 @@ mod peer;
 mod prune;
 mod push;
 mod quarantine;
+pub(crate) mod ref_check;
 mod ref_writer;
 mod repack;
 mod replica_dir;
@@ -73,6 +74,7 @@ pub async fn checksum(
     // The caller may declare these refs authoritative, even if this agent did not write them.
     store.cache.invalidate(id, crate::fetch_cache::Scope::Tags);
     store.refs.expire(id);
+    store.ref_checks.forget(id);
     let checksum = refs.checksum(&store.key, format);
     Ok(ChecksumResponse { checksum, refs: refs.count(), journal_version })
 }
@@ -288,8 +290,13 @@ pub async fn select_refs(
 ) -> Result<Vec<u8>, RpcError> {
     let source = replica_dir::open(store, id).await?.ref_source(store, id);
     let cache = Arc::clone(&store.refs);
+    let inventory = Arc::clone(&store.inventory);
     disk::blocking(move || {
-        let (checksum, refs) = cache.select(&source, &selection)?;
+        let (checksum, refs) = cache.select(&source, &selection).inspect_err(|error| {
+            if error.code == RpcErrorCode::Corrupt {
+                inventory.flag(id);
+            }
+        })?;
         let checksum = serde_json::to_vec(&checksum).map_err(|error| {
             RpcError::new(RpcErrorCode::Failed, format!("cannot encode a checksum: {error}"))
         })?;

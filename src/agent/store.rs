@@ -12,6 +12,7 @@ use super::pins::PackPins;
 use super::ref_cache::RefCache;
 use super::space::SpaceTracker;
 use super::storage::pack_verifier::CheckQueue;
+use super::storage::ref_check::RefChecks;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,6 +50,8 @@ pub struct ReplicaStore {
     pub(super) cache: Arc<FetchCache>,
     /// The ref checksums of recently pushed replicas.
     pub(super) refs: Arc<RefCache>,
+    /// What reads need to tell a later push from damage.
+    pub(super) ref_checks: Arc<RefChecks>,
     pub(super) space: Arc<SpaceTracker>,
     /// Pack pins of current readers.
     pub(super) pins: Arc<PackPins>,
@@ -94,6 +97,7 @@ impl ReplicaStore {
             signer,
             peers,
             refs: inventory.ref_cache(),
+            ref_checks: Arc::default(),
             inventory,
             cache,
             space,
@@ -119,6 +123,7 @@ impl ReplicaStore {
     /// During a verification this accepts nothing. The server accepts the fingerprint taken at the
     /// start once the verification completes.
     pub async fn record_write(&self, id: RepositoryId) -> i64 {
+        self.ref_checks.forget(id);
         let inventory = Arc::clone(&self.inventory);
         self.update_inventory(id, move || inventory.record_write(id)).await
     }

@@ -6,7 +6,7 @@
 //!
 //! Git exits with the same status for a bad request and for a corrupt replica. The agent therefore
 //! reports the exit to the router, which compares replicas. The agent flags a replica itself only
-//! if no client chose git's input.
+//! if no client chose git's input, or if its refs fail [`crate::storage::ref_check`].
 
 mod body;
 mod command;
@@ -32,7 +32,7 @@ use trued_model::client::Client;
 use trued_model::hidden_refs::HiddenRefs;
 use trued_model::id::RepositoryId;
 use trued_model::traffic::{AdmissionMode, CacheResult, Operation, OperationOutcome};
-use trued_model::wire::read::{CloneFilter, FailureKind, Frame, GitFailure, ReadService};
+use trued_model::wire::read::{CloneFilter, FailureKind, Frame, GitFailure, ReadService, RefState};
 use trued_model::wire::{RpcError, RpcErrorCode};
 use trued_runtime::fair_share::FairPermit;
 use trued_runtime::memory::MemoryBudget;
@@ -118,6 +118,8 @@ pub(super) struct ReadOptions {
     pub(super) protocol: Option<&'static str>,
     pub(super) filters: Vec<CloneFilter>,
     pub(super) hidden_refs: HiddenRefs,
+    /// The oldest refs that the replica may list, if the caller knows them.
+    pub(super) expected_refs: Option<RefState>,
     /// Object directory of an uncommitted push, served in addition to the replica's objects.
     pub(super) staged_objects: Option<PathBuf>,
 }
@@ -368,6 +370,8 @@ impl ParsedRead {
             protocol,
             filters,
             hidden_refs,
+            // An entry was checked when it was filled, and every write removes it.
+            expected_refs: _,
             staged_objects: _,
         } = &self.options;
         let options = format!("{:?}", (caller, service, protocol, filters, hidden_refs.patterns()));
@@ -390,7 +394,9 @@ fn to_rpc_error(failure: GitFailure) -> RpcError {
         }
         FailureKind::Overloaded => RpcErrorCode::OverShare,
         FailureKind::Interrupted => RpcErrorCode::Failed,
-        FailureKind::Transfer | FailureKind::Other => RpcErrorCode::Corrupt,
+        FailureKind::WrongRefs | FailureKind::Transfer | FailureKind::Other => {
+            RpcErrorCode::Corrupt
+        }
     };
     RpcError::new(code, failure.reason)
 }

@@ -215,6 +215,8 @@ impl WriteGates {
 pub struct BlockingPush {
     /// Push ID.
     pub id: i64,
+    /// The push's epoch, which every takeover raises.
+    pub epoch: i64,
     /// Remaining lease time. If negative, any process may recover the push.
     pub left_ms: DurationMs,
     /// Why automatic recovery is impossible, if it is.
@@ -254,7 +256,7 @@ pub async fn blockers(db: &Database, repository: RepositoryId) -> Result<PushBlo
             .sql_context(context)?;
     let gates = gates.unwrap_or_default();
     let open_push: Option<BlockingPush> = on!(db, p => sqlx::query_as(
-        "/* pushes::ahead */ SELECT id, lease_until - (SELECT now \
+        "/* pushes::ahead */ SELECT id, epoch, lease_until - (SELECT now \
          FROM clock) AS left_ms, undecided FROM pushes WHERE repository_id = $1 AND state = 'open'",
     )
     .bind(repository).fetch_optional(p).await)
@@ -413,7 +415,7 @@ async fn check_blockers(
         return Ok(Some(OpenOutcome::Locked(lock)));
     }
     let open_push: Option<BlockingPush> = within!(tx, c => sqlx::query_as(
-        "/* pushes::busy */ SELECT id, lease_until - (SELECT now \
+        "/* pushes::busy */ SELECT id, epoch, lease_until - (SELECT now \
          FROM clock) AS left_ms, undecided FROM pushes WHERE repository_id = $1 AND state = 'open'",
     )
     .bind(row.id).fetch_optional(c).await)

@@ -1,12 +1,13 @@
 //! Router queries: resolving names to readable replicas, and storing observations of fileserver
 //! health.
 
-use super::values::parse_enum;
+use super::values::{checksum, parse_enum, to_u32};
 use super::{Database, DatabaseError, Result, SqlContext, on, on_writer};
 use sqlx::types::Json;
 use trued_model::fleet::{Health, Intent, ReplicaState};
 use trued_model::grant::Endpoint;
 use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::wire::read::RefState;
 use trued_model::{DurationMs, Timestamp};
 
 /// A repository and its readable replicas.
@@ -18,6 +19,31 @@ pub struct Route {
     pub name: String,
     /// In-sync replicas that are live or leaving.
     pub replicas: Vec<ReadReplica>,
+    /// The other live or leaving replicas. They can catch up and vote after the route was read.
+    pub out_of_sync: Vec<ReadReplica>,
+    /// The authoritative refs. `None` until the repository has been created.
+    pub refs: Option<RefState>,
+    /// The voter count, from which the write quorum is computed.
+    pub voter_count: u32,
+    /// Whether the route comes from a router's cache because the database is down. Its replicas
+    /// may then have missed pushes.
+    pub is_fallback: bool,
+}
+
+impl Route {
+    /// Returns a route without replicas.
+    #[must_use]
+    pub const fn empty(id: RepositoryId, name: String) -> Self {
+        Self {
+            id,
+            name,
+            replicas: Vec::new(),
+            out_of_sync: Vec::new(),
+            refs: None,
+            voter_count: 0,
+            is_fallback: false,
+        }
+    }
 }
 
 /// A readable replica and its fileserver's state at query time.
@@ -41,12 +67,17 @@ pub struct ReadReplica {
     pub state: ReplicaState,
 }
 
-/// A repository joined with one readable replica. The replica columns are null if it has none.
+/// A repository joined with one of its replicas. The replica columns are null if it has none.
 #[derive(sqlx::FromRow)]
 struct RouteRow {
     id: RepositoryId,
     name: String,
+    version: i64,
+    checksum: Option<Vec<u8>>,
+    checksum_key: Option<i64>,
+    voter_count: i64,
     fileserver_id: Option<FileserverId>,
+    in_sync: Option<bool>,
     state: Option<String>,
     fileserver: Option<String>,
     url: Option<String>,
@@ -65,25 +96,36 @@ struct RouteRow {
 /// Fails on a database error.
 pub async fn by_name(db: &Database, name: &str, fallback: &str) -> Result<Option<Route>> {
     let rows: Vec<RouteRow> = on!(db, p => sqlx::query_as(
-        "/* routing::by_name */ SELECT r.id, r.name, p.fileserver_id, p.state, f.name AS \
-         fileserver, f.url, k.name AS rack, f.intent, f.health, f.empty_since, f.load, \
-         c.public_key, c.next_public_key \
-         FROM repositories r LEFT JOIN replicas p ON p.repository_id = r.id AND p.in_sync \
-         AND p.state IN ('live', 'leaving') LEFT JOIN fileservers f ON f.id = p.fileserver_id \
-         LEFT JOIN components c ON c.id = f.name AND c.revoked_at IS NULL \
-         LEFT JOIN racks k ON k.id = f.rack_id WHERE r.name IN ($1, $2) AND r.removed_at IS NULL \
+        r"/* routing::by_name */
+        SELECT r.id, r.name, r.version, r.checksum, r.checksum_key, r.voter_count,
+               p.fileserver_id, p.in_sync, p.state,
+               f.name AS fileserver, f.url, k.name AS rack, f.intent, f.health, f.empty_since,
+               f.load, c.public_key, c.next_public_key
+          FROM repositories r
+          LEFT JOIN replicas p ON p.repository_id = r.id AND p.state IN ('live', 'leaving')
+          LEFT JOIN fileservers f ON f.id = p.fileserver_id
+          LEFT JOIN components c ON c.id = f.name AND c.revoked_at IS NULL
+          LEFT JOIN racks k ON k.id = f.rack_id
+         WHERE r.name IN ($1, $2) AND r.removed_at IS NULL
          ORDER BY r.id, p.fileserver_id",
     )
     .bind(name).bind(fallback).fetch_all(p).await)
     .sql_context("looking up a repository's route")?;
     let exact = rows.iter().any(|row| row.name == name);
-    let mut route: Option<Route> = None;
-    for row in rows.into_iter().filter(|row| !exact || row.name == name) {
-        let (id, name) = (row.id, row.name.clone());
-        let route = route.get_or_insert_with(|| Route { id, name, replicas: Vec::new() });
-        route.replicas.extend(replica_from_row(row)?);
+    let mut rows = rows.into_iter().filter(|row| !exact || row.name == name).peekable();
+    let Some(first) = rows.peek() else { return Ok(None) };
+    let checksum = checksum(first.checksum.as_deref(), first.checksum_key)?;
+    let mut route = Route {
+        refs: checksum.map(|checksum| RefState { version: first.version, checksum }),
+        voter_count: to_u32(first.voter_count, "voter_count")?,
+        ..Route::empty(first.id, first.name.clone())
+    };
+    for row in rows {
+        let list =
+            if row.in_sync == Some(true) { &mut route.replicas } else { &mut route.out_of_sync };
+        list.extend(replica_from_row(row)?);
     }
-    Ok(route)
+    Ok(Some(route))
 }
 
 /// Like [`by_name`], but falls back to former names. The route always has the repository's current
@@ -109,7 +151,7 @@ pub async fn resolve(db: &Database, name: &str, fallback: &str) -> Result<Option
     let Some((id, name)) = renamed else { return Ok(None) };
     // A second rename between the queries must not look like a free name, which a push could claim.
     let route = by_name(db, &name, &name).await?.filter(|route| route.id == id);
-    Ok(Some(route.unwrap_or(Route { id, name, replicas: Vec::new() })))
+    Ok(Some(route.unwrap_or(Route::empty(id, name))))
 }
 
 fn replica_from_row(row: RouteRow) -> Result<Option<ReadReplica>> {

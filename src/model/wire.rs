@@ -27,14 +27,16 @@
 //! | `PUT /v1/repositories/{id}/identity` (body [`ReplicaIdentity`]) | repair | 204 |
 //! | `GET /v1/contents?after=ID&limit=N` | observe | [`ContentsPage`](super::contents::ContentsPage) |
 //! | `POST /v1/repositories/{id}/inspect` (body [`InspectRequest`](read::InspectRequest)) | read | [`InspectResponse`](read::InspectResponse) |
-//! | `POST /v1/repositories/{id}/pushes` (body [`IngestRequest`](push::IngestRequest)) | push | [`IngestResponse`](push::IngestResponse) |
+//! | `POST /v1/repositories/{id}/pushes` (body [`IngestRequest`](push::IngestRequest)) | push | stream of [`StreamMessage`]`<`[`IngestResponse`](push::IngestResponse)`>` |
 //! | `PUT /v1/repositories/{id}/pushes/{ingest}/pack` (body: a pack, or empty) | push | stream of [`StreamMessage`]`<`[`IngestResult`](push::IngestResult)`>` |
-//! | `POST /v1/repositories/{id}/pushes/{ingest}/prepare` (body [`PrepareRequest`](push::PrepareRequest)) | push, with epoch | [`Vote`](push::Vote) |
-//! | `POST /v1/repositories/{id}/pushes/{ingest}/finish` (body [`FinishRequest`](push::FinishRequest)) | push, with epoch | [`FinishResponse`](push::FinishResponse) |
+//! | `POST /v1/repositories/{id}/pushes/{ingest}/prepare` (body [`PrepareRequest`](push::PrepareRequest)) | push, with epoch | stream of [`StreamMessage`]`<`[`Vote`](push::Vote)`>` |
+//! | `POST /v1/repositories/{id}/pushes/{ingest}/renew` | push | 204 |
+//! | `POST /v1/repositories/{id}/pushes/{ingest}/finish` (body [`FinishRequest`](push::FinishRequest)) | push, with epoch | stream of [`StreamMessage`]`<`[`FinishResponse`](push::FinishResponse)`>` |
 //! | `DELETE /v1/repositories/{id}/pushes/{ingest}` | push | 204 |
-//! | `POST /v1/repositories/{id}/fence` (body [`FenceRequest`](push::FenceRequest)) | recover-push, with epoch | [`FenceResponse`](push::FenceResponse) |
+//! | `POST /v1/repositories/{id}/fence` (body [`FenceRequest`](push::FenceRequest)) | recover-push, with epoch | stream of [`StreamMessage`]`<`[`FenceResponse`](push::FenceResponse)`>` |
 //! | `POST /v1/repositories/{id}/catch-up` (body [`ResyncRequest`]) | recover-push, with source and epoch | stream of [`StreamMessage`]`<`[`CopyResponse`]`>` |
 //! | `GET /v1/repositories/{id}/refs` | read | text, see below |
+//! | `GET /v1/repositories/{id}/version` | read | [`RefState`](read::RefState) |
 //! | `POST /v1/repositories/{id}/pins` | read | [`Manifest`] |
 //! | `GET /v1/repositories/{id}/files/{path}` with `Range` | read | contents of a manifest file |
 //! | `DELETE /v1/repositories/{id}/pins/{pin}`, with `?corrupt=true` if the data was corrupt | read | 204 |

@@ -100,7 +100,8 @@ impl SuspectReplicas {
         }
     }
 
-    fn insert(&self, id: RepositoryId, fileserver: FileserverId) {
+    /// Makes reads try the replica last.
+    pub(crate) fn insert(&self, id: RepositoryId, fileserver: FileserverId) {
         let (mut expiries, now) = (self.expiries.lock(), Instant::now());
         expiries.retain(|_, expiry| *expiry > now);
         if expiries.len() < MAX_SUSPECTS {

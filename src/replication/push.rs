@@ -34,6 +34,7 @@ mod advertise;
 mod batch;
 pub mod commands;
 mod commit;
+mod deadline;
 mod fanout;
 pub mod pktline;
 mod policy;
@@ -79,19 +80,19 @@ pub struct PushSettings {
     pub max_repository_size: i64,
     /// Maximum number of ref updates in one push.
     pub max_ref_updates: usize,
-    /// How long a push waits for earlier pushes.
+    /// How long a push waits for earlier pushes, unless a slow one is still running.
     pub queue_timeout: Duration,
     /// Lease duration of an open push.
     pub lease: Duration,
-    /// How long a replica may accept no data before it is dropped.
+    /// How long a replica that the quorum does not need may accept no data before it is dropped.
     pub stall_timeout: Duration,
     /// Timeout for listing a replica's refs.
     pub list_refs_timeout: Duration,
-    /// Timeout for short agent calls.
+    /// Timeout for short agent calls, and idle timeout for the steps that wait for a disk.
     pub rpc_timeout: Duration,
     /// Idle timeout for an agent that is checking a pack.
     pub idle_timeout: Duration,
-    /// How long to wait for the remaining replicas after a quorum has responded.
+    /// Minimum wait for the remaining replicas after a quorum has responded.
     pub straggler_timeout: Duration,
     /// Interval between keepalives to a waiting client.
     pub keepalive_interval: Duration,
@@ -123,12 +124,6 @@ impl Default for PushSettings {
     }
 }
 
-/// A cache of the replicas that may serve reads of each repository.
-pub trait RouteInvalidator: std::fmt::Debug + Send + Sync {
-    /// Invalidates a repository's cached route after its set of readable replicas changed.
-    fn invalidate(&self, name: &str);
-}
-
 /// Shared state and dependencies for coordinating pushes.
 #[derive(Debug)]
 pub struct PushCoordinator {
@@ -146,8 +141,6 @@ pub struct PushCoordinator {
     pub pre_receive_hook: Option<PreReceiveHook>,
     /// Triggers goal evaluation when a replica misses a push.
     pub reconcile_trigger: ReconcileTrigger,
-    /// The router's route cache, invalidated when a replica misses a push.
-    pub route_cache: OnceLock<Arc<dyn RouteInvalidator>>,
     /// The router's fileserver health tracker, updated by pushes as well as reads.
     pub health_tracker: OnceLock<Arc<HealthTracker>>,
     /// The pushes that wait for each repository.
@@ -163,8 +156,8 @@ pub struct PushCoordinator {
 }
 
 impl PushCoordinator {
-    /// Creates a coordinator for updates by the server, with default settings. It has no hook or
-    /// route cache, and exports no metrics: those cover only client pushes.
+    /// Creates a coordinator for updates by the server, with default settings. It has no hook, and
+    /// exports no metrics: those cover only client pushes.
     #[must_use]
     pub fn for_server(
         name: &str,
@@ -181,7 +174,6 @@ impl PushCoordinator {
             settings: PushSettings::default(),
             pre_receive_hook: None,
             reconcile_trigger: ReconcileTrigger::new(),
-            route_cache: OnceLock::new(),
             health_tracker: OnceLock::new(),
             queues: PushQueues::default(),
             memory: MemoryBudget::process(),

@@ -40,7 +40,8 @@ const MAX_ROUNDS: usize = 3;
 pub struct RecoveryTimeouts {
     /// Lease duration of the push row during recovery.
     pub lease: Duration,
-    /// Timeout for a voter to stop running pushes and report its checksum.
+    /// Idle timeout for a voter that stops running pushes and reports its checksum. Also how long
+    /// to wait for it once a quorum has responded.
     pub fence: Duration,
     /// How long to wait for the remaining replicas after a matching quorum has decided the push.
     pub straggler: Duration,
@@ -257,9 +258,16 @@ impl PushRecovery<'_> {
         let mut requests: FuturesUnordered<_> = requests.collect();
         let mut straggler_wait = StragglerWait::new(self.timeouts.straggler);
         let (mut fenced, mut ahead): (Vec<FencedVoter>, Vec<&Endpoint>) = (Vec::new(), Vec::new());
-        while let Some((response, higher_epoch)) =
-            straggler_wait.next(&mut requests, is_decided(takeover, &fenced, open)).await
-        {
+        loop {
+            let next = straggler_wait.next(&mut requests, is_decided(takeover, &fenced, open));
+            // Further responses may save a catch-up, but are not worth waiting for a hung disk.
+            let next = if matches!(decide(&takeover.voters, &fenced, open), RecoveryDecision::Wait)
+            {
+                next.await
+            } else {
+                tokio::time::timeout(self.timeouts.fence, next).await.unwrap_or(None)
+            };
+            let Some((response, higher_epoch)) = next else { break };
             fenced.extend(response);
             ahead.extend(higher_epoch);
         }
@@ -511,7 +519,7 @@ async fn wait_for_stall(
 }
 
 /// Tracks the deadline for stragglers.
-struct StragglerWait {
+pub(crate) struct StragglerWait {
     started: Instant,
     min_wait: Duration,
     until: Option<Instant>,
@@ -520,13 +528,13 @@ struct StragglerWait {
 impl StragglerWait {
     /// Starts the timer. Once there are enough responses, stragglers get the elapsed time or
     /// `min_wait`, whichever is longer.
-    fn new(min_wait: Duration) -> Self {
+    pub(crate) fn new(min_wait: Duration) -> Self {
         Self { started: Instant::now(), min_wait, until: None }
     }
 
     /// Returns the next response, or `None` if all have arrived or the deadline has passed.
     /// `enough` is whether the earlier responses suffice.
-    async fn next<F: Future>(
+    pub(crate) async fn next<F: Future>(
         &mut self,
         pending: &mut FuturesUnordered<F>,
         enough: bool,

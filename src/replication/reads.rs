@@ -7,6 +7,9 @@
 //! A read that an agent sheds is not a failure of either kind: the next replica is tried, and
 //! nothing is recorded against the first.
 //!
+//! Each try carries the authoritative checksum, and an agent refuses to list other refs. While the
+//! database is down, the replicas themselves determine which of them are current; see [`fallback`].
+//!
 //! A slow ref listing is also sent to the next replica; see [`super::hedge`]. Debug rules apply to
 //! each try; see [`super::debug_rules`].
 //!
@@ -16,6 +19,8 @@
 //! long one starts streaming after 64 KiB or one second. This adds a little latency to the first
 //! byte in exchange for fewer client-visible errors.
 
+mod fallback;
+mod faults;
 mod inspect;
 
 use std::collections::VecDeque;
@@ -29,11 +34,12 @@ use futures::{FutureExt as _, StreamExt as _};
 use tokio::time::Instant;
 use trued_db::routing::{ReadReplica, Route};
 use trued_model::debug_rule::ReadKind;
+use trued_model::fleet::Health;
 use trued_model::id::RepositoryId;
 use trued_model::rng::Rng;
 use trued_model::routing_rules::Reader;
 use trued_model::wire::RpcErrorCode;
-use trued_model::wire::read::{FailureKind, Frame, GitFailure};
+use trued_model::wire::read::{FailureKind, Frame, GitFailure, RefState};
 use trued_rpc::{AgentClient, CallError, ErrorClass, Frames, GitReadOptions};
 use trued_runtime::telemetry::metrics::router::RouterMetrics;
 
@@ -46,9 +52,15 @@ use super::read_context::ReadContext;
 use super::replay::ReplayableBody;
 use super::rule_store::RuleStore;
 use crate::health_tracker::RequestOutcome;
+use faults::ReplicaFault;
+
+pub use faults::ReplicaFaults;
 
 /// Pause after the first round over all replicas. It doubles after each round.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
+/// How long a read is retried if no replica is expected to return soon. Covers a route that was
+/// read while the repository was being created, renamed or adopted.
+const UNAVAILABLE_GRACE: Duration = Duration::from_secs(1);
 /// Maximum number of tries for one request, over all replicas and rounds.
 pub const MAX_TRIES: u32 = 16;
 /// Maximum size in bytes of a request that fits in socket buffers. A larger request can stall or
@@ -100,8 +112,14 @@ pub enum ReadError {
     #[error("{0}")]
     InvalidRequest(String),
     /// No replica is currently readable.
-    #[error("no replica of this repository is available")]
-    NoReplica,
+    #[error("no replica of this repository is available: {0}")]
+    NoReplica(ReplicaFaults),
+    /// The database is down, and the replicas cannot prove which refs are current.
+    #[error(
+        "the database is down, and too few replicas of this repository agree on its current refs: \
+         try again"
+    )]
+    CurrentRefsUnknown,
     /// The repository has in-sync replicas, but the routing rules select none of them.
     #[error("the routing rules allow no in-sync replica for this read; see `trued route explain`")]
     ExcludedByRules,
@@ -114,6 +132,19 @@ pub enum ReadError {
     /// The agents have no capacity for any client.
     #[error("the fileservers are busy (agent.max_concurrent_reads); try again later")]
     Busy,
+}
+
+impl ReadError {
+    /// Returns whether the state of the repository's replicas caused the error, rather than load or
+    /// a failed connection.
+    #[must_use]
+    pub fn concerns_replicas(&self) -> bool {
+        match self {
+            Self::NoReplica(faults) => !faults.are_all_failed_calls(),
+            Self::CurrentRefsUnknown => true,
+            _ => false,
+        }
+    }
 }
 
 /// A read whose response has started.
@@ -257,14 +288,41 @@ struct PendingRead<'a> {
     /// The request's packets, if a debug rule selected the read.
     packets: Vec<String>,
     tries: u32,
-    /// The error to report if an agent rejected the read because of a limit.
-    limit_error: Option<ReadError>,
+    /// The authoritative refs, according to the route of the current round.
+    refs: Option<RefState>,
+    /// Whether the current round met a failure that may end by itself, such as a restart.
+    may_recover: bool,
+    faults: ReplicaFaults,
+    /// The error to report instead of `faults`, such as an agent's limit.
+    error: Option<ReadError>,
 }
 
 impl PendingRead<'_> {
     /// Returns the error for a read that no replica served.
-    fn give_up(&mut self, id: RepositoryId) -> ReadError {
-        self.limit_error.take().unwrap_or_else(|| no_replica_error(id, self.tries))
+    fn give_up(&mut self, route: &Route) -> ReadError {
+        self.error.take().unwrap_or_else(|| {
+            let faults = std::mem::take(&mut self.faults).with_unreadable(route);
+            tracing::warn!(
+                repository.id = route.id.0,
+                tries = self.tries,
+                %faults,
+                "no replica could serve the read"
+            );
+            ReadError::NoReplica(faults)
+        })
+    }
+
+    /// Records a failed call. Returns whether the same replica may succeed in another round.
+    fn record_call_error(&mut self, replica: &ReadReplica, error: &CallError) -> bool {
+        self.faults.record(replica, ReplicaFault::from(error));
+        if let Some(message) = error.over_share_message() {
+            self.error = Some(ReadError::OverShare(message.to_owned()));
+        } else if error.is_busy() {
+            self.error = Some(ReadError::Busy);
+        }
+        let is_retryable = error.class() == ErrorClass::Retry;
+        self.may_recover |= is_retryable && replica.health != Health::Offline;
+        is_retryable
     }
 
     fn may_try_at(&self, time: Instant) -> bool {
@@ -304,16 +362,31 @@ impl ReadRouter {
             replay,
             deadline: Instant::now() + self.settings.deadline,
             tries: 0,
-            limit_error: None,
+            refs: None,
+            may_recover: false,
+            faults: ReplicaFaults::default(),
+            error: None,
         };
+        let grace_end = Instant::now() + UNAVAILABLE_GRACE;
         let mut backoff = INITIAL_BACKOFF;
         loop {
-            if let Some((head, rest)) = self.run_round(&route, &mut read).await? {
-                return Ok(StartedRead { head, rest, tries: read.tries });
+            read.may_recover = false;
+            let current = if route.is_fallback {
+                Box::pin(self.find_current(&route, &context.client)).await.map(Arc::new)
+            } else {
+                Some(Arc::clone(&route))
+            };
+            if let Some(current) = current {
+                if let Some((head, rest)) = self.run_round(&current, &mut read).await? {
+                    return Ok(StartedRead { head, rest, tries: read.tries });
+                }
+            } else {
+                read.error = Some(ReadError::CurrentRefsUnknown);
             }
             let pause = self.rng.jitter(backoff);
-            if !read.may_try_at(Instant::now() + pause) {
-                return Err(read.give_up(route.id));
+            let next_round = Instant::now() + pause;
+            if !read.may_try_at(next_round) || (!read.may_recover && next_round >= grace_end) {
+                return Err(read.give_up(&route));
             }
             tokio::time::sleep(pause).await;
             if read.tries > 0 {
@@ -322,7 +395,7 @@ impl ReadRouter {
             // Another replica may have caught up, or an address may have changed.
             match resolve_route().await {
                 Ok(Some(found)) => route = found,
-                Ok(None) => return Err(ReadError::NoReplica),
+                Ok(None) => return Err(read.give_up(&route)),
                 Err(_) => {}
             }
         }
@@ -335,6 +408,7 @@ impl ReadRouter {
         read: &mut PendingRead<'a>,
     ) -> Result<Option<(Vec<Bytes>, Remainder)>, ReadError> {
         let replicas = self.order(route, read.context)?;
+        read.refs = route.refs;
         let (mut failures, mut rejection, mut shed) = (Failures::default(), None, None);
         let (mut retryable, mut is_retry) = (replicas.is_empty(), read.tries > 0);
         let mut round = Round { replicas: replicas.into(), backup: None };
@@ -390,26 +464,32 @@ impl ReadRouter {
                     }
                     // An advertisement cannot carry a message.
                     FailureKind::Overloaded => {
-                        read.limit_error = Some(ReadError::OverShare(failure.reason));
+                        read.error = Some(ReadError::OverShare(failure.reason));
+                    }
+                    // The agent has flagged the replica, and the request is not at fault.
+                    FailureKind::WrongRefs => {
+                        read.faults.record(&replica, ReplicaFault::Invalid);
+                        self.suspects.insert(route.id, replica.fileserver);
                     }
                     kind => {
+                        read.faults.record(&replica, ReplicaFault::CallFailed);
                         // An advertisement has no client input to reject.
                         rejection =
                             read.replay.is_some().then_some((head, Remainder::Failed(kind)));
                         failures.push(&replica, failure);
                     }
                 },
-                TryOutcome::Inconclusive => {}
-                TryOutcome::CallFailed(error) if error.class() == ErrorClass::Fatal => {
-                    return Err(fatal_read_error(error));
+                TryOutcome::Inconclusive => read.faults.record(&replica, ReplicaFault::CallFailed),
+                TryOutcome::CallFailed(CallError::Rejected(error))
+                    if error.code == RpcErrorCode::BadRequest =>
+                {
+                    return Err(ReadError::InvalidRequest(error.message));
                 }
                 TryOutcome::CallFailed(error) => {
-                    if let Some(message) = error.over_share_message() {
-                        read.limit_error = Some(ReadError::OverShare(message.to_owned()));
-                    } else if error.is_busy() {
-                        read.limit_error = Some(ReadError::Busy);
+                    retryable |= read.record_call_error(&replica, &error);
+                    if error.class() == ErrorClass::Fatal {
+                        return Err(read.give_up(route));
                     }
-                    retryable |= error.class() == ErrorClass::Retry;
                     is_retry = error.class() == ErrorClass::Retry || error.is_fileserver_fault();
                 }
             }
@@ -417,7 +497,7 @@ impl ReadRouter {
         self.suspects.diagnose(route.id, &failures, false);
         // Another round would add load to the replicas that shed the read.
         let response = shed.or(rejection);
-        if response.is_some() || retryable { Ok(response) } else { Err(read.give_up(route.id)) }
+        if response.is_some() || retryable { Ok(response) } else { Err(read.give_up(route)) }
     }
 
     /// Returns the replicas in the order to try them. Fails if the routing rules exclude them all.
@@ -549,6 +629,7 @@ impl ReadRouter {
         until: Instant,
     ) -> BoxFuture<'a, OpenedTry> {
         let (replica, request) = (replica.clone(), read.request);
+        let refs = read.refs;
         let effect = read.debug_rules.effect(&replica.endpoint.name);
         if !effect.rules.is_empty() {
             tracing::info!(
@@ -583,8 +664,10 @@ impl ReadRouter {
             let timeout = until.saturating_duration_since(sent);
             let mut latency = None;
             let response = async {
-                let mut frames =
-                    self.agents.read_git(&replica.endpoint, id, request, body, timeout).await?;
+                let mut frames = self
+                    .agents
+                    .read_git(&replica.endpoint, id, request, refs, body, timeout)
+                    .await?;
                 let first = tokio::time::timeout_at(until, frames.next()).await.ok().flatten();
                 let has_output = match &first {
                     Some(Ok(Frame::Data(block))) => !block.is_empty(),
@@ -662,21 +745,6 @@ impl ReadRouter {
                 TryOutcome::CallFailed(error)
             }
         }
-    }
-}
-
-fn no_replica_error(id: RepositoryId, tries: u32) -> ReadError {
-    tracing::warn!(repository.id = id.0, tries, "no replica could serve the read");
-    ReadError::NoReplica
-}
-
-/// Converts an RPC error that no retry or other replica can fix.
-fn fatal_read_error(error: CallError) -> ReadError {
-    match error {
-        CallError::Rejected(rpc_error) if rpc_error.code == RpcErrorCode::BadRequest => {
-            ReadError::InvalidRequest(rpc_error.message)
-        }
-        _ => ReadError::NoReplica,
     }
 }
 

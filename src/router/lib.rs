@@ -140,8 +140,7 @@ impl Router {
             shutdown.spawn("routing map", move |stop| Arc::clone(&store).run(stop));
             shutdown.spawn("route leases", move |stop| Arc::clone(&cache).prune_leases(stop));
         }
-        // A push coordinator belongs to one router, so these cells are still empty.
-        let _ = push_coordinator.route_cache.set(Arc::<RouteCache>::clone(&route_cache));
+        // A push coordinator belongs to one router, so this cell is still empty.
         let _ = push_coordinator.health_tracker.set(Arc::clone(&health_tracker));
         let max_stale = settings.route_cache_max_stale;
         let tokens = CredentialCache::new(database.clone(), Arc::clone(&route_cache), max_stale);

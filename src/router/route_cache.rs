@@ -2,7 +2,8 @@
 //! repositories, so client input never becomes a path.
 //!
 //! While the database is down, reads use recently cached routes for a limited time. Those do not
-//! reflect later renames, removals or replicas going out of sync.
+//! reflect later renames or removals. They are marked, so that reads first find out which of their
+//! replicas are still current.
 //!
 //! With the routing map, reads of hot repositories use leased routes. Those are never stale,
 //! because writers wait for them to expire; see [`route_leases`].
@@ -19,7 +20,6 @@ use tokio_util::sync::CancellationToken;
 use trued_db::health::DatabaseState;
 use trued_db::routing::{self, Route};
 use trued_db::{Database, route_leases};
-use trued_replication::push::RouteInvalidator;
 use trued_runtime::telemetry::metrics::router::RouterMetrics;
 
 /// The characters of a repository name that are escaped in a URL.
@@ -373,24 +373,14 @@ impl RouteCache {
     }
 
     /// Returns the cached route if it is still usable.
-    pub(super) fn cached(
-        &self,
-        target: &GitRequestTarget,
-        now: Instant,
-    ) -> Result<Arc<Route>, DatabaseDown> {
+    fn cached(&self, target: &GitRequestTarget, now: Instant) -> Result<Arc<Route>, DatabaseDown> {
         self.state.lock().cached(target, now, self.max_stale).ok_or(DatabaseDown)
-    }
-}
-
-impl RouteInvalidator for RouteCache {
-    fn invalidate(&self, name: &str) {
-        self.state.lock().routes.invalidate(name, Instant::now());
     }
 }
 
 impl CacheState {
     /// Returns a cached route if both the outage and the route's age at its start are within the
-    /// limit. An older route may list a replica that has since missed pushes.
+    /// limit. The replicas of an older route may have moved.
     fn cached(
         &self,
         target: &GitRequestTarget,
@@ -399,7 +389,8 @@ impl CacheState {
     ) -> Option<Arc<Route>> {
         let since = self.down.map_or(now, |(since, _)| since);
         let entry = self.routes.get(&target.name)?;
-        (now < since + max_stale && since < entry.at + max_stale).then(|| Arc::clone(&entry.route))
+        (now < since + max_stale && since < entry.at + max_stale)
+            .then(|| Arc::new(Route { is_fallback: true, ..Route::clone(&entry.route) }))
     }
 }
 
@@ -526,7 +517,7 @@ mod tests {
     }
 
     fn route(id: i64, name: &str) -> Arc<Route> {
-        Arc::new(Route { id: RepositoryId(id), name: name.to_owned(), replicas: Vec::new() })
+        Arc::new(Route::empty(RepositoryId(id), name.to_owned()))
     }
 
     #[test]
@@ -584,7 +575,7 @@ mod tests {
         }
         assert!(
             cache.get("x").is_none() && cache.get("x.git").is_none(),
-            "its replicas may lack the push"
+            "the repository may have been removed"
         );
         assert!(cache.get("y").is_some(), "y was not invalidated");
         cache.put("x", &route(1, "x"), after(2));

@@ -20,7 +20,9 @@ use trued_model::grant::{GRANT_HEADER, Role};
 use trued_model::hidden_refs::HiddenRefs;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::rng::Rng;
-use trued_model::wire::read::{CloneFilter, FailureKind, FailureReport, Frame, GitFailure};
+use trued_model::wire::read::{
+    CloneFilter, FailureKind, FailureReport, Frame, GitFailure, RefState,
+};
 use trued_model::wire::{RpcError, RpcErrorCode};
 use trued_queue::ReconcileTrigger;
 use trued_replication::push;
@@ -31,12 +33,12 @@ use trued_runtime::telemetry::metrics::Metrics;
 use trued_runtime::testing::{component, credentials, stub_agent};
 
 mod budget;
-mod cache_invalidation;
 mod debug_rules;
 mod failures;
 mod first_push;
 mod git_client;
 mod hedging;
+mod isolation;
 mod lfs;
 mod local_only;
 mod overload;
@@ -72,6 +74,8 @@ struct FakeAgent {
     behaviour: Arc<Mutex<AgentBehaviour>>,
     requests: Arc<Mutex<Vec<String>>>,
     reports: Arc<Mutex<Vec<FailureReport>>>,
+    /// The version that the agent reports, or `None` to fail that request.
+    version: Arc<Mutex<Option<u8>>>,
 }
 
 const MISSING_OBJECT_ERROR: &str =
@@ -97,6 +101,14 @@ async fn handle_request(State(agent): State<FakeAgent>, request: Request) -> Res
             serde_json::from_slice(&axum::body::to_bytes(body, 1024).await.unwrap()).unwrap();
         agent.reports.lock().unwrap().push(report);
         return StatusCode::NO_CONTENT.into_response();
+    }
+    if parts.uri.path().ends_with("/version") {
+        let Some(version) = *agent.version.lock().unwrap() else {
+            return StatusCode::INTERNAL_SERVER_ERROR.into_response();
+        };
+        // The fixture's repository has the sum 7 at version 1.
+        let checksum = Checksum { key: 1, sum: [version + 6; 32] };
+        return axum::Json(RefState { version: version.into(), checksum }).into_response();
     }
     if parts.uri.path().ends_with("/import") {
         let error = RpcError::new(RpcErrorCode::DiskFull, "no space left");
@@ -169,6 +181,7 @@ async fn agent(shutdown: &Shutdown, number: u8, behaviour: AgentBehaviour) -> (F
         behaviour: Arc::new(Mutex::new(behaviour)),
         requests: Arc::default(),
         reports: Arc::default(),
+        version: Arc::default(),
     };
     let routes = axum::Router::new().fallback(handle_request).with_state(agent.clone());
     let (url, server) = stub_agent(number, routes).await;
@@ -264,7 +277,6 @@ impl Fixture {
             settings: push::PushSettings::default(),
             pre_receive_hook: None,
             reconcile_trigger: ReconcileTrigger::new(),
-            route_cache: OnceLock::new(),
             health_tracker: OnceLock::new(),
             queues: push::PushQueues::default(),
             memory: settings.memory.clone(),

@@ -8,7 +8,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 use trued_model::grant::{Endpoint, GRANT_HEADER};
+use trued_model::wire::push::HUNG_DISK_TIMEOUT;
 use trued_model::wire::read::DEADLINE_HEADER;
 use trued_model::wire::{RpcError, RpcErrorCode};
 use trued_runtime::mtls::{Identity, PinnedClients};
@@ -141,6 +144,23 @@ impl<'a> AgentCall<'a> {
             () = control.cancel.cancelled() => Err(CallError::Cancelled),
             result = work => result,
         }
+    }
+
+    /// Runs a step of a push, which takes as long as the agent's disk needs. Gives up when the
+    /// agent has sent nothing for `idle_timeout`, or its disk hangs.
+    pub(super) async fn send_push_step<T: DeserializeOwned>(
+        self,
+        idle_timeout: Duration,
+    ) -> Result<T, CallError> {
+        let agent = self.agent;
+        let response = self.send_streaming(idle_timeout).await?;
+        let control = CallControl {
+            cancel: CancellationToken::new(),
+            idle_timeout,
+            progress: watch::channel(None).0,
+        };
+        let result = operation::read_result(agent, response, &control);
+        with_timeout(agent, HUNG_DISK_TIMEOUT, result).await
     }
 
     /// Sends the request and returns the body of a successful response.

@@ -2,6 +2,9 @@
 //!
 //! Each takes its timeout as an argument, and none is retried here. A prepare or catch-up without a
 //! response may still have taken effect. A finish is idempotent, so callers may repeat it.
+//!
+//! While a step waits for the disk, the agent sends progress lines. An `idle_timeout` limits the
+//! pause between them, so it detects a dead or frozen agent and tolerates a slow disk.
 
 use super::{AgentClient, CallControl, CallError, GrantSpec, LONG_GRANT_TTL, SHORT_GRANT_TTL};
 use bytes::Bytes;
@@ -43,11 +46,14 @@ impl AgentClient {
         agent: &Endpoint,
         id: RepositoryId,
         request: &IngestRequest,
-        timeout: Duration,
+        idle_timeout: Duration,
     ) -> Result<IngestResponse, CallError> {
         let grant = self.sign(agent, &GrantSpec::new(Action::Push, Some(id)));
         let path = format!("/v1/repositories/{id}/pushes");
-        self.call(agent, &grant, Method::POST, &path).json(request).send_json(timeout).await
+        self.call(agent, &grant, Method::POST, &path)
+            .json(request)
+            .send_push_step(idle_timeout)
+            .await
     }
 
     /// Streams the pack of a registered push, which may be empty, at the rate that the agent reads
@@ -130,13 +136,29 @@ impl AgentClient {
         ingest: &str,
         epoch: i64,
         request: &PrepareRequest,
-        timeout: Duration,
+        idle_timeout: Duration,
     ) -> Result<Vote, CallError> {
         let path = format!("/v1/repositories/{id}/pushes/{ingest}/prepare");
         self.call(agent, &self.push_grant(agent, id, epoch), Method::POST, &path)
             .json(request)
-            .send_json(timeout)
+            .send_push_step(idle_timeout)
             .await
+    }
+
+    /// Tells the agent that the push is still running, so that it stays prepared.
+    ///
+    /// # Errors
+    /// See [`CallError`].
+    pub async fn renew_push(
+        &self,
+        agent: &Endpoint,
+        id: RepositoryId,
+        ingest: &str,
+        timeout: Duration,
+    ) -> Result<(), CallError> {
+        let grant = self.sign(agent, &GrantSpec::new(Action::Push, Some(id)));
+        let path = format!("/v1/repositories/{id}/pushes/{ingest}/renew");
+        self.call(agent, &grant, Method::POST, &path).send_discarding(timeout).await
     }
 
     /// Commits or aborts a prepared push. A change reported as committed is durable.
@@ -151,12 +173,12 @@ impl AgentClient {
         ingest: &str,
         epoch: i64,
         request: &FinishRequest,
-        timeout: Duration,
+        idle_timeout: Duration,
     ) -> Result<FinishResponse, CallError> {
         let path = format!("/v1/repositories/{id}/pushes/{ingest}/finish");
         self.call(agent, &self.push_grant(agent, id, epoch), Method::POST, &path)
             .json(request)
-            .send_json(timeout)
+            .send_push_step(idle_timeout)
             .await
     }
 
@@ -188,14 +210,14 @@ impl AgentClient {
         id: RepositoryId,
         epoch: i64,
         request: &FenceRequest,
-        timeout: Duration,
+        idle_timeout: Duration,
     ) -> Result<FenceResponse, CallError> {
         let spec =
             GrantSpec { epoch: Some(epoch), ..GrantSpec::new(Action::RecoverPush, Some(id)) };
         let path = format!("/v1/repositories/{id}/fence");
         self.call(agent, &self.sign(agent, &spec), Method::POST, &path)
             .json(request)
-            .send_json(timeout)
+            .send_push_step(idle_timeout)
             .await
     }
 

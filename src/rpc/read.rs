@@ -17,7 +17,8 @@ use trued_model::push::RefListing;
 use trued_model::wire::push::RefSelection;
 use trued_model::wire::read::{
     CloneFilter, FILTERS_HEADER, FRAMED_HEADER, FailureReport, Frame, HIDE_REFS_HEADER,
-    InspectRequest, InspectResponse, REPAIR_HEADER, ROUTER_CLOSES_AFTER, ReadService,
+    InspectRequest, InspectResponse, REFS_HEADER, REPAIR_HEADER, ROUTER_CLOSES_AFTER, ReadService,
+    RefState,
 };
 use trued_runtime::body::ByteStream;
 
@@ -54,8 +55,8 @@ pub struct GitReadOptions {
 pub type Frames = BoxStream<'static, Result<Frame, CallError>>;
 
 impl AgentClient {
-    /// Starts a read: the advertisement, or the response to `body`. `timeout` limits the wait for
-    /// the response headers.
+    /// Starts a read: the advertisement, or the response to `body`. `refs` are the oldest refs that
+    /// the replica may list. `timeout` limits the wait for the response headers.
     ///
     /// # Errors
     /// See [`CallError`]. A git failure after the headers is a frame, not an error.
@@ -64,6 +65,7 @@ impl AgentClient {
         agent: &Endpoint,
         id: RepositoryId,
         options: &GitReadOptions,
+        refs: Option<RefState>,
         body: Option<reqwest::Body>,
         timeout: Duration,
     ) -> Result<Frames, CallError> {
@@ -75,6 +77,9 @@ impl AgentClient {
         };
         let mut call = self.call(agent, &grant, method, &path).header(FRAMED_HEADER, "1");
         call = call.header(CLIENT_HEADER, &options.client.to_header());
+        if let Some(refs) = refs.and_then(|refs| serde_json::to_string(&refs).ok()) {
+            call = call.header(REFS_HEADER, &refs);
+        }
         if !options.hidden_refs.patterns().is_empty() {
             call = call.header(HIDE_REFS_HEADER, &options.hidden_refs.to_header());
         }
@@ -94,6 +99,22 @@ impl AgentClient {
             agent.clone(),
             StreamReader::new(response.bytes_stream().map_err(std::io::Error::other).boxed()),
         ))
+    }
+
+    /// Fetches the last version that a replica has committed, within `timeout`.
+    ///
+    /// # Errors
+    /// See [`CallError`].
+    pub async fn version(
+        &self,
+        agent: &Endpoint,
+        id: RepositoryId,
+        client: &Client,
+        timeout: Duration,
+    ) -> Result<RefState, CallError> {
+        let grant = self.sign(agent, &GrantSpec::new(Action::Read, Some(id)));
+        let call = self.call(agent, &grant, Method::GET, &format!("/v1/repositories/{id}/version"));
+        call.header(CLIENT_HEADER, &client.to_header()).send_json(timeout).await
     }
 
     /// Sends a protocol 2 request for a repair, and returns git's response. The agent limits it

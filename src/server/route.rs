@@ -157,7 +157,6 @@ impl RouterInputs<'_> {
             },
             pre_receive_hook: pre_receive_hook(config, shutdown)?,
             reconcile_trigger: trigger,
-            route_cache: OnceLock::new(),
             health_tracker: OnceLock::new(),
             queues: trued_replication::push::PushQueues::default(),
             memory: MemoryBudget::process(),

@@ -221,7 +221,6 @@ async fn fleet(scratch: ScratchDatabase, agent_count: usize) -> PushFleet {
         },
         pre_receive_hook: None,
         reconcile_trigger: ReconcileTrigger::new(),
-        route_cache: OnceLock::new(),
         health_tracker: OnceLock::new(),
         queues: trued_replication::push::PushQueues::default(),
         memory: trued_runtime::memory::MemoryBudget::process(),

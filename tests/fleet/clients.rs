@@ -41,8 +41,6 @@ pub struct SharedState {
     /// Per repository, whether the test has corrupted it. Reads are not checked until it is
     /// repaired.
     pub corrupted: Vec<AtomicBool>,
-    /// Whether routers may use stale cached routes.
-    pub stale_reads: bool,
     pub chains: Vec<Mutex<Vec<ChainUpdate>>>,
     /// Observed values of each repository's shared ref.
     pub observed: Vec<Mutex<Vec<ObservedRead>>>,
@@ -62,7 +60,6 @@ impl SharedState {
         ssh: Option<SshAccess>,
         roots: Vec<PathBuf>,
         ids: Vec<i64>,
-        stale_reads: bool,
     ) -> Self {
         let repositories = ids.len();
         Self {
@@ -72,7 +69,6 @@ impl SharedState {
             roots,
             ids,
             corrupted: (0..repositories).map(|_| false.into()).collect(),
-            stale_reads,
             chains: (0..repositories).map(|_| Mutex::default()).collect(),
             observed: (0..repositories).map(|_| Mutex::default()).collect(),
             violations: Mutex::default(),
@@ -270,9 +266,9 @@ impl<'a> Client<'a> {
             (Some(_), 15..=34) | (None, _) => Some(self.commit(None)),
             (Some(tip), _) => Some(self.commit(Some(tip))),
         };
-        let (outcome, router) = self.push(repository, &reference, (&old, &new));
+        let (outcome, _) = self.push(repository, &reference, (&old, &new));
         let register = self.registers.entry(key).or_default();
-        register.record(outcome, (old, new), router);
+        register.record(outcome, (old, new));
         if outcome == PushOutcome::Acknowledged {
             self.state.assert_on_quorum(repository, &reference, &register.allowed_values());
         }
@@ -341,9 +337,7 @@ impl<'a> Client<'a> {
         for ((_, reference), register) in
             self.registers.range((repository, String::new())..(repository + 1, String::new()))
         {
-            let stale = self.state.stale_reads;
-            let possible =
-                if stale { register.allowed_values_at(router) } else { register.allowed_values() };
+            let possible = register.allowed_values();
             let value = observed.get(reference).cloned();
             if !possible.contains(&value) {
                 self.state.report_violation(format!(

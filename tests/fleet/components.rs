@@ -60,8 +60,8 @@ pub struct ChaosFleet {
 
 /// Returns a configuration with short schedules, leases and timeouts, so that an hour's recovery
 /// takes about 30 seconds.
-fn settings(directory: &Path, redis: &str, stale_reads: bool) -> String {
-    let max_stale = if stale_reads { "60s" } else { "0s" };
+fn settings(directory: &Path, redis: &str, cached_routes: bool) -> String {
+    let max_stale = if cached_routes { "60s" } else { "0s" };
     format!(
         "[goals]\ndirectory = \"{0}/goals\"\nschedule = \"*/5 * * * * *\"\n\
          poll_interval = \"2s\"\n[repairs]\ndirectory = \"{0}/repairs\"\n[fleet]\n\
@@ -104,13 +104,13 @@ fn write_files(directory: &Path) {
 impl ChaosFleet {
     /// Starts the databases, then registers and starts every component. Returns `None` if
     /// PostgreSQL or Redis is not installed.
-    pub fn start(directory: &Path, faketime: Option<String>, stale_reads: bool) -> Option<Self> {
+    pub fn start(directory: &Path, faketime: Option<String>, cached_routes: bool) -> Option<Self> {
         let mut redis = Redis::prepare()?;
         let network = Network::create(COMPONENTS);
         let postgres = start_databases(directory, &network, &mut redis)?;
         write_files(directory);
         let file = directory.join("trued.toml");
-        std::fs::write(&file, settings(directory, &redis.url(), stale_reads)).expect("written");
+        std::fs::write(&file, settings(directory, &redis.url(), cached_routes)).expect("written");
         let directory = directory.to_owned();
         let mut fleet = Self {
             directory,

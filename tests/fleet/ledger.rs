@@ -23,16 +23,16 @@ pub enum PushOutcome {
 /// A ref with a single writer.
 #[derive(Debug, Default)]
 pub struct Register {
-    /// Acknowledged values in order, each with the acknowledging router.
-    acknowledged: Vec<(RefValue, usize)>,
+    /// Acknowledged values in order.
+    acknowledged: Vec<RefValue>,
     /// Updates with an unknown outcome, as (old, new).
     in_doubt: Vec<(RefValue, RefValue)>,
 }
 
 impl Register {
-    pub fn record(&mut self, outcome: PushOutcome, change: (RefValue, RefValue), router: usize) {
+    pub fn record(&mut self, outcome: PushOutcome, change: (RefValue, RefValue)) {
         match outcome {
-            PushOutcome::Acknowledged => self.acknowledged.push((change.1, router)),
+            PushOutcome::Acknowledged => self.acknowledged.push(change.1),
             PushOutcome::Unknown => self.in_doubt.push(change),
             PushOutcome::Rejected => {}
         }
@@ -41,21 +41,7 @@ impl Register {
     /// Valid current values: the last acknowledged one, and any reachable from it through in-doubt
     /// updates.
     pub fn allowed_values(&self) -> BTreeSet<RefValue> {
-        self.reachable_from([self.acknowledged.last().and_then(|(value, _)| value.clone())].into())
-    }
-
-    /// Values that a router with stale routes may return: nothing older than its own last
-    /// acknowledgement.
-    pub fn allowed_values_at(&self, router: usize) -> BTreeSet<RefValue> {
-        let since = self.acknowledged.iter().rposition(|(_, by)| *by == router);
-        let mut observed: BTreeSet<RefValue> = self.acknowledged[since.unwrap_or(0)..]
-            .iter()
-            .map(|(value, _)| value.clone())
-            .collect();
-        if since.is_none() {
-            observed.insert(None);
-        }
-        self.reachable_from(observed)
+        self.reachable_from([self.acknowledged.last().cloned().flatten()].into())
     }
 
     fn reachable_from(&self, mut from: BTreeSet<RefValue>) -> BTreeSet<RefValue> {
@@ -82,6 +68,7 @@ pub struct ChainUpdate {
     pub started: Instant,
     pub finished: Instant,
     pub outcome: PushOutcome,
+    #[expect(dead_code, reason = "shown in violations")]
     pub router: usize,
 }
 
@@ -90,6 +77,7 @@ pub struct ChainUpdate {
 pub struct ObservedRead {
     pub value: RefValue,
     pub started: Instant,
+    #[expect(dead_code, reason = "shown in violations")]
     pub router: usize,
 }
 
@@ -110,21 +98,18 @@ fn path_to<'a>(links: &'a [ChainUpdate], last: &RefValue) -> (Vec<&'a ChainUpdat
     (path, at)
 }
 
-/// Reports reads that started after a push was acknowledged but returned an earlier value. With
-/// `stale_reads`, only pushes acknowledged by the same router count.
+/// Reports reads that started after a push was acknowledged but returned an earlier value.
 pub fn find_stale_reads(
     links: &[ChainUpdate],
     last: &RefValue,
     observed: &[ObservedRead],
-    stale_reads: bool,
 ) -> Vec<String> {
     let (path, _) = path_to(links, last);
     let positions: BTreeMap<&str, usize> =
         path.iter().enumerate().map(|(position, link)| (link.new.as_str(), position + 1)).collect();
     let is_stale = |read: &&ObservedRead| {
         let newest = path.iter().rposition(|link| {
-            let counts = !stale_reads || link.router == read.router;
-            link.outcome == PushOutcome::Acknowledged && link.finished <= read.started && counts
+            link.outcome == PushOutcome::Acknowledged && link.finished <= read.started
         });
         let newest = newest.map_or(0, |position| position + 1);
         match &read.value {
@@ -164,13 +149,11 @@ pub fn check_chain(links: &[ChainUpdate], last: &RefValue) -> Vec<String> {
 fn detects_lost_reordered_and_rejected_updates() {
     let value = |name: &str| Some(name.to_owned());
     let mut register = Register::default();
-    register.record(PushOutcome::Acknowledged, (None, value("a")), 0);
-    register.record(PushOutcome::Acknowledged, (value("a"), value("b")), 1);
-    register.record(PushOutcome::Rejected, (value("b"), value("c")), 1);
-    register.record(PushOutcome::Unknown, (value("b"), value("d")), 1);
+    register.record(PushOutcome::Acknowledged, (None, value("a")));
+    register.record(PushOutcome::Acknowledged, (value("a"), value("b")));
+    register.record(PushOutcome::Rejected, (value("b"), value("c")));
+    register.record(PushOutcome::Unknown, (value("b"), value("d")));
     assert_eq!(register.allowed_values(), [value("b"), value("d")].into());
-    assert_eq!(register.allowed_values_at(0), [value("a"), value("b"), value("d")].into());
-    assert_eq!(register.allowed_values_at(1), register.allowed_values());
 
     let now = Instant::now();
     let link = |old: RefValue, new: &str, started: u64, outcome: PushOutcome| ChainUpdate {
@@ -215,18 +198,11 @@ fn detects_stale_reads() {
         link(value("a"), "b", 2, PushOutcome::Acknowledged),
         link(value("b"), "c", 4, PushOutcome::Unknown),
     ];
-    let is_stale = |shown: RefValue, started: u64, router: usize, stale_reads: bool| {
-        let observed = [ObservedRead { value: shown, started: at(started), router }];
-        !find_stale_reads(&links, &value("c"), &observed, stale_reads).is_empty()
+    let is_stale = |shown: RefValue, started: u64| {
+        let observed = [ObservedRead { value: shown, started: at(started), router: 1 }];
+        !find_stale_reads(&links, &value("c"), &observed).is_empty()
     };
-    assert!(!is_stale(None, 0, 0, false) && is_stale(None, 1, 0, false));
-    assert!(!is_stale(value("a"), 2, 0, false) && is_stale(value("a"), 3, 0, false));
-    assert!(
-        !is_stale(value("b"), 9, 0, false) && !is_stale(value("c"), 9, 0, false),
-        "c was never acknowledged"
-    );
-    assert!(
-        is_stale(value("a"), 9, 0, true) && !is_stale(value("a"), 9, 1, true),
-        "the push was acknowledged by another router"
-    );
+    assert!(!is_stale(None, 0) && is_stale(None, 1));
+    assert!(!is_stale(value("a"), 2) && is_stale(value("a"), 3));
+    assert!(!is_stale(value("b"), 9) && !is_stale(value("c"), 9), "c was never acknowledged");
 }

@@ -84,8 +84,8 @@ fn nothing_acknowledged_is_lost_whatever_fails() {
         schedule.kinds, schedule.unavailable
     );
     let faketime = faketime.filter(|_| schedule.kinds.contains(&faults::FaultKind::ClockSkew));
-    let stale_reads = seed.is_multiple_of(2);
-    let Some(mut fleet) = ChaosFleet::start(directory.path(), faketime, stale_reads) else {
+    let cached_routes = seed.is_multiple_of(2);
+    let Some(mut fleet) = ChaosFleet::start(directory.path(), faketime, cached_routes) else {
         return trued_runtime::testing::skip("PostgreSQL or Redis is not installed");
     };
     let repositories = if duration >= LONG_RUN { 12 } else { 8 };
@@ -105,7 +105,7 @@ fn nothing_acknowledged_is_lost_whatever_fails() {
     let ssh = require_openssh().then(|| register_ssh_key(&fleet));
     let ids = fleet.postgres.query("trued", "SELECT id FROM repositories ORDER BY id");
     let ids = ids.lines().map(|id| id.parse().expect("parse a repository ID")).collect();
-    let state = SharedState::new(routers, ssh, roots, ids, stale_reads);
+    let state = SharedState::new(routers, ssh, roots, ids);
     // Until all replicas are healthy, not all of them vote on pushes.
     wait_until_healthy(&fleet, &state, secs(120));
     let client_count =
@@ -338,7 +338,7 @@ fn check_final_refs(
     let observed = state.observed[repository].lock().expect("mutex poisoned");
     let last = final_value(SHARED_REF);
     let mut violations = ledger::check_chain(&chain, &last);
-    violations.extend(ledger::find_stale_reads(&chain, &last, &observed, state.stale_reads));
+    violations.extend(ledger::find_stale_reads(&chain, &last, &observed));
     for violation in violations {
         state.report_violation(format!("r{repository} {SHARED_REF}: {violation}"));
     }

@@ -148,6 +148,41 @@ fn a_replica_that_fails_mid_stream_is_avoided_and_repaired() {
 }
 
 #[test]
+fn damaged_refs_fail_over_until_no_valid_replica_remains() {
+    let up = LocalFleet::quiet(&[]);
+    let source = small(&up.sources(), "thing", 2);
+    let url = import(&up, &source);
+    git(&source, &["branch", "loose"]);
+    git_client_ok(&source, &["push", &url, "loose"]);
+    up.wait_until_goals_met(60);
+    let expected = git_client_ok(&source, &["ls-remote", "."]);
+    let versions = ["protocol.version=0", "protocol.version=1", "protocol.version=2"];
+    let first = up.read_order("thing").remove(0).path;
+    std::fs::write(first.join("refs/heads/loose"), [0; 41]).unwrap();
+    for version in versions {
+        assert_eq!(git_client_ok(&source, &["-c", version, "ls-remote", &url]), expected);
+        git_client_ok(up.directory.path(), &["-c", version, "clone", "-q", &url, version]);
+    }
+    wait_until("the replica is repaired", secs(120), || {
+        check_healthy(&up.replicas("thing"), &source)
+    });
+
+    for replica in up.replicas("thing") {
+        std::fs::write(replica.path.join("packed-refs"), "").unwrap();
+        std::fs::write(replica.path.join("refs/heads/loose"), "").unwrap();
+    }
+    for version in versions {
+        // Until the damage is noticed, the fetch cache has the correct listing.
+        wait_until("the listing fails", secs(120), || {
+            let output = git_client(&source, &["-c", version, "ls-remote", "--heads", &url]);
+            let text = output_text(&output);
+            assert!(!output.status.success() || text.lines().count() == 2, "{text}");
+            if text.contains("3 damaged or out of sync") { Ok(()) } else { Err(text) }
+        });
+    }
+}
+
+#[test]
 fn a_client_that_pauses_receives_the_whole_pack() {
     let up = LocalFleet::quiet(&[]);
     let source = heavy(&up.sources(), "thing", 30 << 20);

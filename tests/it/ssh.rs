@@ -8,6 +8,7 @@ use crate::support::port::free_port;
 use crate::support::process::Process;
 use crate::support::source::{git, heavy, small};
 use crate::support::ssh::{SshClient, require_openssh};
+use crate::support::up::read_order;
 use crate::support::{secs, wait_until};
 use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
@@ -327,4 +328,28 @@ fn wait_for_fetch(fixture: &Fixture, before: &[usize]) -> usize {
         Ok(())
     });
     agent
+}
+
+#[test]
+fn damaged_refs_fail_over_or_give_the_reason() {
+    if !require_openssh() {
+        return;
+    }
+    let fixture = Fixture::start(2);
+    let replicas = read_order(&fixture.fleet.json(&["repo", "show", "thing"]));
+    let remote = url(fixture.port);
+    std::fs::write(replicas[0].path.join("packed-refs"), "").unwrap();
+    let listed = fixture.git(&fixture.ann, &["-c", "protocol.version=1", "ls-remote", &remote]);
+    assert!(output_text(&listed).contains("refs/heads/main"), "{}", output_text(&listed));
+    std::fs::write(replicas[1].path.join("packed-refs"), "").unwrap();
+    for (arguments, reason) in [
+        (["-c", "protocol.version=0", "ls-remote", &remote], "2 damaged or out of sync"),
+        (["-c", "protocol.version=2", "ls-remote", &remote], "2 damaged or out of sync"),
+        (["archive", "--remote", &remote, "main"], "2 damaged or out of sync"),
+        (["push", "--quiet", &remote, "main:other"], "has the authoritative refs"),
+    ] {
+        let output = fixture.git(&fixture.ann, &arguments);
+        let text = output_text(&output);
+        assert!(!output.status.success() && text.contains(reason), "{arguments:?}: {text}");
+    }
 }

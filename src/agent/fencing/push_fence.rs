@@ -14,10 +14,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use trued_model::id::RepositoryId;
+use trued_model::wire::push::HUNG_DISK_TIMEOUT;
 use trued_model::wire::{RpcError, RpcErrorCode};
-
-/// How long a push waits for earlier work that changes refs.
-const REF_LOCK_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The reason for acquiring push access.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -95,7 +93,7 @@ impl EpochRegistry {
             PushPurpose::Recover => Some(cancel_concurrent_work(&handle, &cancel).await?),
         };
         let reason = "its refs are being updated";
-        let ref_lock = wait_for(&handle.slot.ref_lock, REF_LOCK_TIMEOUT, &cancel, reason).await?;
+        let ref_lock = wait_for(&handle.slot.ref_lock, HUNG_DISK_TIMEOUT, &cancel, reason).await?;
         let lock = self.lock_file(&handle.slot, id, false, &cancel).await?;
         Ok(WriteGuard {
             cancel,
@@ -127,7 +125,7 @@ impl EpochRegistry {
             }
             handle.slot.pushes.cancel_up_to(push);
         }
-        wait_for_fenced_pushes(&handle, push).await
+        wait_for_fenced_pushes(&handle, push, CANCEL_TIMEOUT).await
     }
 
     /// Like [`EpochRegistry::fence`], for a recovery that runs under its own epoch. Also fences
@@ -154,7 +152,8 @@ impl EpochRegistry {
             }
             handle.slot.pushes.cancel_up_to(stale_epoch);
         }
-        wait_for_fenced_pushes(&handle, stale_epoch).await
+        // A commit cannot be cancelled, so this waits for the disk.
+        wait_for_fenced_pushes(&handle, stale_epoch, HUNG_DISK_TIMEOUT).await
     }
 
     /// Validates and records the push epoch, cancels earlier pushes and registers this one.
@@ -198,12 +197,16 @@ async fn cancel_concurrent_work(
     if let Some(holder) = handle.slot.holder.lock().as_ref().filter(|holder| holder.allows_pushes) {
         holder.cancel.cancel();
     }
-    wait_for(&handle.slot.gate, REF_LOCK_TIMEOUT, cancel, "an earlier operation has not stopped")
+    wait_for(&handle.slot.gate, HUNG_DISK_TIMEOUT, cancel, "an earlier operation has not stopped")
         .await
 }
 
 /// Waits, with a timeout, until no push with this epoch or lower remains.
-async fn wait_for_fenced_pushes(handle: &SlotHandle, epoch: i64) -> Result<(), RpcError> {
-    let result = tokio::time::timeout(CANCEL_TIMEOUT, handle.slot.pushes.wait_up_to(epoch)).await;
+async fn wait_for_fenced_pushes(
+    handle: &SlotHandle,
+    epoch: i64,
+    timeout: Duration,
+) -> Result<(), RpcError> {
+    let result = tokio::time::timeout(timeout, handle.slot.pushes.wait_up_to(epoch)).await;
     result.map_err(|_| busy("a fenced push has not stopped"))
 }

@@ -42,7 +42,7 @@ pub(crate) struct PushSessions {
     finished: FinishedPushes,
 }
 
-/// One open push. `since` is the time of its last state change.
+/// One open push. `since` is the time of its last state change or renewal.
 #[derive(Debug)]
 struct PushSession {
     id: RepositoryId,
@@ -308,6 +308,15 @@ impl PushSessions {
         }
     }
 
+    /// Restarts the timeout of a push whose router waits for other replicas.
+    ///
+    /// # Errors
+    /// Returns `NotFound` if the push is unknown.
+    pub(crate) fn renew(&self, id: RepositoryId, ingest: &str) -> Result<(), RpcError> {
+        find_session(&mut self.sessions.lock(), id, ingest)?.since = Instant::now();
+        Ok(())
+    }
+
     /// Discards a push that is not prepared. Succeeds if the push is unknown.
     ///
     /// # Errors
@@ -438,6 +447,17 @@ impl ActiveBatch {
         let ingest = self.ingests.first().cloned().unwrap_or_default();
         self.pushes.set_state(&ingest, SessionState::Prepared { epoch, decisions });
         self.outcome = Some(FinishedPush { id: self.id, ingest, epoch, response: None });
+    }
+
+    /// Completes when the router has neither decided nor renewed the prepared batch in time.
+    pub(super) async fn abandoned(&self) {
+        let deadline = || {
+            let since = self.pushes.sessions.lock().get(self.ingests.first()?)?.since;
+            Some(since + self.pushes.settings.prepare_timeout)
+        };
+        while let Some(deadline) = deadline().filter(|deadline| *deadline > Instant::now()) {
+            tokio::time::sleep_until(deadline).await;
+        }
     }
 
     /// Ends the batch, recording the response if a commit or abort request ended it.

@@ -29,7 +29,7 @@ use trued_model::hidden_refs::HiddenRefs;
 use trued_model::id::RepositoryId;
 use trued_model::wire::read::{
     CloneFilter, FILTERS_HEADER, FRAMED_HEADER, FailureReport, HIDE_REFS_HEADER, InspectResponse,
-    REPAIR_HEADER, ReadService,
+    REFS_HEADER, REPAIR_HEADER, ReadService, RefState,
 };
 use trued_model::wire::{Manifest, RpcError, RpcErrorCode};
 use trued_model::{DurationMs, Timestamp};
@@ -62,6 +62,17 @@ pub(super) async fn select_refs(
     let _permit = acquire_for_client(&agent.ref_list_permits, &headers).await?;
     let list = storage::select_refs(&agent.store, id, selection).await?;
     Ok(([(header::CONTENT_TYPE, "application/octet-stream")], list).into_response())
+}
+
+pub(super) async fn version(
+    State(agent): State<Arc<AgentState>>,
+    Path(id): Path<String>,
+    headers: PeerHeaders,
+) -> Result<Json<RefState>, RpcErrorResponse> {
+    let id = parse_repository_id(&id)?;
+    agent.authorize(&headers, Action::Read, Some(id))?;
+    let _permit = acquire_for_client(&agent.ref_list_permits, &headers).await?;
+    Ok(Json(storage::ref_check::committed_state(&agent.store, id).await?))
 }
 
 pub(super) async fn inspect(
@@ -329,6 +340,7 @@ fn read_options(
         protocol: upload_pack::protocol(text("git-protocol")),
         filters: CloneFilter::split(text(FILTERS_HEADER).unwrap_or_default()),
         hidden_refs: HiddenRefs::from_header(text(HIDE_REFS_HEADER).unwrap_or_default()),
+        expected_refs: text(REFS_HEADER).and_then(|json| serde_json::from_str(json).ok()),
         staged_objects,
     }
 }

@@ -11,7 +11,6 @@ use crate::fencing::PushPurpose;
 use crate::fetch_cache::Scope;
 use crate::push::PushRecord;
 use crate::{operation, push, storage};
-use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
@@ -21,8 +20,7 @@ use tokio_util::io::{InspectReader, ReaderStream, StreamReader};
 use trued_model::grant::Action;
 use trued_model::id::RepositoryId;
 use trued_model::wire::push::{
-    FenceRequest, FenceResponse, FinishRequest, FinishResponse, IngestRequest, IngestResponse,
-    PrepareRequest, Vote,
+    FenceRequest, FenceResponse, FinishRequest, IngestRequest, PrepareRequest,
 };
 use trued_model::wire::{ResyncRequest, RpcError, RpcErrorCode};
 use trued_runtime::body::with_idle_timeout;
@@ -32,14 +30,17 @@ pub(super) async fn begin(
     Path(id): Path<String>,
     headers: PeerHeaders,
     bytes: Body,
-) -> Result<Json<IngestResponse>, RpcErrorResponse> {
+) -> Result<Response, RpcErrorResponse> {
     let id = parse_repository_id(&id)?;
     agent.authorize(&headers, Action::Push, Some(id))?;
     let request: IngestRequest = body(bytes, MAX_PUSH_BODY_SIZE).await?;
-    storage::directory(&agent.store, id).await?;
-    let pushed = agent.epochs.recorded(id).await?.highest_push();
-    let record = PushRecord::begin(&agent.operation_log, &agent.admission, id, &request.client);
-    Ok(Json(agent.pushes.begin(id, request, pushed, record)?))
+    Ok(operation::push_step(&agent.tasks.clone(), async move {
+        storage::directory(&agent.store, id).await?;
+        // This waits while another push syncs its epoch.
+        let pushed = agent.epochs.recorded(id).await?.highest_push();
+        let record = PushRecord::begin(&agent.operation_log, &agent.admission, id, &request.client);
+        agent.pushes.begin(id, request, pushed, record)
+    }))
 }
 
 pub(super) async fn pack(
@@ -111,10 +112,23 @@ pub(super) async fn prepare(
     Path((id, ingest)): Path<(String, String)>,
     headers: PeerHeaders,
     bytes: Body,
-) -> Result<Json<Vote>, RpcErrorResponse> {
+) -> Result<Response, RpcErrorResponse> {
     let (id, _, epoch) = authorize_with_epoch(&agent, &id, &headers, Action::Push)?;
     let request: PrepareRequest = body(bytes, MAX_PUSH_BODY_SIZE).await?;
-    Ok(Json(push::prepare(&agent, id, &ingest, epoch, request).await?))
+    Ok(operation::push_step(&agent.tasks.clone(), async move {
+        push::prepare(&agent, id, &ingest, epoch, request).await
+    }))
+}
+
+pub(super) async fn renew(
+    State(agent): State<Arc<AgentState>>,
+    Path((id, ingest)): Path<(String, String)>,
+    headers: PeerHeaders,
+) -> Result<StatusCode, RpcErrorResponse> {
+    let id = parse_repository_id(&id)?;
+    agent.authorize(&headers, Action::Push, Some(id))?;
+    agent.pushes.renew(id, &ingest)?;
+    Ok(StatusCode::NO_CONTENT)
 }
 
 pub(super) async fn finish(
@@ -122,10 +136,12 @@ pub(super) async fn finish(
     Path((id, ingest)): Path<(String, String)>,
     headers: PeerHeaders,
     bytes: Body,
-) -> Result<Json<FinishResponse>, RpcErrorResponse> {
+) -> Result<Response, RpcErrorResponse> {
     let (id, _, epoch) = authorize_with_epoch(&agent, &id, &headers, Action::Push)?;
     let request: FinishRequest = body(bytes, MAX_BODY_SIZE).await?;
-    Ok(Json(push::finish(&agent, id, &ingest, epoch, &request).await?))
+    Ok(operation::push_step(&agent.tasks.clone(), async move {
+        push::finish(&agent, id, &ingest, epoch, &request).await
+    }))
 }
 
 pub(super) async fn discard(
@@ -144,13 +160,15 @@ pub(super) async fn fence(
     Path(id): Path<String>,
     headers: PeerHeaders,
     bytes: Body,
-) -> Result<Json<FenceResponse>, RpcErrorResponse> {
+) -> Result<Response, RpcErrorResponse> {
     let (id, _, epoch) = authorize_with_epoch(&agent, &id, &headers, Action::RecoverPush)?;
     let request: FenceRequest = body(bytes, MAX_BODY_SIZE).await?;
-    agent.epochs.fence_for_recovery(id, epoch, request.epoch).await?;
-    let _permit = acquire_permit(&agent.check_permits, "checks").await?;
-    let found = storage::checksum(&agent.store, id).await?;
-    Ok(Json(FenceResponse { checksum: found.checksum, journal_version: found.journal_version }))
+    Ok(operation::push_step(&agent.tasks.clone(), async move {
+        agent.epochs.fence_for_recovery(id, epoch, request.epoch).await?;
+        let _permit = acquire_permit(&agent.check_permits, "checks").await?;
+        let found = storage::checksum(&agent.store, id).await?;
+        Ok(FenceResponse { checksum: found.checksum, journal_version: found.journal_version })
+    }))
 }
 
 pub(super) async fn resync_for_recovery(

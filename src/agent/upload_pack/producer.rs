@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use trued_git::{Git, GitOutput, RunningGit};
 use trued_model::id::RepositoryId;
 use trued_model::traffic::{AdmissionMode, Operation};
+use trued_model::wire::RpcErrorCode;
 use trued_model::wire::read::{FailureKind, GitFailure};
 
 use super::body::RequestBody;
@@ -27,6 +28,7 @@ use crate::admission::{Decision, Ticket};
 use crate::fetch_cache::SpoolWriter;
 use crate::operation_log::PendingOperation;
 use crate::pins::PackPin;
+use crate::storage::ref_check;
 
 /// How long a peer or a hook may accept no data.
 const DIRECT_SEND_TIMEOUT: Duration = Duration::from_secs(8);
@@ -135,6 +137,11 @@ impl Producer {
         let (Some(stdin), Some(mut stdout)) = (git.stdin.take(), git.stdout.take()) else {
             return Err(interrupted("git has no pipes"));
         };
+        if let Err(failure) = self.check_refs().await {
+            // An unread request would reset the connection.
+            let _ = body.feed(tokio::io::sink()).await;
+            return Err(failure);
+        }
         let mut block = Vec::new();
         if self.summary.operation == Operation::Archive {
             // `upload-archive` has no hook, but it opens the side band before it reads its input.
@@ -179,6 +186,21 @@ impl Producer {
             }
         }
         Ok(())
+    }
+
+    /// Fails if git's output would be based on damaged refs. Nothing is sent or cached before this.
+    async fn check_refs(&self) -> Result<(), GitFailure> {
+        let expected = self.options.expected_refs.filter(|_| self.summary.reads_refs());
+        let Some(expected) = expected else { return Ok(()) };
+        // The error can name hidden refs, so it is only logged.
+        ref_check::check(&self.server.store, self.id, expected).await.map_err(|error| {
+            if error.code == RpcErrorCode::Corrupt {
+                let reason = "the replica's refs are damaged".to_owned();
+                return GitFailure { kind: FailureKind::WrongRefs, reason };
+            }
+            tracing::warn!(repository.id = self.id.0, %error, "cannot check refs");
+            interrupted("cannot check the replica's refs; try again")
+        })
     }
 
     /// Moves `block` to the spool and waits until there is room for more.

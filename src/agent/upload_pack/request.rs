@@ -33,6 +33,17 @@ impl RequestSummary {
         Self { operation: Operation::List, side_band: false, canonical: Some((scope, [0; 32])) }
     }
 
+    /// Returns whether the response lists refs or resolves their names. Other fetches name objects,
+    /// and fail if the replica lacks them.
+    pub(super) const fn reads_refs(&self) -> bool {
+        match self.canonical {
+            Some((scope, _)) => matches!(scope, Scope::Refs),
+            None => {
+                matches!(self.operation, Operation::List | Operation::Archive | Operation::Shallow)
+            }
+        }
+    }
+
     /// Parses a request, or the start of one if it is not `complete`.
     pub(super) fn parse(request: &[u8], complete: bool, version_2: bool) -> Self {
         let mut parser = Parser::new(version_2);

@@ -24,6 +24,9 @@ on_each_engine! {
         .await;
         let route = by_name(db, "team/it", "team/it").await.unwrap().unwrap();
         assert_eq!((route.id.0, route.name.as_str(), route.replicas.len()), (1, "team/it", 2));
+        let out_of_sync: Vec<_> = route.out_of_sync.iter().map(|other| other.fileserver).collect();
+        assert_eq!(out_of_sync, [FileserverId(2)]);
+        assert_eq!(route.refs.map(|refs| refs.version), Some(1));
         let (first, last) = (&route.replicas[0], &route.replicas[1]);
         assert_eq!(
             (first.fileserver, first.rack.as_str(), first.root_replaced),

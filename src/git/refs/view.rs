@@ -97,6 +97,13 @@ impl RefView {
         self.loose.len()
     }
 
+    /// Returns whether `packed-refs` is unchanged, so that [`Self::refresh`] need not read it.
+    #[must_use]
+    pub fn has_current_packed_refs(&self) -> bool {
+        PackedRefs::open(&self.repository, self.format)
+            .is_ok_and(|packed| packed.stamp == self.packed)
+    }
+
     /// Reads HEAD and all loose refs again. Reads `packed-refs` only if it was replaced.
     ///
     /// # Errors

@@ -13,6 +13,11 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
+use std::time::Duration;
+
+/// How long one step of a push may wait for the disk of an agent that still responds. A disk that
+/// takes longer is hung rather than slow.
+pub const HUNG_DISK_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// A full ref name, or `HEAD`. Git allows almost any byte in a name.
 ///

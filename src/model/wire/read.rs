@@ -1,6 +1,7 @@
 //! The read protocol between routers and agents: request headers, response frames and failure
 //! reports.
 
+use crate::checksum::Checksum;
 use crate::words;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -20,6 +21,10 @@ pub const HIDE_REFS_HEADER: &str = "trued-hide-refs";
 /// HTTP.
 pub const FRAMED_HEADER: &str = "trued-framed";
 
+/// The [`RefState`] that the router expects, as JSON. The agent refuses to list other refs unless
+/// they result from a later push.
+pub const REFS_HEADER: &str = "trued-refs";
+
 /// Marks a worker's read, which bypasses the fetch cache and the client quotas.
 pub const REPAIR_HEADER: &str = "trued-repair";
 
@@ -27,6 +32,15 @@ pub const REPAIR_HEADER: &str = "trued-repair";
 /// reusing it, and the agent waits for that. If the agent closed first, its kernel could discard
 /// the tail before a slow client needs it.
 pub const ROUTER_CLOSES_AFTER: usize = 256 * 1024;
+
+/// A version of a repository and the checksum of its refs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RefState {
+    /// The number of committed batches of pushes, starting at 1.
+    pub version: i64,
+    /// The checksum of all refs at that version.
+    pub checksum: Checksum,
+}
 
 /// The git command that serves a read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -144,6 +158,8 @@ pub enum FailureKind {
     /// replicas can disagree: they keep different unreachable objects, and a push does not reach
     /// all of them at the same instant.
     Rejected,
+    /// The replica's refs are unreadable, or differ from those in [`REFS_HEADER`].
+    WrongRefs,
     /// Git was killed, timed out or ran out of resources.
     Interrupted,
     /// Admission control shed the request. Another replica may have capacity.

@@ -3,6 +3,7 @@
 //! Only refs that match the authoritative checksum are advertised. There are no `.have` lines,
 //! because repositories do not share objects.
 
+use super::deadline::QueueDeadline;
 use super::pktline::{encode, flush};
 use super::snapshot::PushSnapshot;
 use super::{DATABASE_DOWN_MESSAGE, PushCoordinator, PushError, waiting};
@@ -61,7 +62,9 @@ async fn build_advertisement(
     }
     let selection = RefSelection::visible(coordinator.settings.hidden_refs.clone());
     let account = coordinator.memory.account(client);
-    let (mut started, mut is_first) = (Instant::now(), true);
+    let mut deadline = QueueDeadline::new(coordinator, repository);
+    let mut mismatch_since = Instant::now();
+    let mut is_first = true;
     loop {
         let snapshot = match PushSnapshot::read(coordinator, repository).await {
             Ok(Some(snapshot)) => snapshot,
@@ -100,14 +103,15 @@ async fn build_advertisement(
         }
         let (blocking_push, recovery_time) =
             waiting::pending_push(coordinator, repository).await.unwrap_or_default().unzip();
-        let timeout = if blocking_push.is_some() {
-            coordinator.settings.queue_timeout
+        deadline.extend(recovery_time.unwrap_or_default());
+        let has_timed_out = if blocking_push.is_some() {
+            mismatch_since = Instant::now();
+            deadline.has_passed().await
         } else {
-            MISMATCH_GRACE
+            mismatch_since.elapsed() >= MISMATCH_GRACE
         };
-        started += recovery_time.unwrap_or_default();
-        if started.elapsed() >= timeout {
-            return Err(PushError::Unavailable(timeout_message(blocking_push, started.elapsed())));
+        if has_timed_out {
+            return Err(PushError::Unavailable(timeout_message(blocking_push, deadline.waited())));
         }
         tokio::time::sleep(coordinator.rng.jitter(POLL_INTERVAL)).await;
     }

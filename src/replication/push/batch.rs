@@ -110,8 +110,9 @@ struct Member {
     validated: ValidatedPush,
 }
 
-/// Runs one batch. Every push taken from the queue gets a reply or is put back.
-pub(super) async fn run(coordinator: &Arc<PushCoordinator>, queue: &PushQueue) {
+/// Runs one batch. Every push taken from the queue gets a reply or is put back. Returns whether
+/// any push had something to commit.
+pub(super) async fn run(coordinator: &Arc<PushCoordinator>, queue: &PushQueue) -> bool {
     let blockers = wait_for_turn(coordinator, queue.id).await;
     let waiters = queue.take();
     let inputs = match &blockers {
@@ -120,7 +121,12 @@ pub(super) async fn run(coordinator: &Arc<PushCoordinator>, queue: &PushQueue) {
     };
     let (snapshot, current) = match inputs {
         Ok(inputs) => inputs,
-        Err(step) => return waiters.into_iter().for_each(|waiter| waiter.reply(step.clone())),
+        Err(step) => {
+            for waiter in waiters {
+                waiter.reply(step.clone());
+            }
+            return false;
+        }
     };
     let (mut batch, mut deferred) = (PushBatch::default(), Vec::new());
     let mut members: Vec<Member> = Vec::new();
@@ -144,12 +150,14 @@ pub(super) async fn run(coordinator: &Arc<PushCoordinator>, queue: &PushQueue) {
         }
     }
     queue.put_back(deferred);
-    if !members.is_empty() {
+    let has_members = !members.is_empty();
+    if has_members {
         open_and_commit(coordinator, queue, &current, &batch, members).await;
     } else if blockers.is_ok_and(|blockers| blockers.next_router.is_some()) {
         // On failure, the reservation expires.
         let _ = turn::release(&coordinator.database, queue.id, &coordinator.router).await;
     }
+    has_members
 }
 
 /// Waits briefly until no push is open and no other router is next.
@@ -277,8 +285,7 @@ async fn open_and_commit(
             Ok(CommitOutcome::VoteFailed(_)) if is_shared => QueueStep::RetryAlone,
             Ok(outcome) => {
                 // A replica that did not commit a shared batch keeps its pushes staged.
-                if is_shared
-                    && !matches!(outcome, CommitOutcome::Committed { needs_resync: false, .. })
+                if is_shared && !matches!(outcome, CommitOutcome::Committed { needs_resync: false })
                 {
                     discard_staged(coordinator, queue.id, waiter.push.staged.ready.clone());
                 }

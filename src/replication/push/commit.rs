@@ -3,13 +3,18 @@
 //! A vote is not a commit. The push is committed only when a quorum has applied it and the database
 //! records that. If commits were sent but too few were acknowledged, the router fences and recovers
 //! its own push like any other in-doubt push.
+//!
+//! The replicas that a quorum needs get as long as their disks take, provided that their agents
+//! keep responding. The others get only a limited time more, and are then left out of sync.
 
 use super::PushCoordinator;
 use super::advertise::{DATABASE_BEHIND_MESSAGE, is_database_behind};
 use super::upload::{PushParticipant, StagedReplicas};
-use crate::push_recovery::RecoveryOutcome;
+use crate::push_recovery::{RecoveryOutcome, StragglerWait};
 use futures::StreamExt as _;
+use futures::future::join_all;
 use futures::stream::FuturesUnordered;
+use std::convert::Infallible;
 use std::time::Duration;
 use tokio::time::Instant;
 use trued_db::pushes::{self, OpenPush, PushHandle};
@@ -19,10 +24,9 @@ use trued_model::push::{Ballot, VoteOutcome, tally};
 use trued_model::wire::push::{FinishRequest, FinishResponse, PrepareRequest, RefCommand, Vote};
 use trued_rpc::CallError;
 
-/// Base timeout for preparing. Each command adds one millisecond.
-const PREPARE_BASE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Base timeout for committing, which is longer because it syncs files and directories.
-const COMMIT_BASE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Pause between renewals of a prepared push, and their timeout. An agent aborts the push after ten
+/// seconds without one.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between attempts to record the outcome.
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 
@@ -33,34 +37,22 @@ pub(super) enum CommitOutcome {
     Committed {
         /// Whether a reachable replica missed the push.
         needs_resync: bool,
-        /// Whether any replica that served reads may lack the push.
-        routes_stale: bool,
     },
     /// The push was aborted, with a message for the client.
     Aborted(String),
     /// Like `Aborted`, because too few replicas voted for it.
     VoteFailed(String),
-    /// The outcome is not yet known.
-    Unknown {
-        /// Message for the client.
-        reason: String,
-        /// Whether any replica that served reads may lack the push.
-        routes_stale: bool,
-    },
+    /// The outcome is not yet known. Contains a message for the client.
+    Unknown(String),
 }
 
 impl CommitOutcome {
     /// Committed by recovery, which may have left any replica out of sync.
-    const RECOVERED: Self = Self::Committed { needs_resync: true, routes_stale: true };
+    const RECOVERED: Self = Self::Committed { needs_resync: true };
 
     /// Returns an unknown outcome without a more specific reason.
     pub(super) fn in_doubt() -> Self {
-        Self::unknown(UNKNOWN_OUTCOME_HINT.to_owned())
-    }
-
-    /// Returns an unknown outcome in which replicas may differ.
-    const fn unknown(reason: String) -> Self {
-        Self::Unknown { reason, routes_stale: true }
+        Self::Unknown(UNKNOWN_OUTCOME_HINT.to_owned())
     }
 }
 
@@ -82,6 +74,7 @@ impl PushTransaction<'_> {
             biased;
             result = self.vote_and_commit() => result,
             () = self.renew_lease() => Some(self.look_up_outcome().await),
+            never = self.keep_prepared() => match never {},
         };
         match result {
             Some(result) => result,
@@ -137,9 +130,18 @@ impl PushTransaction<'_> {
         }
     }
 
-    /// Returns `base` plus one millisecond per command.
-    fn timeout_for(&self, base: Duration) -> Duration {
-        base + Duration::from_millis(self.commands.len() as u64)
+    /// Keeps the replicas that have voted from aborting while a slower one prepares.
+    async fn keep_prepared(&self) -> Infallible {
+        loop {
+            tokio::time::sleep(RENEWAL_INTERVAL).await;
+            // A replica that misses its renewals fails the commit, which reports the error.
+            join_all(self.participants().map(|participant| {
+                let to = &participant.replica.endpoint;
+                let agents = &self.coordinator.agents;
+                agents.renew_push(to, self.repository, &participant.ingest, RENEWAL_INTERVAL)
+            }))
+            .await;
+        }
     }
 
     fn participants(&self) -> impl Iterator<Item = &PushParticipant> {
@@ -164,12 +166,10 @@ impl PushTransaction<'_> {
                 .iter()
                 .any(|staged| staged.ready.len() < staged.readable_count),
         };
-        let (agents, to, timeout) = (
-            &self.coordinator.agents,
-            &participant.replica.endpoint,
-            self.timeout_for(PREPARE_BASE_TIMEOUT),
-        );
-        agents
+        let to = &participant.replica.endpoint;
+        let timeout = self.coordinator.settings.rpc_timeout;
+        self.coordinator
+            .agents
             .prepare(to, self.repository, &participant.ingest, self.open.epoch, &request, timeout)
             .await
     }
@@ -181,12 +181,10 @@ impl PushTransaction<'_> {
         commit: bool,
     ) -> Result<FinishResponse, CallError> {
         let request = FinishRequest { commit };
-        let (agents, to, timeout) = (
-            &self.coordinator.agents,
-            &participant.replica.endpoint,
-            self.timeout_for(COMMIT_BASE_TIMEOUT),
-        );
-        agents
+        let to = &participant.replica.endpoint;
+        let timeout = self.coordinator.settings.rpc_timeout;
+        self.coordinator
+            .agents
             .finish(to, self.repository, &participant.ingest, self.open.epoch, &request, timeout)
             .await
     }
@@ -203,8 +201,9 @@ impl PushTransaction<'_> {
                     (participant.replica.id, self.prepare(participant).await)
                 })
                 .collect();
-        let mut until = Instant::now() + self.timeout_for(PREPARE_BASE_TIMEOUT);
-        while let Ok(Some((id, vote))) = tokio::time::timeout_at(until, calls.next()).await {
+        let mut stragglers = StragglerWait::new(self.coordinator.settings.straggler_timeout);
+        let mut is_decided = false;
+        while let Some((id, vote)) = stragglers.next(&mut calls, is_decided).await {
             let ballot = vote.map_or_else(
                 |error| {
                     let error = &error as &dyn std::error::Error;
@@ -219,9 +218,7 @@ impl PushTransaction<'_> {
             match tally(&ballots, self.open.voter_count, &self.open.base, &self.open.new).outcome {
                 VoteOutcome::Abort if self.staged.len() == 1 => break,
                 // A failed batch is retried, so wait until no replica is still preparing it.
-                VoteOutcome::Abort | VoteOutcome::Commit { .. } => {
-                    until = until.min(Instant::now() + self.coordinator.settings.straggler_timeout);
-                }
+                VoteOutcome::Abort | VoteOutcome::Commit { .. } => is_decided = true,
                 VoteOutcome::Wait => {}
             }
         }
@@ -301,8 +298,10 @@ impl PushTransaction<'_> {
             .collect();
         let (mut committed_voters, mut committed_followers, mut bytes) =
             (Vec::new(), Vec::new(), 0);
-        let mut until = Instant::now() + self.timeout_for(COMMIT_BASE_TIMEOUT);
-        while let Ok(Some((id, response))) = tokio::time::timeout_at(until, calls.next()).await {
+        let mut stragglers = StragglerWait::new(self.coordinator.settings.straggler_timeout);
+        let mut pending_voters = agreeing.len();
+        let mut is_decided = false;
+        while let Some((id, response)) = stragglers.next(&mut calls, is_decided).await {
             match response {
                 Ok(response) if response.committed && response.checksum == self.open.new => {
                     bytes = bytes.max(response.bytes);
@@ -319,9 +318,11 @@ impl PushTransaction<'_> {
                     tracing::info!(error, fileserver.id = %id, push.id = self.open.id, "replica did not commit");
                 }
             }
-            if committed_voters.len() >= quorum(self.open.voter_count) as usize {
-                until = until.min(Instant::now() + self.coordinator.settings.straggler_timeout);
-            }
+            // Without a quorum, recovery fences the remaining replicas and waits for them itself.
+            let needed = quorum(self.open.voter_count) as usize;
+            pending_voters -= usize::from(agreeing.contains(&id));
+            is_decided = committed_voters.len() >= needed
+                || committed_voters.len() + pending_voters < needed;
         }
         trued_runtime::shutdown::failpoint("push.done");
         (committed_voters, committed_followers, bytes)
@@ -337,20 +338,16 @@ impl PushTransaction<'_> {
     /// Records that a quorum has committed. `bytes` is the size of the largest replica.
     async fn record_commit(&self, in_sync: &[FileserverId], bytes: i64) -> CommitOutcome {
         let (db, new) = (&self.coordinator.database, &self.open.new);
-        let routes_stale = self.staged.iter().any(|staged| in_sync.len() < staged.readable_count);
         match self.persist_result(|| pushes::commit(db, self.handle(), new, in_sync, bytes)).await {
             Some(true) => CommitOutcome::Committed {
                 needs_resync: self.staged.iter().any(|staged| in_sync.len() < staged.targets.len()),
-                routes_stale,
             },
             Some(false) => self.look_up_outcome().await,
-            None => CommitOutcome::Unknown {
-                reason:
-                    "the replicas committed the push, but the database went down before recording \
-                     it; it will be recovered: fetch and check before pushing again"
-                        .to_owned(),
-                routes_stale,
-            },
+            None => CommitOutcome::Unknown(
+                "the replicas committed the push, but the database went down before recording it; \
+                 it will be recovered: fetch and check before pushing again"
+                    .to_owned(),
+            ),
         }
     }
 
@@ -394,7 +391,7 @@ impl PushTransaction<'_> {
             }
             Ok(RecoveryOutcome::NothingToDo) => self.look_up_outcome().await,
             Ok(RecoveryOutcome::Pending(reason) | RecoveryOutcome::NeedsOperator(reason)) => {
-                CommitOutcome::unknown(format!("{reason}; {UNKNOWN_OUTCOME_HINT}"))
+                CommitOutcome::Unknown(format!("{reason}; {UNKNOWN_OUTCOME_HINT}"))
             }
             Err(error) => {
                 tracing::warn!(error = &error as &dyn std::error::Error, "push recovery failed");
@@ -411,7 +408,7 @@ impl PushTransaction<'_> {
                 "the router lost its lease and the push was aborted: try again".to_owned(),
             ),
             Ok(None) | Err(_) => {
-                CommitOutcome::unknown(format!("the router lost its lease; {UNKNOWN_OUTCOME_HINT}"))
+                CommitOutcome::Unknown(format!("the router lost its lease; {UNKNOWN_OUTCOME_HINT}"))
             }
         }
     }

@@ -1,18 +1,18 @@
 //! Copies one stream to several replicas through bounded buffers.
 //!
-//! The slowest active replica sets the rate. A replica that stalls is dropped and its request
-//! aborted, so its agent never mistakes a partial pack for a complete one. Only a few chunks are
-//! buffered per replica.
+//! The slowest active replica sets the rate. A replica that stalls is dropped if a quorum remains
+//! without it. Its request is aborted, so its agent never mistakes a partial pack for a complete
+//! one. Only a few chunks are buffered per replica.
 
 use bytes::Bytes;
-use futures::future::join_all;
+use futures::stream::FuturesUnordered;
 use futures::{Stream, StreamExt as _};
 use std::io;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use trued_model::id::FileserverId;
-use trued_model::wire::push::LIMIT_EXCEEDED;
+use trued_model::wire::push::{HUNG_DISK_TIMEOUT, LIMIT_EXCEEDED};
 use trued_runtime::body::{ByteStream, drain_up_to};
 
 /// Maximum size of a forwarded chunk.
@@ -31,6 +31,8 @@ pub(super) struct ReplicaSink {
     id: FileserverId,
     sender: Option<mpsc::Sender<io::Result<Bytes>>>,
     abort_token: CancellationToken,
+    /// Whether the replica has not yet accepted the current chunk.
+    is_behind: bool,
 }
 
 /// Why the fan-out stopped early.
@@ -67,7 +69,12 @@ pub(super) fn replica_sink(
         },
     );
     (
-        ReplicaSink { id, sender: Some(sender), abort_token: abort_token.clone() },
+        ReplicaSink {
+            id,
+            sender: Some(sender),
+            abort_token: abort_token.clone(),
+            is_behind: false,
+        },
         stream,
         abort_token,
     )
@@ -79,10 +86,11 @@ fn aborted_error() -> io::Error {
 }
 
 /// Copies a stream to all sinks and returns the byte count. The sinks are closed on success and
-/// aborted on failure.
+/// aborted on failure. `needed` is the write quorum.
 pub(super) async fn fan_out(
     mut body: ByteStream,
     mut sinks: Vec<ReplicaSink>,
+    needed: usize,
     stall_timeout: Duration,
     max_bytes: u64,
 ) -> Result<u64, FanoutError> {
@@ -103,7 +111,7 @@ pub(super) async fn fan_out(
         }
         while !chunk.is_empty() {
             let piece = chunk.split_to(chunk.len().min(CHUNK_SIZE));
-            join_all(sinks.iter_mut().map(|sink| sink.send(piece.clone(), stall_timeout))).await;
+            send_to_all(&mut sinks, &piece, needed, stall_timeout).await;
         }
         if sinks.iter().all(|sink| sink.sender.is_none()) {
             drain_up_to(body, max_bytes).await;
@@ -113,18 +121,43 @@ pub(super) async fn fan_out(
     Ok(bytes)
 }
 
-impl ReplicaSink {
-    async fn send(&mut self, piece: Bytes, stall_timeout: Duration) {
-        let Some(sender) = &self.sender else { return };
-        match tokio::time::timeout(stall_timeout, sender.send(Ok(piece))).await {
-            Ok(Ok(())) => {}
-            // The replica's request has ended and reports its own error.
-            Ok(Err(_)) => self.sender = None,
-            Err(_) => {
-                tracing::info!(fileserver.id = %self.id, "replica stalled; dropping it from the push");
-                self.abort();
-            }
+/// Sends one chunk. Drops the sinks that accept it `stall_timeout` later than a quorum.
+async fn send_to_all(
+    sinks: &mut [ReplicaSink],
+    piece: &Bytes,
+    needed: usize,
+    stall_timeout: Duration,
+) {
+    let mut sends: FuturesUnordered<_> =
+        sinks.iter_mut().map(|sink| sink.send(piece.clone())).collect();
+    let quorum = async {
+        let mut accepted = 0;
+        while accepted < needed
+            && let Some(has_accepted) = sends.next().await
+        {
+            accepted += usize::from(has_accepted);
         }
+    };
+    let _ = tokio::time::timeout(HUNG_DISK_TIMEOUT, quorum).await;
+    let _ = tokio::time::timeout(stall_timeout, sends.count()).await;
+    for sink in sinks.iter_mut().filter(|sink| sink.is_behind && sink.sender.is_some()) {
+        tracing::info!(fileserver.id = %sink.id, "replica stalled; dropping it from the push");
+        sink.abort();
+    }
+}
+
+impl ReplicaSink {
+    /// Returns whether the replica accepted the chunk.
+    async fn send(&mut self, piece: Bytes) -> bool {
+        let Some(sender) = &self.sender else { return false };
+        self.is_behind = true;
+        let sent = self.abort_token.run_until_cancelled(sender.send(Ok(piece))).await;
+        self.is_behind = false;
+        if !matches!(sent, Some(Ok(()))) {
+            // The replica's request has ended and reports its own error.
+            self.sender = None;
+        }
+        self.sender.is_some()
     }
 
     fn abort(&mut self) {
@@ -156,6 +189,7 @@ mod tests {
         let result = fan_out(
             body(vec![Ok(chunk(200_000)), Ok(chunk(1))]),
             vec![first_sink, second_sink],
+            2,
             Duration::from_secs(5),
             0,
         );
@@ -172,11 +206,26 @@ mod tests {
         let (healthy, healthy_receiver, _) = replica_sink(FileserverId(2));
         let chunks = (0..BUFFERED_CHUNKS + 3).map(|_| Ok(chunk(10))).collect();
         let all = healthy_receiver.map(|piece| piece.unwrap().len()).collect::<Vec<_>>();
-        let result = fan_out(body(chunks), vec![stuck, healthy], Duration::from_millis(50), 0);
+        let result = fan_out(body(chunks), vec![stuck, healthy], 1, Duration::from_millis(50), 0);
         let (result, all) = tokio::join!(result, all);
         assert_eq!(result.unwrap(), 110);
         assert_eq!(all.len(), BUFFERED_CHUNKS + 3);
         assert!(abort_token.is_cancelled(), "the stalled replica's request must be cancelled");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn waits_for_a_stalled_sink_that_the_quorum_needs_until_its_call_fails() {
+        let (slow, slow_receiver, _) = replica_sink(FileserverId(1));
+        let (frozen, _receiver, abort_token) = replica_sink(FileserverId(2));
+        let chunks = (0..BUFFERED_CHUNKS + 3).map(|_| Ok(chunk(10))).collect();
+        let received = async {
+            tokio::time::sleep(Duration::from_mins(1)).await;
+            abort_token.cancel();
+            slow_receiver.map(Result::unwrap).count().await
+        };
+        let result = fan_out(body(chunks), vec![slow, frozen], 2, Duration::from_secs(1), 0);
+        let (result, received) = tokio::join!(result, received);
+        assert_eq!((result.unwrap(), received), (110, BUFFERED_CHUNKS + 3));
     }
 
     #[tokio::test]
@@ -187,7 +236,7 @@ mod tests {
         ] {
             let (first, stream, _) = replica_sink(FileserverId(1));
             let (result, received) = tokio::join!(
-                fan_out(body(chunks), vec![first], Duration::from_secs(5), max_bytes),
+                fan_out(body(chunks), vec![first], 1, Duration::from_secs(5), max_bytes),
                 stream.collect::<Vec<_>>()
             );
             assert!(result.is_err());
@@ -200,7 +249,7 @@ mod tests {
         let (first, stream, _) = replica_sink(FileserverId(1));
         drop(stream);
         let result =
-            fan_out(body(vec![Ok(chunk(1))]), vec![first], Duration::from_secs(5), 0).await;
+            fan_out(body(vec![Ok(chunk(1))]), vec![first], 1, Duration::from_secs(5), 0).await;
         assert!(matches!(result, Err(FanoutError::NoReceivers)));
     }
 }

@@ -7,6 +7,7 @@
 use super::PushCoordinator;
 use super::batch::{self, QueueStep};
 use super::commands::ReceivePackRequest;
+use super::deadline::QueueDeadline;
 use super::upload::StagedReplicas;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -149,13 +150,13 @@ impl PushQueue {
     }
 }
 
-/// Queues a push until a batch has handled it. A push that is in no batch leaves the queue at
-/// `until` or when its client disconnects. Returns `None` if the task that ran the batch panicked.
+/// Queues a push until a batch has handled it. A push that is in no batch leaves the queue at the
+/// deadline or when its client disconnects. Returns `None` if the task that ran the batch panicked.
 pub(super) async fn submit(
     coordinator: &Arc<PushCoordinator>,
     id: RepositoryId,
     push: QueuedPush,
-    until: Instant,
+    deadline: &mut QueueDeadline<'_>,
 ) -> Option<(QueuedPush, QueueStep)> {
     let (queue, disconnected) = (coordinator.queues.get(id), push.disconnected.clone());
     let ((reply, mut replied), ticket) = (oneshot::channel(), Arc::new(()));
@@ -165,7 +166,7 @@ pub(super) async fn submit(
         let turn = tokio::select! {
             biased;
             result = &mut replied => return result.ok(),
-            _ = tokio::time::timeout_at(until, disconnected.cancelled()), if !in_batch => None,
+            _ = disconnected.run_until_cancelled(deadline.passed()), if !in_batch => None,
             turn = queue.turn.lock() => Some(turn),
         };
         // The reply may have arrived just before the turn.
@@ -174,7 +175,12 @@ pub(super) async fn submit(
             result => return result.ok(),
         }
         if turn.is_some() && !in_batch {
-            batch::run(coordinator, &queue).await;
+            let started = Instant::now();
+            let had_members = batch::run(coordinator, &queue).await;
+            // This task could not watch the lease of a batch that left its own push waiting.
+            if had_members && started.elapsed() > coordinator.settings.lease / 3 {
+                deadline.restart();
+            }
             continue;
         }
         if let Some(push) = queue.withdraw(&ticket) {

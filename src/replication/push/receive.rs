@@ -284,7 +284,8 @@ async fn push(
     };
     let settings = &coordinator.settings;
     let rest = if request.has_pack() { rest } else { futures::stream::empty().boxed() };
-    let bytes = match fan_out(rest, sinks, settings.stall_timeout, settings.max_pack_size).await {
+    let sent = fan_out(rest, sinks, upload.needed, settings.stall_timeout, settings.max_pack_size);
+    let bytes = match sent.await {
         // Git sends an empty pack rather than none, so zero bytes is an error.
         Ok(0) if request.has_pack() => {
             upload.abort(coordinator);
@@ -558,7 +559,7 @@ impl PushTask {
                         };
                         let (id, hook_context) = (repository.id, hook_context.as_ref());
                         let outcome = waiting::commit(&coordinator, id, push, hook_context).await;
-                        queue_result(&coordinator, &repository.name, &request, outcome)
+                        queue_result(&coordinator, &request, outcome)
                     }
                     HookResult::Unavailable(reason) => {
                         discard_staged(&coordinator, repository.id, staged.ready);
@@ -619,12 +620,11 @@ fn rejected_result(
 /// Builds the result of a push that has left the write queue.
 fn queue_result(
     coordinator: &PushCoordinator,
-    name: &str,
     request: &ReceivePackRequest,
     outcome: QueueOutcome,
 ) -> FinishedPush {
     match outcome {
-        QueueOutcome::Finished(outcome, refs) => build_result(coordinator, name, outcome, refs),
+        QueueOutcome::Finished(outcome, refs) => build_result(coordinator, outcome, refs),
         QueueOutcome::NoChange(refs) => {
             let any_accepted = refs.iter().any(|(_, reason)| reason.is_none());
             let outcome = if any_accepted { "committed" } else { OUTCOME_REJECTED };
@@ -639,7 +639,6 @@ fn queue_result(
 /// Builds the result of a push that was opened.
 fn build_result(
     coordinator: &PushCoordinator,
-    name: &str,
     commit_outcome: CommitOutcome,
     validated: Vec<(RefName, Option<String>)>,
 ) -> FinishedPush {
@@ -652,16 +651,8 @@ fn build_result(
             })
             .collect()
     };
-    // Invalidate for unknown outcomes too, so that a client checking the result never reads a
-    // replica that lacks the push.
-    if let CommitOutcome::Committed { routes_stale: true, .. }
-    | CommitOutcome::Unknown { routes_stale: true, .. } = &commit_outcome
-        && let Some(route_cache) = coordinator.route_cache.get()
-    {
-        route_cache.invalidate(name);
-    }
     let (outcome, refs, message) = match commit_outcome {
-        CommitOutcome::Committed { needs_resync, .. } => {
+        CommitOutcome::Committed { needs_resync } => {
             if needs_resync {
                 coordinator.reconcile_trigger.raise(GoalEvent::ReplicaStale);
             }
@@ -670,7 +661,7 @@ fn build_result(
         CommitOutcome::Aborted(reason) | CommitOutcome::VoteFailed(reason) => {
             ("aborted", reject_all(&reason), None)
         }
-        CommitOutcome::Unknown { reason, .. } => {
+        CommitOutcome::Unknown(reason) => {
             ("unknown", reject_all("push outcome unknown"), Some(reason))
         }
     };

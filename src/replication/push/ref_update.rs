@@ -235,7 +235,7 @@ async fn push_commands(
         upload.abort(coordinator);
         return drain_and_reject(pack, RefUpdateError::NoQuorum(sinks.len())).await;
     }
-    let bytes = match send_pack(coordinator, sinks, pack).await {
+    let bytes = match send_pack(coordinator, sinks, upload.needed, pack).await {
         Ok(bytes) => bytes,
         Err(reason) => {
             upload.abort(coordinator);
@@ -269,10 +269,11 @@ async fn push_commands(
 async fn send_pack(
     coordinator: &PushCoordinator,
     sinks: Vec<ReplicaSink>,
+    needed: usize,
     pack: Option<ByteStream>,
 ) -> Result<u64, RefUpdateError> {
     let Some(pack) = pack else { return Ok(0) };
-    match fan_out(pack, sinks, coordinator.settings.stall_timeout, 0).await {
+    match fan_out(pack, sinks, needed, coordinator.settings.stall_timeout, 0).await {
         Ok(bytes) => Ok(bytes),
         // The replicas' responses explain why they stopped.
         Err(FanoutError::NoReceivers) => Ok(0),

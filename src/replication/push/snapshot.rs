@@ -65,10 +65,16 @@ impl PushSnapshot {
     pub(super) fn quorum_error(&self) -> Option<String> {
         let (available, voter_count) = (self.writable.len(), self.repository.voter_count);
         let needed = quorum(voter_count) as usize;
+        let advice = if self.readable_count == 0 {
+            "every replica is damaged, out of sync or missing; an operator can run `trued why` for \
+             details"
+        } else {
+            "try again"
+        };
         (available < needed).then(|| {
             format!(
                 "{available} of {voter_count} replicas can accept a push, the write quorum is \
-                 {needed}: try again"
+                 {needed}: {advice}"
             )
         })
     }

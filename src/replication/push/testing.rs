@@ -38,7 +38,7 @@ use trued_model::wire::push::{
     FenceRequest, FenceResponse, FinishRequest, FinishResponse, IngestRequest, IngestResponse,
     IngestResult, PrepareRequest, RefCommand, RefName, RefSelection, Vote,
 };
-use trued_model::wire::{RpcError, RpcErrorCode, StreamMessage};
+use trued_model::wire::{OperationProgress, RpcError, RpcErrorCode, StreamMessage};
 use trued_queue::ReconcileTrigger;
 use trued_rpc::AgentClient;
 use trued_runtime::shutdown::Shutdown;
@@ -103,12 +103,14 @@ pub struct FakeReplica {
     pub rereads: usize,
     /// The number of ref listings served.
     pub listings: usize,
+    /// The number of times that a router renewed a push.
+    pub renewals: usize,
 }
 
 /// All replicas by fileserver, and injected faults such as `fs-1 prepare refused`. With `unheard`
 /// the agent performs the call but returns an error. `refused` rejects the call, `silent` never
-/// responds, `held` performs the call and responds once the fault is cleared, and `catch-up stuck`
-/// sends progress lines without advancing.
+/// responds, `held` performs the call and responds once the fault is cleared, `slow` also sends
+/// progress lines until then, and `catch-up stuck` sends progress lines without advancing.
 #[derive(Default)]
 pub struct FakeDisks {
     pub replicas: BTreeMap<String, FakeReplica>,
@@ -171,6 +173,7 @@ pub async fn fleet(scratch: ScratchDatabase, count: u8) -> TestFleet {
             batch_sizes: Vec::new(),
             rereads: 0,
             listings: 0,
+            renewals: 0,
         };
         disks.lock().unwrap().replicas.insert(agent.name.clone(), replica);
         let (url, server) = stub_agent(number, routes(agent)).await;
@@ -198,6 +201,7 @@ fn routes(agent: FakeAgent) -> Router {
             put(pack).get(|| async { "PACK from a sibling" }),
         )
         .route("/v1/repositories/{id}/pushes/{ingest}/prepare", post(prepare))
+        .route("/v1/repositories/{id}/pushes/{ingest}/renew", post(renew))
         .route("/v1/repositories/{id}/pushes/{ingest}/finish", post(finish))
         .route("/v1/repositories/{id}/pushes/{ingest}", delete(drop_ingest))
         .route("/v1/repositories/{id}/fence", post(fence))
@@ -249,7 +253,6 @@ pub fn coordinator(database: Database) -> PushCoordinator {
         settings,
         pre_receive_hook: None,
         reconcile_trigger: ReconcileTrigger::new(),
-        route_cache: OnceLock::new(),
         health_tracker: OnceLock::new(),
         queues: super::PushQueues::default(),
         memory: trued_runtime::memory::MemoryBudget::process(),
@@ -326,7 +329,7 @@ impl FakeAgent {
     /// Returns the fault injected for a call, if any.
     fn fault_for(&self, call: &str) -> Option<&'static str> {
         let disks = self.disks.lock().unwrap();
-        let kinds = ["unheard", "refused", "silent", "stuck", "held"];
+        let kinds = ["unheard", "refused", "silent", "stuck", "held", "slow"];
         kinds
             .into_iter()
             .find(|kind| disks.faults.contains(&format!("{} {call} {kind}", self.name)))
@@ -339,7 +342,7 @@ impl FakeAgent {
     /// Handles a call, applying any injected fault.
     async fn handle(
         &self,
-        call: &str,
+        call: &'static str,
         work: impl FnOnce(&mut FakeReplica) -> Response,
     ) -> Response {
         match self.fault_for(call) {
@@ -352,6 +355,17 @@ impl FakeAgent {
                     tokio::time::sleep(Duration::from_millis(5)).await;
                 }
                 response
+            }
+            Some("slow") => {
+                let result = self.with_replica(work).into_body().into_data_stream();
+                let progress = futures::stream::unfold(self.clone(), move |agent| async move {
+                    tokio::time::sleep(Duration::from_millis(20)).await;
+                    agent.fault_for(call)?;
+                    let progress = OperationProgress { phase: call.to_owned(), bytes: 0, total: 0 };
+                    let line = serde_json::to_string(&StreamMessage::<()>::Progress(progress));
+                    Some((Ok(bytes::Bytes::from(line.unwrap() + "\n")), agent))
+                });
+                Body::from_stream(progress.chain(result)).into_response()
             }
             Some(_) => {
                 self.with_replica(work);
@@ -446,7 +460,7 @@ async fn ingest(
     agent
         .handle("ingest", |replica| {
             replica.ingests.insert(ingest.clone());
-            axum::Json(IngestResponse { ingest, pushed: replica.fence }).into_response()
+            done_line(&IngestResponse { ingest, pushed: replica.fence })
         })
         .await
 }
@@ -507,7 +521,7 @@ async fn prepare(
                 journal_version: replica.journal,
             };
             replica.prepared = Some((ingest, epoch, request));
-            axum::Json(vote).into_response()
+            done_line(&vote)
         })
         .await
 }
@@ -540,10 +554,14 @@ async fn finish(
                 replica.journal = base_version + 1;
             }
             let checksum = checksum_of(&replica.listing);
-            axum::Json(FinishResponse { committed: request.commit, checksum, bytes: 70 })
-                .into_response()
+            done_line(&FinishResponse { committed: request.commit, checksum, bytes: 70 })
         })
         .await
+}
+
+async fn renew(State(agent): State<FakeAgent>) -> StatusCode {
+    agent.with_replica(|replica| replica.renewals += 1);
+    StatusCode::NO_CONTENT
 }
 
 async fn drop_ingest(
@@ -568,7 +586,7 @@ async fn fence(
             replica.fence = replica.fence.max(request.epoch);
             replica.prepared = None;
             let checksum = checksum_of(&replica.listing);
-            axum::Json(FenceResponse { checksum, journal_version: replica.journal }).into_response()
+            done_line(&FenceResponse { checksum, journal_version: replica.journal })
         })
         .await
 }

@@ -22,6 +22,7 @@ mod batches;
 mod failure_detection;
 mod pre_receive;
 mod recovery;
+mod slow_disks;
 
 on_each_engine! {
     async fn push_reaches_every_replica_before_ok(scratch) {

@@ -61,7 +61,8 @@ pub(super) struct PackUpload {
     repository: RepositoryId,
     participants: BTreeMap<FileserverId, PushParticipant>,
     calls: JoinSet<UploadResult>,
-    needed: usize,
+    /// The write quorum.
+    pub(super) needed: usize,
     request: IngestRequest,
     targets: Vec<FileserverId>,
     readable_count: usize,
@@ -143,6 +144,10 @@ impl PackUpload {
                     .agents
                     .send_pack(to, id, &participant.ingest, stream, &control)
                     .await;
+                if sent.is_err() {
+                    // The connection to a frozen agent may outlive the call.
+                    control.cancel.cancel();
+                }
                 match &sent {
                     // Count success only now: an agent that responds but cannot run git has not
                     // recovered.

@@ -8,6 +8,7 @@ use super::PushCoordinator;
 use super::batch::{QueueOutcome, QueueStep};
 use super::commands::ReceivePackRequest;
 use super::commit::CommitOutcome;
+use super::deadline::QueueDeadline;
 use super::policy::pre_receive::HookResult;
 use super::queue::{self, QueuedPush, SymrefTargets};
 use super::receive::HookContext;
@@ -32,7 +33,7 @@ pub(super) async fn commit(
     mut push: QueuedPush,
     hook_context: Option<&HookContext>,
 ) -> QueueOutcome {
-    let mut until = Instant::now() + coordinator.settings.queue_timeout;
+    let mut deadline = QueueDeadline::new(coordinator, id);
     let mut waiting_for = "other pushes to this repository".to_owned();
     // A push outlasts one barrier even if the queue timeout is shorter.
     let mut barrier_allowance = barrier::LIFETIME;
@@ -41,14 +42,14 @@ pub(super) async fn commit(
         if push.disconnected.is_cancelled() {
             break QueueOutcome::ClientGone;
         }
-        if Instant::now() >= until {
-            // The wait exceeds the queue timeout if a recovery attempt failed.
-            let waited = (coordinator.settings.queue_timeout + until.elapsed()).as_secs();
+        if deadline.has_passed().await {
+            let waited = deadline.waited().as_secs();
             break QueueOutcome::Unavailable(format!(
                 "waited {waited} s for {waiting_for}: try again"
             ));
         }
-        let Some((returned, step)) = queue::submit(coordinator, id, push, until).await else {
+        let Some((returned, step)) = queue::submit(coordinator, id, push, &mut deadline).await
+        else {
             let results = names.into_iter().map(|name| (name, None)).collect();
             return QueueOutcome::Finished(CommitOutcome::in_doubt(), results);
         };
@@ -67,25 +68,29 @@ pub(super) async fn commit(
                 {
                     break outcome;
                 }
-                until += started.elapsed();
+                deadline.extend(started.elapsed());
                 continue;
             }
             QueueStep::NewReplicas(snapshot) => {
                 push.staged.include_new_replicas(coordinator, &snapshot).await;
-                until += started.elapsed();
+                deadline.extend(started.elapsed());
                 continue;
             }
             QueueStep::Paused => {
                 "a repair of this repository".clone_into(&mut waiting_for);
-                until += std::mem::take(&mut barrier_allowance);
+                deadline.extend(std::mem::take(&mut barrier_allowance));
             }
-            // A push that left the queue at its timeout keeps the last specific reason.
-            QueueStep::WaitFor(_) if started >= until => continue,
-            QueueStep::WaitFor(awaited) => waiting_for = awaited,
+            QueueStep::WaitFor(awaited) => {
+                // A push that left the queue at its timeout keeps the last specific reason.
+                if deadline.has_passed().await {
+                    continue;
+                }
+                waiting_for = awaited;
+            }
             QueueStep::Blocked(ahead) => match wait_for_previous(coordinator, id, ahead).await {
                 Ok((ahead, recovery_time)) => {
                     waiting_for = ahead;
-                    until += recovery_time;
+                    deadline.extend(recovery_time);
                 }
                 Err(error) => break QueueOutcome::from(error),
             },
@@ -161,15 +166,10 @@ async fn wait_for_previous(
         return Ok((undecided.unwrap_or_else(|| "the previous push".to_owned()), Duration::ZERO));
     }
     let started = Instant::now();
-    // Read the name first. If the database goes down afterwards, cache invalidation matters most.
-    let repository = trued_db::repositories::by_id(&coordinator.database, id).await?;
     let outcome = coordinator.recover_push(id, None).await?;
     // Replicas that recovery did not reach are now out of sync.
     if outcome == RecoveryOutcome::Committed {
         coordinator.reconcile_trigger.raise(GoalEvent::ReplicaStale);
-        if let Some((route_cache, repository)) = coordinator.route_cache.get().zip(repository) {
-            route_cache.invalidate(&repository.name);
-        }
     }
     let recovery_time = if matches!(outcome, RecoveryOutcome::Committed | RecoveryOutcome::Aborted)
     {

@@ -4,11 +4,12 @@
 use std::io;
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use futures::{StreamExt as _, stream};
 use tokio::time::Instant;
 use trued_db::routing::Route;
 use trued_model::wire::read::{FailureKind, ReadService};
+use trued_replication::push::pktline;
 use trued_replication::reads::{ReadError, Remainder, ResponseStream, StartedRead};
 use trued_replication::replay::{MAX_REPLAY_BYTES, ReplayableBody};
 use trued_rpc::GitReadOptions;
@@ -82,6 +83,7 @@ impl Dispatcher {
     ) -> Result<GitResponse, Rejection> {
         let since = Instant::now();
         let mut guard = ReadGuard::new(Arc::clone(&self.metrics));
+        let is_advertisement = replay.is_none();
         let begin = async {
             let route_override = context.route_override.as_deref();
             let read_context = self.reads.context(&route, &context.client, route_override).await?;
@@ -95,6 +97,13 @@ impl Dispatcher {
                     self.metrics.count_failover();
                 }
                 return Ok(response(started, guard));
+            }
+            // Git shows the body of an HTTP error only for the advertisement.
+            Err(error) if error.concerns_replicas() && !is_advertisement => {
+                guard.record("unavailable");
+                let mut packet = BytesMut::new();
+                pktline::encode(&mut packet, format!("ERR {error}").as_bytes());
+                return Ok(GitResponse { failed: true, ..GitResponse::buffered(packet.freeze()) });
             }
             Err(ReadError::InvalidRequest(reason)) => ("refused", GitError::InvalidRequest(reason)),
             Err(ReadError::OverShare(reason)) => ("overloaded", GitError::Unavailable(reason)),

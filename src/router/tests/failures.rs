@@ -127,3 +127,39 @@ async fn invalid_body_headers_are_reported_only_after_authorization() {
         fixture.close().await;
     }
 }
+
+#[tokio::test]
+async fn a_replica_with_wrong_refs_is_skipped_and_then_tried_last() {
+    let damaged = AgentBehaviour::GitFails(FailureKind::WrongRefs, 10);
+    let fixture = patient_router(&[damaged, AgentBehaviour::Serve]).await;
+    for _ in 0..2 {
+        assert_eq!(status_and_body(fixture.fetch(vec![1]).await).await.1, "served by fs-1");
+    }
+    assert_eq!(fixture.requests(0).len(), 1);
+    fixture.close().await;
+}
+
+#[tokio::test]
+async fn a_read_without_a_valid_replica_gets_the_reason_in_gits_protocol() {
+    let damaged = AgentBehaviour::GitFails(FailureKind::WrongRefs, 10);
+    let fixture = patient_router(&[damaged, AgentBehaviour::Reject(RpcErrorCode::NotFound)]).await;
+    let reason = "no replica of this repository is available: 1 damaged or out of sync, 1 missing";
+    let (status, text) = fixture.get(REFS).await;
+    assert!(status == StatusCode::SERVICE_UNAVAILABLE && text.starts_with(reason), "{text}");
+    let (status, text) = status_and_body(fixture.fetch(vec![1]).await).await;
+    assert!(status == StatusCode::OK && text[4..].starts_with(&format!("ERR {reason}")), "{text}");
+    fixture.close().await;
+}
+
+#[tokio::test]
+async fn a_read_without_an_in_sync_replica_does_not_wait_for_its_deadline() {
+    let settings = RouterSettings { deadline: Duration::from_hours(1), ..settings() };
+    let authorizer = Authorizer::new(Some(Access::Read), None);
+    let fixture = Fixture::start(&[AgentBehaviour::Serve; 2], authorizer, settings).await;
+    let update = "UPDATE replicas SET in_sync = FALSE, out_of_sync_since = 1";
+    let db = fixture.scratch.database();
+    trued_db::with_pool!(db, p => sqlx::query(update).execute(p).await.map(drop)).unwrap();
+    let (_, text) = tokio::time::timeout(Duration::from_mins(1), fixture.get(REFS)).await.unwrap();
+    assert!(text.contains("available: 2 damaged or out of sync"), "{text}");
+    fixture.close().await;
+}

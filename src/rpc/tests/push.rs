@@ -22,20 +22,17 @@ async fn accepting_agent() -> (StubAgent, Arc<Mutex<Vec<String>>>) {
     (StubAgent::start(routes, observed).await, paths)
 }
 
+fn done(result: impl serde::Serialize) -> Response<Body> {
+    Body::from(line(&StreamMessage::Done(result))).into_response()
+}
+
 fn respond(path: &str, request: Request) -> Response<Body> {
     match path.rsplit('/').next().unwrap() {
-        "pushes" => {
-            axum::Json(IngestResponse { ingest: "5-1".to_owned(), pushed: 0 }).into_response()
-        }
-        "prepare" => {
-            axum::Json(Vote { before: sum(), after: sum(), journal_version: 3 }).into_response()
-        }
-        "finish" => axum::Json(FinishResponse { committed: true, checksum: sum(), bytes: 9 })
-            .into_response(),
-        "fence" => {
-            axum::Json(FenceResponse { checksum: sum(), journal_version: 3 }).into_response()
-        }
-        "catch-up" => Body::from(line(&StreamMessage::Done(copy_response()))).into_response(),
+        "pushes" => done(IngestResponse { ingest: "5-1".to_owned(), pushed: 0 }),
+        "prepare" => done(Vote { before: sum(), after: sum(), journal_version: 3 }),
+        "finish" => done(FinishResponse { committed: true, checksum: sum(), bytes: 9 }),
+        "fence" => done(FenceResponse { checksum: sum(), journal_version: 3 }),
+        "catch-up" => done(copy_response()),
         "pack" => Body::from_stream(progress_lines(request.into_body())).into_response(),
         _ => StatusCode::NO_CONTENT.into_response(),
     }

@@ -6,6 +6,7 @@ mod finish;
 mod ingest;
 mod killed;
 mod limits;
+mod listings;
 mod logged;
 mod merging;
 mod outside_changes;
@@ -180,11 +181,7 @@ impl PushFixture {
     ) -> Result<T, RpcError> {
         let response =
             self.send(Method::POST, path, grant, serde_json::to_vec(request).unwrap()).await;
-        if response.status().is_success() {
-            Ok(response.json().await.unwrap())
-        } else {
-            Err(response.json().await.unwrap())
-        }
+        read_result(response).await
     }
 
     /// Announces a push and returns its ingest ID.
@@ -204,16 +201,7 @@ impl PushFixture {
     /// Uploads a pack.
     async fn stream(&self, ingest: &str, pack: Vec<u8>) -> Result<IngestResult, RpcError> {
         let path = format!("/v1/repositories/{ID}/pushes/{ingest}/pack");
-        let response = self.send(Method::PUT, &path, &push_grant(None), pack).await;
-        if !response.status().is_success() {
-            return Err(response.json().await.unwrap());
-        }
-        let text = response.text().await.unwrap();
-        match serde_json::from_str(text.lines().last().unwrap()).unwrap() {
-            StreamMessage::Done(ready) => Ok(ready),
-            StreamMessage::Error(error) => Err(error),
-            StreamMessage::Progress(_) => panic!("the response ended without a result: {text}"),
-        }
+        read_result(self.send(Method::PUT, &path, &push_grant(None), pack).await).await
     }
 
     /// Announces a push and uploads its pack.
@@ -352,6 +340,22 @@ impl PushFixture {
     fn assert_fsck_passes(&self) {
         let git_dir = format!("--git-dir={}", self.replica_path().display());
         self.git(&[&git_dir, "fsck", "--full", "--strict"], b"");
+    }
+}
+
+/// Parses a JSON response, or the last line of a streamed one.
+async fn read_result<T: DeserializeOwned>(response: reqwest::Response) -> Result<T, RpcError> {
+    if !response.status().is_success() {
+        return Err(response.json().await.unwrap());
+    }
+    if response.headers()["content-type"] != "application/x-ndjson" {
+        return Ok(response.json().await.unwrap());
+    }
+    let text = response.text().await.unwrap();
+    match serde_json::from_str(text.lines().last().unwrap()).unwrap() {
+        StreamMessage::Done(result) => Ok(result),
+        StreamMessage::Error(error) => Err(error),
+        StreamMessage::Progress(_) => panic!("the response ended without a result: {text}"),
     }
 }
 

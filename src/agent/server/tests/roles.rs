@@ -4,7 +4,7 @@ use super::*;
 use std::collections::BTreeSet;
 
 /// Every route and the action that it requires.
-const ROUTES: [(Method, &str, Action); 43] = [
+const ROUTES: [(Method, &str, Action); 45] = [
     (Method::GET, "/v1/status", Action::Observe),
     (Method::PUT, "/v1/trusted-keys", Action::Configure),
     (Method::PUT, "/v1/quota-overrides", Action::Configure),
@@ -22,12 +22,14 @@ const ROUTES: [(Method, &str, Action); 43] = [
     (Method::PUT, "/v1/repositories/7/pushes/x/pack", Action::Push),
     (Method::GET, "/v1/repositories/7/pushes/x/pack", Action::Push),
     (Method::POST, "/v1/repositories/7/pushes/x/prepare", Action::Push),
+    (Method::POST, "/v1/repositories/7/pushes/x/renew", Action::Push),
     (Method::POST, "/v1/repositories/7/pushes/x/finish", Action::Push),
     (Method::DELETE, "/v1/repositories/7/pushes/x", Action::Push),
     (Method::POST, "/v1/repositories/7/fence", Action::RecoverPush),
     (Method::POST, "/v1/repositories/7/catch-up", Action::RecoverPush),
     (Method::GET, "/v1/repositories/7/refs", Action::Read),
     (Method::POST, "/v1/repositories/7/refs", Action::Read),
+    (Method::GET, "/v1/repositories/7/version", Action::Read),
     (Method::POST, "/v1/repositories/7/pins", Action::Read),
     (Method::GET, "/v1/repositories/7/files/objects/pack/x.pack", Action::Read),
     (Method::DELETE, "/v1/repositories/7/pins/h", Action::Read),

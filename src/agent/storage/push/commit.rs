@@ -19,6 +19,7 @@ use trued_model::fleet::ObjectFormat;
 use trued_model::id::RepositoryId;
 use trued_model::push::{self, RefTransactions};
 use trued_model::wire::push::{FinishResponse, RefCommand, RefSelection};
+use trued_model::wire::read::RefState;
 use trued_model::wire::{ReplicaIdentity, RpcError, RpcErrorCode};
 use trued_runtime::shutdown::failpoint;
 
@@ -47,6 +48,8 @@ impl PreparedPush {
             Ok(change) => change,
             Err(error) => return self.abort(store).await.and(Err(error)),
         };
+        let before = RefState { version: self.record.base_version, checksum: self.record.before };
+        let progress = store.ref_checks.begin_commit(self.target.id, before, self.record.after);
         failpoint("push.committing");
         if let Err(error) = self.update_refs(store).await {
             tracing::warn!(
@@ -60,6 +63,7 @@ impl PreparedPush {
                 return Err(error);
             }
         }
+        progress.refs_updated();
         failpoint("push.committed");
         let Self { target, refs, record, identity, .. } = self;
         let (id, checksum, identity_path) =
@@ -73,6 +77,7 @@ impl PreparedPush {
             finalize(&target, &record, identity, &identity_path)
         })
         .await?;
+        progress.complete();
         PushRecord::remove(store, id).await?;
         Ok(FinishResponse { committed: true, checksum, bytes: store.inventory.bytes(id) })
     }

@@ -99,12 +99,6 @@ impl PreparedPush {
         let bytes = store.inventory.bytes(self.target.id);
         Ok(FinishResponse { committed: false, checksum: self.record.before, bytes })
     }
-
-    /// Returns the number of refs that the push changes.
-    #[must_use]
-    pub fn count(&self) -> usize {
-        self.record.commands.len()
-    }
 }
 
 async fn abort_transaction(

@@ -24,15 +24,12 @@ use trued_model::checksum::RefTarget;
 use trued_model::id::RepositoryId;
 use trued_model::push::HEAD;
 use trued_model::refname;
-use trued_model::wire::push::RefCommand;
+use trued_model::wire::push::{HUNG_DISK_TIMEOUT, RefCommand};
 use trued_model::wire::{RpcError, RpcErrorCode};
 
-/// Base timeout of a transaction, followed by the extra time per command. Both exceed the caller's
-/// vote timeout.
-const BASE_TIMEOUT: Duration = Duration::from_secs(20);
-const TIMEOUT_PER_COMMAND: Duration = Duration::from_millis(10);
-/// Above this many refs, the file system is synced once instead of each file. On a slow disk,
-/// 10,000 files took half a minute and one `syncfs` took under a second.
+/// Above this many written refs, the file system is synced once instead of each file. On a slow
+/// disk, 10,000 files took half a minute and one `syncfs` took under a second. Smaller pushes avoid
+/// `syncfs`, because it also waits for every unrelated write to the file system.
 const SYNCFS_THRESHOLD: usize = 64;
 /// Time allowed for git to abort a transaction.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -51,7 +48,6 @@ pub(super) struct RefTransaction {
     git: RunningGit,
     stdin: ChildStdin,
     stdout: BufReader<ChildStdout>,
-    timeout: Duration,
 }
 
 /// Whether `update-ref` can apply the command. Before git 2.46 it cannot write symbolic refs.
@@ -105,8 +101,10 @@ pub(super) async fn write_symbolic_refs(
             .git
             .command(Some(&target.repository), vec!["symbolic-ref".into(), name, to.into()]);
         let never = CancellationToken::new();
-        let output =
-            git.inherit_lock(target.lock.clone()).run(b"", 64 * 1024, BASE_TIMEOUT, &never).await;
+        let output = git
+            .inherit_lock(target.lock.clone())
+            .run(b"", 64 * 1024, HUNG_DISK_TIMEOUT, &never)
+            .await;
         let output = output.map_err(|error| process_error(&error))?;
         if !output.ok() {
             return Err(exit_error(RpcErrorCode::Failed, &output));
@@ -135,7 +133,9 @@ async fn begin(
     commands: &[&RefCommand],
     cancel: &CancellationToken,
 ) -> Result<RefTransaction, RpcError> {
-    let use_syncfs = commands.len() > SYNCFS_THRESHOLD;
+    // Deletions write only `packed-refs`, however many there are.
+    let written = commands.iter().filter(|command| command.new.is_some()).count();
+    let use_syncfs = written > SYNCFS_THRESHOLD;
     let no_lock_wait = ["-c", "core.filesRefLockTimeout=0", "-c", "core.packedRefsTimeout=0"];
     let unsynced: &[&str] = if use_syncfs { &["-c", "core.fsync=none"] } else { &[] };
     let verb = ["update-ref", "--no-deref", "--stdin", "-z"];
@@ -146,15 +146,13 @@ async fn begin(
     let (Some(stdin), Some(stdout)) = (git.stdin.take(), git.stdout.take()) else {
         return Err(process_error(&GitError::Start(std::io::Error::other("git has no pipes"))));
     };
-    let count = u32::try_from(commands.len()).unwrap_or(u32::MAX);
-    let timeout = BASE_TIMEOUT + TIMEOUT_PER_COMMAND.saturating_mul(count);
-    let mut transaction = RefTransaction { git, stdin, stdout: BufReader::new(stdout), timeout };
+    let mut transaction = RefTransaction { git, stdin, stdout: BufReader::new(stdout) };
     let input = format_input(commands);
     let exchange = transaction.send_and_expect(&input, "prepare: ok");
     let acknowledged = tokio::select! {
         biased;
         () = cancel.cancelled() => Err(peer::cancelled()),
-        acknowledged = tokio::time::timeout(timeout, exchange) => acknowledged.map_err(|_| process_error(&GitError::TimedOut)),
+        acknowledged = tokio::time::timeout(HUNG_DISK_TIMEOUT, exchange) => acknowledged.map_err(|_| process_error(&GitError::TimedOut)),
     };
     let synced = match acknowledged {
         Ok(true) if use_syncfs => sync_file_system(&target.repository).await.map(|()| true),
@@ -184,8 +182,8 @@ impl RefTransaction {
     /// Commits the transaction. On error it may be partially applied. This cannot be cancelled; a
     /// fence waits for it.
     pub(super) async fn commit(mut self) -> Result<(), RpcError> {
-        let timeout = self.timeout;
-        match tokio::time::timeout(timeout, self.send_and_expect(b"commit\0", "commit: ok")).await {
+        let exchange = self.send_and_expect(b"commit\0", "commit: ok");
+        match tokio::time::timeout(HUNG_DISK_TIMEOUT, exchange).await {
             Ok(true) => {}
             Ok(false) => return Err(self.into_error().await),
             Err(_) => {
@@ -193,7 +191,7 @@ impl RefTransaction {
                 return Err(process_error(&GitError::TimedOut));
             }
         }
-        let output = self.wait_for_exit(timeout).await?;
+        let output = self.wait_for_exit(HUNG_DISK_TIMEOUT).await?;
         if output.ok() { Ok(()) } else { Err(exit_error(RpcErrorCode::Failed, &output)) }
     }
 

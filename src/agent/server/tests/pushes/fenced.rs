@@ -104,10 +104,8 @@ async fn newer_push_aborts_prepared_push_but_verify_does_not() {
 
 #[tokio::test]
 async fn quarantine_waits_for_prepared_push() {
-    let settings = PushSettings {
-        prepare_timeout: (Duration::from_millis(500), Duration::ZERO),
-        ..PushSettings::default()
-    };
+    let settings =
+        PushSettings { prepare_timeout: Duration::from_millis(500), ..PushSettings::default() };
     let fixture = PushFixture::with(ObjectFormat::Sha1, settings).await;
     let commands = create_branch(&fixture);
     let (ingest, _) = fixture.ready(&commands, Vec::new()).await;
@@ -194,7 +192,7 @@ async fn recovery_resyncs_replica_and_rejects_stale_epoch() {
         Grant { epoch: Some(4), ..grant(Role::Router, Action::RecoverPush, Some(ID), "beta") };
     let body = serde_json::to_string(&FenceRequest { epoch: 3 }).unwrap();
     let fenced = beta.request(Method::POST, "/v1/repositories/7/fence", &grant, &body).await;
-    let fenced: FenceResponse = fenced.json().await.unwrap();
+    let fenced: FenceResponse = read_result(fenced).await.unwrap();
     assert_eq!((fenced.checksum, fenced.journal_version), (done.checksum, 2));
     // A recovery with a higher epoch has made the first one stale.
     let error = run_operation::<CopyResponse>(&beta, "catch-up", &recovery_grant(3), &request)

@@ -32,10 +32,8 @@ async fn abort_changes_nothing_and_allows_next_push() {
 
 #[tokio::test]
 async fn prepared_push_times_out() {
-    let settings = PushSettings {
-        prepare_timeout: (Duration::from_millis(300), Duration::ZERO),
-        ..PushSettings::default()
-    };
+    let settings =
+        PushSettings { prepare_timeout: Duration::from_millis(300), ..PushSettings::default() };
     let fixture = PushFixture::with(ObjectFormat::Sha1, settings).await;
     let (ingest, ..) = prepared(&fixture, 1).await;
     wait_for(async || locks(&fixture.replica_path()).is_empty().then_some(())).await;
@@ -46,6 +44,22 @@ async fn prepared_push_times_out() {
     wait_for(async || fixture.leftovers().is_empty().then_some(())).await;
     let unknown = fixture.finish("none", 1, true).await.unwrap_err();
     assert_eq!(unknown.code, RpcErrorCode::NotFound);
+    fixture.agent.stop().await;
+}
+
+#[tokio::test]
+async fn renewed_push_stays_prepared() {
+    let prepare_timeout = Duration::from_secs(3);
+    let settings = PushSettings { prepare_timeout, ..PushSettings::default() };
+    let fixture = PushFixture::with(ObjectFormat::Sha1, settings).await;
+    let (ingest, ..) = prepared(&fixture, 1).await;
+    let path = format!("/v1/repositories/{ID}/pushes/{ingest}/renew");
+    for _ in 0..12 {
+        let renewed = fixture.send(Method::POST, &path, &push_grant(None), Vec::new()).await;
+        assert_eq!(renewed.status(), 204);
+        tokio::time::sleep(prepare_timeout / 10).await;
+    }
+    assert!(fixture.finish(&ingest, 1, true).await.unwrap().committed);
     fixture.agent.stop().await;
 }
 

@@ -257,7 +257,7 @@ async fn accepts_new_non_commit_objects_only_outside_branches() {
 }
 
 #[tokio::test]
-async fn prepares_ten_thousand_refs_within_vote_timeout() {
+async fn prepares_ten_thousand_refs_quickly() {
     let fixture = PushFixture::new().await;
     let first = fixture.tip();
     let commands: Vec<Change> = (0..10_000)

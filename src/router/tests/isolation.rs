@@ -1,0 +1,23 @@
+//! Reads through a router that has lost the database, while other routers accept pushes.
+
+use super::failures::patient_router;
+use super::*;
+
+#[tokio::test]
+async fn isolated_router_misses_no_acknowledged_push() {
+    let fixture = patient_router(&[AgentBehaviour::Serve; 3]).await;
+    assert_eq!(fixture.get(REFS).await.1, "served by fs-0");
+    fixture.scratch.database().close().await;
+    let read_at = async |versions: [Option<u8>; 3]| {
+        for (agent, version) in fixture.agents.iter().zip(versions) {
+            *agent.version.lock().unwrap() = version;
+        }
+        fixture.get(REFS).await
+    };
+    assert_eq!(read_at([Some(1), Some(1), None]).await.1, "served by fs-0");
+    assert_eq!(read_at([Some(1), None, Some(75)]).await.1, "served by fs-2");
+    let (status, text) = read_at([Some(1), None, None]).await;
+    assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
+    assert!(text.contains("too few replicas of this repository agree"), "{text}");
+    fixture.close().await;
+}
