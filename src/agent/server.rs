@@ -7,6 +7,7 @@ mod objects;
 mod pushes;
 mod repairs;
 
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,9 +30,11 @@ use trued_model::key::PublicKey;
 use trued_model::traffic::TrafficStatus;
 use trued_model::wire::{AgentStatus, RpcError, RpcErrorCode};
 use trued_runtime::fair_share::{self, FairSemaphore, LimitReached};
+use trued_runtime::listener::ClientAddress;
 use trued_runtime::listener::{self, ListenerSettings, Transport};
 use trued_runtime::memory::{MemoryBudget, MemoryError};
 use trued_runtime::shutdown::Shutdown;
+use trued_runtime::telemetry::LogLimit;
 use trued_runtime::telemetry::traces::{self, TraceParent};
 
 use super::admission::Admission;
@@ -88,6 +91,7 @@ pub(super) struct AgentState {
 /// A request's headers, with the key that its sender proved in the TLS handshake.
 struct PeerHeaders {
     peer: PublicKey,
+    address: IpAddr,
     headers: HeaderMap,
 }
 
@@ -106,7 +110,9 @@ impl<S: Sync> FromRequestParts<S> for PeerHeaders {
         let peer = parts.extensions.get::<PublicKey>().copied().ok_or_else(|| {
             RpcError::new(RpcErrorCode::Forbidden, "the connection has no client certificate")
         })?;
-        Ok(Self { peer, headers: parts.headers.clone() })
+        let address = parts.extensions.get::<ClientAddress>();
+        let address = address.map_or(Ipv4Addr::UNSPECIFIED.into(), |address| address.0);
+        Ok(Self { peer, address, headers: parts.headers.clone() })
     }
 }
 
@@ -141,6 +147,7 @@ impl AgentState {
         action: Action,
         repository: Option<RepositoryId>,
     ) -> Result<VerifiedGrant, RpcError> {
+        static REJECTIONS: LogLimit = LogLimit::new();
         let mut values = headers.get_all(GRANT_HEADER).iter();
         let text = match (values.next(), values.next()) {
             (Some(value), None) => value.to_str().ok(),
@@ -148,8 +155,16 @@ impl AgentState {
         };
         let now = trued_runtime::clock::now();
         self.authorizer.check(headers.peer, text, action, repository, now).inspect_err(|error| {
-            let repository = repository.map(|id| id.0);
-            tracing::warn!(%action, repository.id = repository, reason = error.message, "grant rejected");
+            if let Some(suppressed) = REJECTIONS.admit(headers.address) {
+                tracing::warn!(
+                    client = %headers.address,
+                    %action,
+                    repository.id = repository.map(|id| id.0),
+                    reason = error.message,
+                    suppressed,
+                    "grant rejected"
+                );
+            }
         })
     }
 }

@@ -30,15 +30,17 @@
 pub mod confirm;
 pub mod csrf;
 
+use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
-use axum::Form;
 use axum::body::{Body, Bytes};
 use axum::extract::{ConnectInfo, FromRequestParts, Request, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Redirect, Response};
+use axum::{Extension, Form};
 use bytes::BytesMut;
 use serde::Deserialize;
 use trued_admin::secret;
@@ -46,10 +48,11 @@ use trued_db::tokens;
 use trued_model::DurationMs;
 use trued_model::client::Client;
 use trued_model::operator::{Operator, OperatorRole};
-use trued_runtime::body::BodyDeadline;
+use trued_runtime::body::{BodyDeadline, into_stream, with_recheck};
 use trued_runtime::listener::ClientAddress;
 use trued_runtime::memory::{Account, Reservation};
 use trued_runtime::origin;
+use trued_runtime::telemetry::LogLimit;
 
 use super::error::ApiError;
 use super::state::ApiState;
@@ -71,6 +74,13 @@ const PROXY_HEADERS: [&str; 4] = ["forwarded", "x-forwarded-for", "x-real-ip", "
 
 /// Bytes of memory per byte of a buffered body, for the parsed copies that handlers make.
 const BODY_OVERHEAD: usize = 4;
+
+/// Characters of a request's path that are logged. The client chooses the path.
+const MAX_LOGGED_PATH_CHARS: usize = 255;
+
+/// Response extension that marks the redirect after a failed login.
+#[derive(Debug, Clone, Copy)]
+struct LoginFailed;
 
 /// Authentication settings of the API listener.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -119,15 +129,11 @@ pub async fn authenticate(State(api): State<ApiState>, request: Request, next: N
     {
         Ok(Some(identity)) => identity,
         Ok(None) => return unauthenticated_response(&request),
-        Err(problem) => {
-            let response = problem.into_response();
-            if response.status() == StatusCode::UNAUTHORIZED
-                && let Some(client) = request.extensions().get::<ClientAddress>()
-            {
-                tracing::info!(%client, "API token rejected");
-            }
-            return response;
-        }
+        Err(problem) => return problem.into_response(),
+    };
+    let request = match auth_method {
+        AuthMethod::Token | AuthMethod::Cookie(_) if is_mutation => guard_body(&api, request),
+        _ => request,
     };
     if let Some(address) = request.extensions().get::<ClientAddress>()
         && let Err(error) = connection.assign(&Client::new(&operator.name, address.network()))
@@ -160,6 +166,46 @@ pub async fn authenticate(State(api): State<ApiState>, request: Request, next: N
     request.extensions_mut().insert(operator.clone());
     request.extensions_mut().insert(UiUser { operator, form_token, logged_in });
     next.run(request).await
+}
+
+/// Makes a request's body fail once its token or session is no longer valid. Otherwise a client
+/// could open a request, send it slowly, and make its change after a revocation.
+fn guard_body(api: &ApiState, request: Request) -> Request {
+    let api = api.clone();
+    let headers = Arc::new(request.headers().clone());
+    let check = move || {
+        let api = api.clone();
+        let headers = Arc::clone(&headers);
+        async move {
+            match identify(&api, &headers, false).await {
+                Ok(Some(_)) => Ok(()),
+                Ok(None) => Err(io::Error::other("the session has ended")),
+                Err(problem) => Err(io::Error::other(problem.body.message)),
+            }
+        }
+    };
+    request.map(|body| Body::from_stream(with_recheck(into_stream(body), check)))
+}
+
+/// Middleware that logs each request that is refused for its credentials or role, at a bounded
+/// rate.
+pub async fn log_denials(request: Request, next: Next) -> Response {
+    static DENIALS: LogLimit = LogLimit::new();
+    let client = request.extensions().get::<ClientAddress>().copied();
+    let path: String = request.uri().path().chars().take(MAX_LOGGED_PATH_CHARS).collect();
+    let response = next.run(request).await;
+    let message = match response.status() {
+        _ if response.extensions().get::<LoginFailed>().is_some() => "web login failed",
+        StatusCode::UNAUTHORIZED => "API request denied: no valid token",
+        StatusCode::FORBIDDEN => "API request denied: not permitted",
+        _ => return response,
+    };
+    if let Some(ClientAddress(client)) = client
+        && let Some(suppressed) = DENIALS.admit(client)
+    {
+        tracing::warn!(%client, path, suppressed, "{message}");
+    }
+    response
 }
 
 /// Middleware that rejects users whose role is below the route's required role.
@@ -396,7 +442,8 @@ pub async fn log_in(
     };
     let Some(holder) = holder else {
         let next = percent_encoding::utf8_percent_encode(next, percent_encoding::NON_ALPHANUMERIC);
-        return Ok(Redirect::to(&format!("/login?failed=1&next={next}")).into_response());
+        let retry = Redirect::to(&format!("/login?failed=1&next={next}"));
+        return Ok((Extension(LoginFailed), retry).into_response());
     };
     let cookie = secret::generate()?;
     let hash = secret::hash(&cookie)

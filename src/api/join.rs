@@ -14,9 +14,10 @@ use tokio::sync::{Semaphore, watch};
 use trued_admin::Admin;
 use trued_api_types::{FleetMembership, JoinRequest};
 use trued_model::key::PublicKey;
-use trued_runtime::listener::{self, ListenerSettings, Transport, UploadLimit};
+use trued_runtime::listener::{self, ClientAddress, ListenerSettings, Transport, UploadLimit};
 use trued_runtime::mtls::Identity;
 use trued_runtime::shutdown::Shutdown;
+use trued_runtime::telemetry::LogLimit;
 
 /// Maximum number of concurrent connections.
 const MAX_CONNECTIONS: usize = 64;
@@ -63,8 +64,16 @@ pub fn start(
 async fn join(
     State((admin, running)): State<(Admin, Arc<Semaphore>)>,
     Extension(public_key): Extension<PublicKey>,
+    Extension(ClientAddress(client)): Extension<ClientAddress>,
     Json(request): Json<JoinRequest>,
 ) -> ApiResult<FleetMembership> {
+    static REFUSALS: LogLimit = LogLimit::new();
     let _permit = running.acquire().await.map_err(|error| ApiError::failed(error.to_string()))?;
-    Ok(Json(trued_admin::join::join(&admin, public_key, request).await?))
+    let result = trued_admin::join::join(&admin, public_key, request).await.map_err(ApiError::from);
+    if let Err(error) = &result
+        && let Some(suppressed) = REFUSALS.admit(client)
+    {
+        tracing::warn!(%client, reason = error.body.message, suppressed, "join refused");
+    }
+    result.map(Json)
 }

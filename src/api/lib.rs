@@ -48,6 +48,7 @@ pub fn router(api: ApiState) -> Router {
         .merge(ui::routes())
         .fallback(error::path_not_found)
         .layer(from_fn_with_state(api.clone(), auth::authenticate))
+        .layer(from_fn(auth::log_denials))
         .layer(from_fn(retry::retry_reads))
         .layer(from_fn(ui::security_headers::apply))
         .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))

@@ -58,7 +58,7 @@ fn print_summary(summary: &LocalFleetSummary<'_>) {
     output::line(&format!("{state}: {url}"));
     output::line(&format!("router       {clone_url}  (git clone {clone_url}/NAME.git)"));
     if let Some(ssh_url) = ssh_url {
-        output::line(&format!("ssh          {ssh_url}  (host key {})", host_keys.join(", ")));
+        output::line(&format!("ssh          {ssh_url}  (host keys {})", host_keys.join(", ")));
     }
     output::line(&format!("data         {}", data.display()));
     output::line(&format!("goals        {}", goals.display()));

@@ -5,7 +5,7 @@ use super::{Database, DatabaseError, Result, SqlContext, on, on_writer};
 /// The purpose of a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Secret {
-    /// Seed of the Ed25519 SSH host key.
+    /// Seed of the SSH host keys.
     SshHostKey,
     /// Authenticates entries in Redis.
     RouteMap,

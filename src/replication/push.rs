@@ -30,6 +30,7 @@ use trued_runtime::memory::MemoryBudget;
 use trued_runtime::shutdown::Shutdown;
 use trued_runtime::telemetry::PushMetrics;
 
+mod access;
 mod advertise;
 mod batch;
 pub mod commands;
@@ -47,6 +48,7 @@ mod undo;
 mod upload;
 mod waiting;
 
+pub use access::{AccessCheck, AccessError};
 pub use advertise::{advertise, advertise_empty};
 pub use policy::pre_receive::{PreReceiveHook, PreReceiveSettings};
 pub use queue::PushQueues;
@@ -254,12 +256,14 @@ impl PushCoordinator {
 }
 
 /// An authorized push.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub struct PushContext {
     /// The target repository.
     pub repository: RepositoryId,
     /// The authorized user and its address.
     pub client: Client,
+    /// Runs just before the commit. `None` if the client's access cannot be withdrawn.
+    pub access_check: Option<Arc<dyn AccessCheck>>,
 }
 
 /// The reply to a `git-receive-pack` request. Rejected refs are part of the report, not errors.

@@ -10,10 +10,11 @@ pub(crate) mod tokens;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use forge::ForgeAuthorizer;
+use serde::{Deserialize, Serialize};
 use ssh::SshTrust;
 use std::net::IpAddr;
 use std::sync::Arc;
-use tokens::{CredentialCache, CredentialStatus};
+use tokens::{CredentialCache, CredentialId, CredentialStatus};
 use trued_model::git_token::{self, ANONYMOUS_USER};
 use trued_model::permissions::Permissions;
 
@@ -57,6 +58,23 @@ impl ClientCredentials {
         };
         Some(Self::Http { header: header.to_owned(), secret })
     }
+
+    /// Returns `None` for a password that only the forge knows, which cannot be verified again
+    /// without being stored.
+    pub(crate) fn reference(&self) -> Option<CredentialReference> {
+        match self {
+            Self::Http { secret, .. } => git_token::hash(secret).map(CredentialReference::GitToken),
+            Self::Ssh(identity) => Some(CredentialReference::Ssh(SshIdentity::clone(identity))),
+        }
+    }
+}
+
+/// Names credentials without containing a secret. It proves nothing unless a router has signed it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum CredentialReference {
+    /// The hash of a Git token.
+    GitToken([u8; 32]),
+    Ssh(SshIdentity),
 }
 
 /// The repository for which access is requested.
@@ -141,15 +159,8 @@ impl Authorizer {
             return Box::pin(self.authorize_ssh(access, target, identity, address)).await;
         }
         let secret = token_secret(credentials);
-        if let (Some(secret), Some(tokens)) = (secret, &self.tokens) {
-            match tokens.verify(secret, access, address).await {
-                CredentialStatus::Valid(token) => {
-                    let (user, permissions) = (&token.user_name, &token.permissions.0);
-                    return self.authorize_by_patterns(access, target.name, user, permissions);
-                }
-                CredentialStatus::Unverifiable => return AuthDecision::Unavailable,
-                CredentialStatus::Invalid => {}
-            }
+        if let Some(hash) = secret.and_then(git_token::hash) {
+            return self.authorize_git_token(access, target, hash, address).await;
         }
         // With anonymous access, unknown credentials are ignored.
         if self.allows_anonymous(access) {
@@ -162,6 +173,50 @@ impl Authorizer {
             }
             // A token could grant access, and Git sends one only after a challenge.
             _ => AuthDecision::Unauthenticated,
+        }
+    }
+
+    /// Authorizes a request as if the referenced credentials had made it.
+    pub(crate) async fn authorize_reference(
+        &self,
+        access: Access,
+        target: AuthTarget<'_>,
+        reference: &CredentialReference,
+        address: IpAddr,
+    ) -> AuthDecision {
+        match reference {
+            CredentialReference::GitToken(hash) => {
+                self.authorize_git_token(access, target, *hash, address).await
+            }
+            CredentialReference::Ssh(identity) => {
+                let identity = Arc::new(identity.clone());
+                Box::pin(self.authorize_ssh(access, target, &identity, address)).await
+            }
+        }
+    }
+
+    async fn authorize_git_token(
+        &self,
+        access: Access,
+        target: AuthTarget<'_>,
+        hash: [u8; 32],
+        address: IpAddr,
+    ) -> AuthDecision {
+        let id = CredentialId::Token(hash);
+        let status = match &self.tokens {
+            Some(tokens) => tokens.verify_and_record_use(&id, access, address).await,
+            None => CredentialStatus::Invalid,
+        };
+        match status {
+            CredentialStatus::Valid(token) => {
+                let permissions = &token.permissions.0;
+                self.authorize_by_patterns(access, target.name, &token.user_name, permissions)
+            }
+            CredentialStatus::Unverifiable => AuthDecision::Unavailable,
+            CredentialStatus::Invalid if self.allows_anonymous(access) => {
+                AuthDecision::Allowed(ANONYMOUS_USER.to_owned())
+            }
+            CredentialStatus::Invalid => AuthDecision::Unauthenticated,
         }
     }
 

@@ -29,12 +29,14 @@ use trued_runtime::tls::ServerCertificate;
 use super::RouterSettings;
 use super::authorize::{Access, ClientCredentials};
 use super::route_cache::{GitEndpoint, GitProgram, GitRequestTarget};
-use super::service::{GitCall, GitError, GitRequest, GitService, RejectionCounter};
+use super::service::{GitCall, GitError, GitRequest, GitService, RejectionCounter, log_denial};
 
 /// Connections allowed per concurrent request. Most connections are idle or about to be rejected.
 const CONNECTIONS_PER_REQUEST: usize = 4;
 /// The request header that carries a signed routing override.
 const ROUTE_HEADER: &str = "trued-route";
+/// The logged reason for an unusable `Authorization` header.
+const MALFORMED_CREDENTIALS: &str = "the Authorization header is malformed";
 
 /// State shared by all HTTP requests.
 #[derive(Debug)]
@@ -120,6 +122,7 @@ async fn handle(
         Ok(credentials) => credentials,
         Err(AuthHeaderError::Malformed) => {
             frontend.rejections.count(access, "refused");
+            log_denial(address.network(), &target.name, access, MALFORMED_CREDENTIALS);
             return responses::unauthorized();
         }
         Err(AuthHeaderError::Duplicate) => {

@@ -10,7 +10,7 @@ use trued_model::{DurationMs, Timestamp};
 use trued_object_store::lfs::LfsStore;
 use trued_runtime::clock::SyncedClock;
 
-use crate::authorize::Access;
+use crate::authorize::{Access, CredentialReference};
 
 /// The error for LFS requests to a router without a store.
 pub(crate) const DISABLED_MESSAGE: &str =
@@ -48,14 +48,18 @@ pub(crate) struct LfsToken {
     pub(crate) access: Access,
     pub(crate) expires_at: Timestamp,
     pub(crate) user: String,
+    /// The credentials that obtained the token. It is valid only while they are. `None` if the
+    /// client was anonymous, or if only the forge can verify its credentials.
+    pub(crate) issued_to: Option<CredentialReference>,
 }
 
 impl LfsToken {
-    /// Returns `truedlfs_REPOSITORY.ACCESS.EXPIRY.USER.SIGNATURE`.
+    /// Returns `truedlfs_REPOSITORY.ACCESS.EXPIRY.USER.ISSUED_TO.SIGNATURE`.
     pub(crate) fn sign(&self, key: &[u8; 32]) -> String {
         let (repository, access) = (self.repository.0, self.access.as_str());
         let user = URL_SAFE_NO_PAD.encode(&self.user);
-        let content = format!("{repository}.{access}.{}.{user}", self.expires_at);
+        let issued_to = URL_SAFE_NO_PAD.encode(serde_json::json!(self.issued_to).to_string());
+        let content = format!("{repository}.{access}.{}.{user}.{issued_to}", self.expires_at);
         format!("{TOKEN_PREFIX}{content}.{}", blake3::keyed_hash(key, content.as_bytes()))
     }
 
@@ -72,6 +76,8 @@ impl LfsToken {
             access: if fields.next()? == "write" { Access::Write } else { Access::Read },
             expires_at: fields.next()?.parse().ok()?,
             user: String::from_utf8(URL_SAFE_NO_PAD.decode(fields.next()?).ok()?).ok()?,
+            issued_to: serde_json::from_slice(&URL_SAFE_NO_PAD.decode(fields.next()?).ok()?)
+                .ok()?,
         })
     }
 }

@@ -12,6 +12,7 @@ mod lfs;
 mod limits;
 mod push;
 mod read;
+mod recheck;
 mod request;
 mod telemetry;
 
@@ -30,7 +31,7 @@ pub(crate) use dispatch::Dispatcher;
 pub use lfs::{LfsCall, LfsRequest};
 pub(crate) use limits::ConcurrencyLimits;
 pub use request::{GitCall, GitError, GitRequest, GitResponse};
-pub(crate) use telemetry::RejectionCounter;
+pub(crate) use telemetry::{RejectionCounter, log_denial};
 
 /// The service with all of its layers. It is always ready, and rejects requests beyond its limits.
 pub type GitService = BoxCloneSyncService<GitRequest, GitResponse, GitError>;

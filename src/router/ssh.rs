@@ -15,8 +15,9 @@ pub use host_keys::{HostKeyError, HostKeys};
 use crate::RouterSettings;
 use crate::authorize::Authorizer;
 use crate::service::GitService;
+use russh::keys::Algorithm;
 use russh::server::Config;
-use russh::{MethodKind, MethodSet, SshId};
+use russh::{MethodKind, MethodSet, SshId, kex};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
@@ -94,6 +95,11 @@ pub(crate) async fn serve(
 fn config(host_keys: HostKeys) -> Config {
     let mut config = Config::default();
     config.server_id = SshId::Standard("SSH-2.0-trued".into());
+    // FIPS clients and old versions of JGit have no other key exchange in common with russh.
+    let nist_curves = [kex::ECDH_SHA2_NISTP256, kex::ECDH_SHA2_NISTP384, kex::ECDH_SHA2_NISTP521];
+    config.preferred.kex.to_mut().extend(nist_curves);
+    // `ssh-rsa` signs with SHA-1. RSA keys remain usable with SHA-2.
+    config.preferred.key.to_mut().retain(|algorithm| *algorithm != Algorithm::Rsa { hash: None });
     config.keys = host_keys.into_keys();
     config.methods = MethodSet::from(&[MethodKind::PublicKey, MethodKind::KeyboardInteractive][..]);
     // Keys cannot be guessed, and a delay would apply to every key that a client tries first.

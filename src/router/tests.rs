@@ -43,6 +43,7 @@ mod lfs;
 mod local_only;
 mod overload;
 mod push_metrics;
+mod revocation;
 mod routing_map;
 mod routing_rules;
 

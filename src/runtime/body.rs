@@ -23,6 +23,9 @@ const TIME_PER_BYTE: Duration = Duration::from_micros(125);
 /// Idle timeout for a buffered body.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How long [`with_recheck`] relies on the last check. Most bodies have arrived by then.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Deadline for a body that is buffered before processing. An idle timeout is not enough: a client
 /// that trickles bytes could hold a request slot indefinitely, and a few hundred could hold all of
 /// them.
@@ -95,6 +98,26 @@ where
         }
     })
     // Fused, because a caller that drains the body may poll it after its end.
+    .fuse()
+    .boxed()
+}
+
+/// Wraps a body whose sender has just been authorized. Each chunk, and the end, is passed on only
+/// if that authorization or a call of `check` succeeded within the last second. The stream ends
+/// after any error.
+pub fn with_recheck<F>(body: ByteStream, check: impl Fn() -> F + Send + 'static) -> ByteStream
+where
+    F: Future<Output = io::Result<()>> + Send + 'static,
+{
+    let state = (body, check, Instant::now());
+    futures::stream::try_unfold(state, |(mut body, check, mut checked_at)| async move {
+        let chunk = body.next().await.transpose()?;
+        if checked_at.elapsed() >= RECHECK_INTERVAL {
+            check().await?;
+            checked_at = Instant::now();
+        }
+        Ok(chunk.map(|chunk| (chunk, (body, check, checked_at))))
+    })
     .fuse()
     .boxed()
 }

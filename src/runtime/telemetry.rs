@@ -5,6 +5,7 @@
 //! operator events (target [`EVENT`]) to stdout, one plain line each. Metrics are served at
 //! `/metrics`. Only [`traces`] are pushed, and only if an endpoint is configured.
 
+mod log_limit;
 pub mod metrics;
 pub mod traces;
 
@@ -17,6 +18,7 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer};
 use trued_model::humanize::escape_control_chars;
 
+pub use log_limit::LogLimit;
 pub use metrics::PushMetrics;
 
 /// Log target of operator events, such as a repair or a fileserver going down or coming back.

@@ -255,8 +255,11 @@ async fn serve(
     coordinator: &Arc<PushCoordinator>,
     repository: &Repository,
 ) -> String {
-    let context =
-        PushContext { repository: repository.id, client: Client::new("p", [127, 0, 0, 1].into()) };
+    let context = PushContext {
+        repository: repository.id,
+        client: Client::new("p", [127, 0, 0, 1].into()),
+        access_check: None,
+    };
     let routes = Router::new()
         .route("/a/b.git/info/refs", get(info))
         .route("/a/b.git/git-receive-pack", post(receive))
@@ -520,6 +523,7 @@ async fn corrupt_pack_is_rejected_without_side_effects() {
         let context = PushContext {
             repository: fleet.repository.id,
             client: Client::new("p", [127, 0, 0, 1].into()),
+            access_check: None,
         };
         let answer = receive_pack(&fleet.coordinator, &context, body).await;
         let output: Vec<_> = answer.unwrap().report.map(Result::unwrap).collect().await;

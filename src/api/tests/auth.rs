@@ -80,6 +80,57 @@ async fn enforces_required_role_on_every_route() {
     fixture.scratch.close().await;
 }
 
+#[tokio::test]
+async fn slow_request_changes_nothing_after_its_token_is_revoked() {
+    let fixture = fixture().await;
+    let token = fixture.token("leaving", "admin").await;
+    let db = fixture.api.admin.db.clone();
+    // The body is first polled once the request is authenticated.
+    let body = futures::stream::once(async move {
+        trued_db::tokens::revoke(&db, "leaving").await.unwrap();
+        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+        let payload = json!({ "name": "backdoor", "role": "admin", "reason": "a test" });
+        Ok::<_, std::io::Error>(payload.to_string())
+    });
+    let request = Request::post("/api/v1/tokens")
+        .extension(remote_peer())
+        .header("authorization", format!("Bearer {token}"))
+        .header("content-type", "application/json")
+        .body(Body::from_stream(body));
+    let response = router(fixture.api.clone()).oneshot(request.unwrap()).await.unwrap();
+    assert!(response.status().is_client_error());
+    let text = to_bytes(response.into_body(), 4_096).await.unwrap();
+    assert!(String::from_utf8_lossy(&text).contains("expired or revoked"), "{text:?}");
+    let (_, tokens) = fixture.send("GET", "/api/v1/tokens", None).await;
+    assert!(!tokens.to_string().contains("backdoor"), "{tokens}");
+    fixture.scratch.close().await;
+}
+
+#[tokio::test]
+async fn failed_logins_and_denials_are_logged_with_the_address() {
+    let directory = tempfile::tempdir().unwrap();
+    let log = directory.path().join("log");
+    let _logging = trued_runtime::testing::log_to_file(&log);
+    let fixture = fixture().await;
+    let viewer = fixture.token("viewer", "viewer").await;
+    let login = Request::post("/login").header("content-type", "application/x-www-form-urlencoded");
+    let change =
+        |token| Request::post("/api/v1/tokens").header("authorization", format!("Bearer {token}"));
+    for (request, expected) in [
+        (login, "web login failed"),
+        (change("guess"), "no valid token"),
+        (change(&viewer), "not permitted"),
+    ] {
+        let address = trued_runtime::listener::ClientAddress([192, 0, 2, 84].into());
+        let request = request.extension(address).body(Body::from("token=guess")).unwrap();
+        router(fixture.api.clone()).oneshot(request).await.unwrap();
+        let log = std::fs::read_to_string(&log).unwrap();
+        assert!(log.contains(&format!("{expected} client=192.0.2.84")), "{log}");
+        assert!(!log.contains("guess"), "{log}");
+    }
+    fixture.scratch.close().await;
+}
+
 #[test]
 fn viewers_cannot_mutate_and_only_admins_manage_credentials() {
     let routes = v1::routes();

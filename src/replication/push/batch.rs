@@ -6,6 +6,7 @@
 //! returned to that push's own task. If the vote fails, each member is tried again alone, so that a
 //! push that the replicas reject cannot fail the others.
 
+use super::access::AccessError;
 use super::commands::ReceivePackRequest;
 use super::commit::{CommitOutcome, PushTransaction};
 use super::queue::{PushQueue, QueuedPush, SymrefTargets, Waiter};
@@ -21,6 +22,7 @@ use trued_db::pushes::{
     turn,
 };
 use trued_db::{DatabaseError, repositories};
+use trued_model::fleet::Repository;
 use trued_model::id::RepositoryId;
 use trued_model::push::{
     CommandDecision, CommandRules, PushBatch, PushDecisions, RejectReason, checksum_after, decide,
@@ -130,7 +132,7 @@ pub(super) async fn run(coordinator: &Arc<PushCoordinator>, queue: &PushQueue) -
     };
     let (mut batch, mut deferred) = (PushBatch::default(), Vec::new());
     let mut members: Vec<Member> = Vec::new();
-    for waiter in waiters {
+    for waiter in retain_authorized(waiters, &snapshot.repository).await {
         let validated = match validate(coordinator, &snapshot, &current, &waiter.push).await {
             Ok(validated) => validated,
             Err(step) => {
@@ -210,6 +212,27 @@ async fn read_inputs(
         Err(_) if waiters.len() > 1 => Err(QueueStep::RetryAlone),
         Err(error) => Err(QueueStep::Done(QueueOutcome::Unavailable(error.to_string()))),
     }
+}
+
+/// Returns the pushes whose clients may still write, and replies to the others. The checks run
+/// concurrently, so that a slow authorizer delays the batch only once.
+async fn retain_authorized(waiters: Vec<Waiter>, repository: &Repository) -> Vec<Waiter> {
+    let checks = waiters.into_iter().map(|waiter| async move {
+        let Some(check) = &waiter.push.access_check else { return Some(waiter) };
+        let step = match check.verify(repository.id, &repository.name).await {
+            Ok(()) => return Some(waiter),
+            Err(AccessError::Unavailable) => {
+                QueueStep::WaitFor("the authorization service".to_owned())
+            }
+            Err(error @ AccessError::Revoked) => {
+                tracing::warn!(client = %waiter.push.staged.client(), "push access revoked");
+                QueueStep::Done(QueueOutcome::Rejected(error.to_string()))
+            }
+        };
+        waiter.reply(step);
+        None
+    });
+    futures::future::join_all(checks).await.into_iter().flatten().collect()
 }
 
 /// Validates one push against the committed refs. Fails if it has nothing to commit now.

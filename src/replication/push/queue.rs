@@ -5,6 +5,7 @@
 //! cancelled, so a batch always runs to completion.
 
 use super::PushCoordinator;
+use super::access::AccessCheck;
 use super::batch::{self, QueueStep};
 use super::commands::ReceivePackRequest;
 use super::deadline::QueueDeadline;
@@ -34,6 +35,7 @@ pub(super) struct QueuedPush {
     pub(super) rejected: BTreeMap<RefName, String>,
     /// The symbolic ref targets that the pre-receive hook has checked, or `None` without a hook.
     pub(super) hook_checked: Option<SymrefTargets>,
+    pub(super) access_check: Option<Arc<dyn AccessCheck>>,
     pub(super) staged: StagedReplicas,
     pub(super) disconnected: CancellationToken,
     /// Whether the push must not share a batch, because its last batch failed.

@@ -1,5 +1,6 @@
 //! Handles one push from its request to its status report.
 
+use super::access::AccessCheck;
 use super::batch::{self, QueueOutcome};
 use super::commands::{self, CommandsError, ParsedRequest, ReceivePackRequest, RequestLimits};
 use super::commit::CommitOutcome;
@@ -100,7 +101,7 @@ async fn receive(
         )
         .await),
         ParsedRequest::Push(request) => {
-            push(coordinator, &snapshot, request, reader.rest(), &context.client, started, &memory)
+            push(coordinator, &snapshot, request, reader.rest(), context, started, &memory)
                 .await
         }
     };
@@ -222,10 +223,11 @@ async fn push(
     snapshot: &PushSnapshot,
     request: ReceivePackRequest,
     rest: ByteStream,
-    client: &Client,
+    context: &PushContext,
     started: Instant,
     memory: &Arc<Reservation>,
 ) -> Result<PushResult, PushError> {
+    let client = &context.client;
     let mut rejected = policy::reject_protected(&request.commands, &coordinator.settings.protected);
     rejected.extend(policy::reject_hidden(&request.commands, &coordinator.settings.hidden_refs));
     if let Some((outcome, reason)) = refusal(coordinator, snapshot, false).await {
@@ -322,6 +324,7 @@ async fn push(
         request,
         rejected,
         hook_context,
+        access_check: context.access_check.clone(),
         upload,
         bytes,
         started,
@@ -406,6 +409,7 @@ pub(super) struct PushTask {
     /// Context for the remaining hook runs: the whole push if the hook needs objects, and symbolic
     /// ref targets.
     pub(super) hook_context: Option<HookContext>,
+    pub(super) access_check: Option<Arc<dyn AccessCheck>>,
     pub(super) upload: PackUpload,
     pub(super) bytes: u64,
     pub(super) started: Instant,
@@ -520,6 +524,7 @@ impl PushTask {
             request,
             mut rejected,
             hook_context,
+            access_check,
             upload,
             bytes,
             started,
@@ -553,6 +558,7 @@ impl PushTask {
                             request: request.clone(),
                             rejected,
                             hook_checked: hook_context.as_ref().map(|_| BTreeMap::new()),
+                            access_check,
                             staged,
                             disconnected,
                             alone: false,

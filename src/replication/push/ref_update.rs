@@ -248,6 +248,7 @@ async fn push_commands(
         request,
         rejected: BTreeMap::new(),
         hook_context: None,
+        access_check: None,
         upload,
         bytes,
         started,

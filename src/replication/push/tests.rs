@@ -361,7 +361,7 @@ on_each_engine! {
         let fleet = fleet(scratch, 3).await;
         let head = request(CAPABILITIES, &[create("refs/heads/x")], b"PACK");
         let broken = futures::stream::iter([Ok(head), Err(std::io::Error::other("gone"))]).boxed();
-        let context = PushContext { repository: fleet.repository.id, client: Client::new("p", [127, 0, 0, 1].into()) };
+        let context = PushContext { repository: fleet.repository.id, client: Client::new("p", [127, 0, 0, 1].into()), access_check: None };
         assert_eq!(
             receive_pack(&fleet.coordinator, &context, broken).await.unwrap_err(),
             PushError::Interrupted
@@ -446,7 +446,7 @@ on_each_engine! {
         fleet.disks.lock().unwrap().faults.clear();
         let head = request(CAPABILITIES, &[create("refs/heads/x")], b"PACK");
         let broken = futures::stream::iter([Ok(head), Err(std::io::Error::other("gone"))]).boxed();
-        let context = PushContext { repository: fleet.repository.id, client: Client::new("p", [127, 0, 0, 1].into()) };
+        let context = PushContext { repository: fleet.repository.id, client: Client::new("p", [127, 0, 0, 1].into()), access_check: None };
         assert_eq!(
             receive_pack(&fleet.coordinator, &context, broken).await.unwrap_err(),
             PushError::Interrupted
@@ -465,7 +465,7 @@ on_each_engine! {
             assert!(matches!(error, PushError::Malformed(_)), "{nonsense}: {error:?}");
         }
         let context =
-            PushContext { repository: trued_model::id::RepositoryId(99), client: Client::new("p", [127, 0, 0, 1].into()) };
+            PushContext { repository: trued_model::id::RepositoryId(99), client: Client::new("p", [127, 0, 0, 1].into()), access_check: None };
         let body = futures::stream::iter([Ok(Bytes::from_static(b"0000"))]).boxed();
         assert_eq!(
             receive_pack(&fleet.coordinator, &context, body).await.unwrap_err(),
@@ -540,7 +540,7 @@ on_each_engine! {
         });
         let head = request(CAPABILITIES, &[(oid('a'), oid('c'), "refs/heads/main")], b"PACK");
         let body = futures::stream::iter(std::iter::once(Ok(head)).chain(pieces)).boxed();
-        let context = PushContext { repository: fleet.repository.id, client: Client::new("p", [127, 0, 0, 1].into()) };
+        let context = PushContext { repository: fleet.repository.id, client: Client::new("p", [127, 0, 0, 1].into()), access_check: None };
         let text = read(receive_pack(&fleet.coordinator, &context, body).await).await;
         assert!(
             lines(&text)[1].contains("protected") && sent.load(Ordering::Relaxed) == 300,

@@ -10,7 +10,9 @@ use super::{Access, AuthDecision, AuthTarget, Authorizer, ClientCredentials};
 use ipnet::IpNet;
 use russh::keys::ssh_key::public::KeyData;
 use russh::keys::{Algorithm, Certificate, HashAlg, PublicKey};
+use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
+use std::ops::Range;
 use std::sync::Arc;
 use trued_model::git_token::ANONYMOUS_USER;
 use trued_model::permissions::Permissions;
@@ -65,7 +67,7 @@ pub enum SshAuthError {
 }
 
 /// The key or certificate of an SSH connection.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SshIdentity {
     /// Fingerprint of the client's key, also if it has a certificate.
     fingerprint: String,
@@ -73,11 +75,18 @@ pub struct SshIdentity {
 }
 
 /// What vouches for a key. It is fixed for the connection.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 enum IdentitySource {
     Database,
     Forge,
-    Certificate { certificate: Box<Certificate>, ca_fingerprint: String },
+    /// The fields of a verified certificate that later requests check.
+    Certificate {
+        ca_fingerprint: String,
+        key_id: String,
+        principals: Vec<String>,
+        /// In Unix seconds.
+        validity: Range<u64>,
+    },
 }
 
 impl SshIdentity {
@@ -90,10 +99,9 @@ impl SshIdentity {
     /// Returns the query parameters that identify the client to the forge.
     pub(super) fn forge_parameters(&self) -> Vec<(&'static str, &str)> {
         let mut parameters = vec![("ssh_key", self.fingerprint())];
-        if let IdentitySource::Certificate { certificate, ca_fingerprint } = &self.source {
+        if let IdentitySource::Certificate { ca_fingerprint, principals, .. } = &self.source {
             parameters.push(("ssh_ca", ca_fingerprint.as_str()));
-            let principals = certificate.valid_principals().iter();
-            parameters.extend(principals.map(|name| ("ssh_principal", name.as_str())));
+            parameters.extend(principals.iter().map(|name| ("ssh_principal", name.as_str())));
         }
         parameters
     }
@@ -104,20 +112,19 @@ impl SshIdentity {
         if trust.revoked_keys.contains(&self.fingerprint) {
             return Err(SshAuthError::Revoked);
         }
-        let IdentitySource::Certificate { certificate, ca_fingerprint } = &self.source else {
+        let IdentitySource::Certificate { ca_fingerprint, key_id, principals, validity } =
+            &self.source
+        else {
             return Ok(None);
         };
         let patterns = trust.authorities.get(ca_fingerprint).ok_or(SshAuthError::UntrustedCa)?;
-        if trust.revoked_keys.contains(ca_fingerprint)
-            || trust.revoked_ids.contains(certificate.key_id())
-        {
+        if trust.revoked_keys.contains(ca_fingerprint) || trust.revoked_ids.contains(key_id) {
             return Err(SshAuthError::Revoked);
         }
         let now = u64::try_from(trued_runtime::clock::now() / 1_000).unwrap_or(0);
-        if !(certificate.valid_after()..certificate.valid_before()).contains(&now) {
+        if !validity.contains(&now) {
             return Err(SshAuthError::Expired);
         }
-        let principals = certificate.valid_principals();
         let user = principals.first().ok_or(SshAuthError::InvalidPrincipals)?;
         Ok(patterns.as_ref().map(|Permissions { read, write }| {
             let (read, write) = (expand(read, principals), expand(write, principals));
@@ -174,8 +181,10 @@ impl Authorizer {
         let identity = SshIdentity {
             fingerprint: fingerprint(certificate.public_key()),
             source: IdentitySource::Certificate {
-                certificate: Box::new(certificate.clone()),
                 ca_fingerprint: fingerprint(certificate.signature_key()),
+                key_id: certificate.key_id().to_owned(),
+                principals: certificate.valid_principals().to_vec(),
+                validity: certificate.valid_after()..certificate.valid_before(),
             },
         };
         let trust = self.ssh_trust_lists().await;

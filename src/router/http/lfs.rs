@@ -16,10 +16,10 @@ use trued_object_store::lfs::LfsObject;
 use trued_runtime::body::{BodyDeadline, into_stream};
 use trued_runtime::memory::{Account, Reservation};
 
-use super::{HttpFrontend, parse_credentials, responses};
+use super::{HttpFrontend, MALFORMED_CREDENTIALS, parse_credentials, responses};
 use crate::authorize::{Access, ClientCredentials};
 use crate::lfs::{DISABLED_MESSAGE, TOKEN_HEADER, TOKEN_PREFIX};
-use crate::service::{GitCall, GitError, GitRequest, LfsCall, LfsRequest};
+use crate::service::{GitCall, GitError, GitRequest, LfsCall, LfsRequest, log_denial};
 
 pub(super) const JSON_TYPE: &str = "application/vnd.git-lfs+json";
 /// Maximum number of objects in a batch. git-lfs sends 100 by default.
@@ -120,11 +120,17 @@ async fn serve(
     };
     let (token, credentials) = match header_text(headers, TOKEN_HEADER) {
         Some(token) => (Some(token.to_owned()), None),
-        None => match parse_credentials(headers).map_err(|_| GitError::Unauthenticated)? {
-            Some(ClientCredentials::Http { secret, .. }) if secret.starts_with(TOKEN_PREFIX) => {
+        None => match parse_credentials(headers) {
+            Ok(Some(ClientCredentials::Http { secret, .. }))
+                if secret.starts_with(TOKEN_PREFIX) =>
+            {
                 (Some(secret), None)
             }
-            credentials => (None, credentials),
+            Ok(credentials) => (None, credentials),
+            Err(_) => {
+                log_denial(address, &name, call.access(), MALFORMED_CREDENTIALS);
+                return Err(GitError::Unauthenticated.into());
+            }
         },
     };
     let call = GitCall::Lfs(LfsRequest { token, base_url: base_url(frontend, headers), call });

@@ -1,13 +1,15 @@
 //! The authorization layer: resolves the repository name and checks the client's access.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use tower::ServiceExt as _;
 use trued_db::routing::Route;
 use trued_model::client::Client;
 
+use super::recheck::{AccessClaim, Proof};
 use super::{
-    ConcurrencyLimits, GitCall, GitError, GitRequest, GitResponse, LfsRequest, Next, Rejection,
+    ConcurrencyLimits, GitCall, GitError, GitRequest, GitResponse, LfsCall, LfsRequest, Next,
+    Rejection,
 };
 use crate::authorize::{Access, AuthDecision, AuthTarget, Authorizer};
 use crate::lfs::{LfsSettings, LfsToken};
@@ -25,6 +27,7 @@ pub(super) struct AuthorizedRequest {
 pub(super) struct RequestContext {
     pub(super) target: GitRequestTarget,
     pub(super) client: Client,
+    pub(super) claim: Arc<AccessClaim>,
     pub(super) protocol: Option<&'static str>,
     pub(super) route_override: Option<String>,
 }
@@ -44,7 +47,10 @@ impl Authorization {
         next: Next<AuthorizedRequest>,
     ) -> Result<GitResponse, Rejection> {
         let authorized = self.check(request).await?;
-        next.oneshot(authorized).await
+        let claim = Arc::clone(&authorized.context.claim);
+        // Inner layers know only that the body failed.
+        let result = next.oneshot(authorized).await;
+        result.map_err(|rejection| claim.lost.get().map_or(rejection, |lost| (*lost).into()))
     }
 
     /// Returns the content of a token that is authentic, unexpired and issued for `access`.
@@ -57,7 +63,7 @@ impl Authorization {
     async fn check(&self, request: GitRequest) -> Result<AuthorizedRequest, Rejection> {
         let GitRequest { name, credentials, address, connection, protocol, route_override, call } =
             request;
-        let (access, credentials) = (call.access(), credentials.as_ref());
+        let access = call.access();
         let target = GitRequestTarget::new(name, call.endpoint())
             .ok_or(Rejection::refused(GitError::NotFound))?;
         // Git always tries without credentials first, so do not count that as a rejection.
@@ -74,7 +80,10 @@ impl Authorization {
             _ => None,
         };
         if token.is_none()
-            && self.authorizer.rejects_for_any_repository(access, credentials, address).await
+            && self
+                .authorizer
+                .rejects_for_any_repository(access, credentials.as_ref(), address)
+                .await
         {
             return Err(challenge);
         }
@@ -88,19 +97,24 @@ impl Authorization {
             name: found.map_or(target.bare_name(), |route| route.name.as_str()),
             id: found.map(|route| route.id.0),
         };
-        let decision = match token {
-            None => self.authorizer.authorize(access, auth_target, credentials, address).await,
-            // Dispatch reports a failed lookup.
-            Some(token) if route.is_err() || auth_target.id == Some(token.repository.0) => {
-                AuthDecision::Allowed(token.user)
-            }
-            Some(_) => AuthDecision::Hidden,
+        let claim = Arc::new(AccessClaim {
+            authorizer: Arc::clone(&self.authorizer),
+            access,
+            proof: token.map_or(Proof::Credentials(credentials), Proof::LfsToken),
+            address,
+            lost: OnceLock::new(),
+        });
+        let decision = match &claim.proof {
+            // Dispatch reports the failed lookup.
+            Proof::LfsToken(token) if route.is_err() => AuthDecision::Allowed(token.user.clone()),
+            _ => claim.decide(auth_target).await,
         };
         match decision {
             AuthDecision::Allowed(user) => {
+                let call = guard_body(call, &claim, auth_target);
                 let client = Client::new(&user, address);
                 connection.assign(&client)?;
-                let context = RequestContext { target, client, protocol, route_override };
+                let context = RequestContext { target, client, claim, protocol, route_override };
                 Ok(AuthorizedRequest { context, route, call })
             }
             AuthDecision::Hidden => Err(Rejection::refused(GitError::NotFound)),
@@ -113,5 +127,22 @@ impl Authorization {
                 Err(Rejection::unavailable("the authorization service is unavailable"))
             }
         }
+    }
+}
+
+/// Makes the body of a read or an LFS upload fail once the client has lost its access. A push is
+/// checked at its commit instead, where git can be told the reason.
+fn guard_body(call: GitCall, claim: &Arc<AccessClaim>, target: AuthTarget<'_>) -> GitCall {
+    match call {
+        GitCall::Read { service, body, gzip } => {
+            GitCall::Read { service, body: claim.guard(body, target), gzip }
+        }
+        GitCall::Lfs(mut request) => {
+            if let LfsCall::Upload(object, body) = request.call {
+                request.call = LfsCall::Upload(object, claim.guard(body, target));
+            }
+            GitCall::Lfs(request)
+        }
+        GitCall::AdvertiseFetch | GitCall::AdvertisePush | GitCall::Push(_) => call,
     }
 }

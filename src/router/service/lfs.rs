@@ -7,16 +7,19 @@ use std::sync::Arc;
 use std::time::Duration;
 use trued_db::routing::Route;
 use trued_db::{DatabaseError, backups, mirrors};
+use trued_model::client::Client;
 use trued_model::id::RepositoryId;
 use trued_object_store::StoreError;
 use trued_object_store::lfs::LfsObject;
 use trued_replication::push::CreationFailure;
 use trued_runtime::body::{ByteStream, with_idle_timeout};
 use trued_runtime::memory::hold;
+use trued_runtime::telemetry::LogLimit;
 
 use super::authorization::RequestContext;
+use super::recheck::Proof;
 use super::{Dispatcher, GitError, GitResponse};
-use crate::authorize::Access;
+use crate::authorize::{Access, ClientCredentials};
 use crate::lfs::{DISABLED_MESSAGE, LfsSettings, LfsToken, TOKEN_HEADER, TOKEN_TTL};
 use crate::route_cache::NAME_ESCAPES;
 
@@ -54,7 +57,7 @@ pub enum LfsCall {
 
 impl LfsCall {
     /// Returns the access that the operation requires.
-    pub(super) const fn access(&self) -> Access {
+    pub(crate) const fn access(&self) -> Access {
         match self {
             Self::Authenticate(access) | Self::Batch(access, _) => *access,
             Self::Download(..) => Access::Read,
@@ -70,7 +73,7 @@ impl Dispatcher {
         route: Option<Arc<Route>>,
         request: LfsRequest,
     ) -> Result<GitResponse, GitError> {
-        let LfsRequest { token, base_url, call } = request;
+        let LfsRequest { base_url, call, .. } = request;
         let lfs = self.lfs.as_deref().ok_or(GitError::Forbidden(DISABLED_MESSAGE.to_owned()))?;
         if base_url.is_empty() {
             let message = "this server has no URL for Git LFS; its operator must set router.url";
@@ -78,15 +81,19 @@ impl Dispatcher {
         }
         let access = call.access();
         let route = self.lfs_repository(context, route, access).await?;
+        log_transfer(&context.client, &route, &call);
         // A token never yields a new one, or it would outlive the credentials that obtained it.
         let now = lfs.clock.now();
-        let token = token.and_then(|token| LfsToken::decode(&token, &lfs.key));
-        let token = token.unwrap_or_else(|| LfsToken {
-            repository: route.id,
-            access,
-            expires_at: now + TOKEN_TTL,
-            user: context.client.user.clone(),
-        });
+        let token = match &context.claim.proof {
+            Proof::LfsToken(token) => token.clone(),
+            Proof::Credentials(credentials) => LfsToken {
+                repository: route.id,
+                access,
+                expires_at: now + TOKEN_TTL,
+                user: context.client.user.clone(),
+                issued_to: credentials.as_ref().and_then(ClientCredentials::reference),
+            },
+        };
         let expires_in = ((token.expires_at - now) / 1_000).max(1);
         let token = token.sign(&lfs.key);
         // `.git` is not appended, because `NAME.git` may be another repository.
@@ -157,6 +164,27 @@ impl Dispatcher {
             }
             (None, _) => Err(GitError::NotFound),
         }
+    }
+}
+
+/// Logs the start of a download or upload, which no agent's operation log sees.
+fn log_transfer(client: &Client, route: &Route, call: &LfsCall) {
+    static TRANSFERS: LogLimit = LogLimit::new();
+    let (direction, object) = match call {
+        LfsCall::Download(object, _) => ("download", object),
+        LfsCall::Upload(object, _) => ("upload", object),
+        LfsCall::Authenticate(_) | LfsCall::Batch(..) => return,
+    };
+    if let Some(suppressed) = TRANSFERS.admit(client.address) {
+        tracing::info!(
+            client = %client.address,
+            user = client.user,
+            repository = route.name,
+            oid = %object.oid,
+            bytes = object.size,
+            suppressed,
+            "LFS {direction}"
+        );
     }
 }
 

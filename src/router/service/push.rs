@@ -5,13 +5,14 @@ use std::sync::Arc;
 use trued_db::routing::Route;
 use trued_model::id::RepositoryId;
 use trued_replication::push::{
-    CreationFailure, PushContext, advertise, advertise_empty, receive_first_push, receive_pack,
-    reject_unavailable,
+    AccessError, CreationFailure, PushContext, advertise, advertise_empty, receive_first_push,
+    receive_pack, reject_unavailable,
 };
 use trued_runtime::body::ByteStream;
 
 use super::authorization::RequestContext;
 use super::{Dispatcher, GitError, GitResponse, Rejection};
+use crate::authorize::AuthTarget;
 use crate::create::RepositoryCreator;
 
 /// Error for pushes while reads are served from the route cache.
@@ -40,7 +41,8 @@ impl Dispatcher {
         if self.route_cache.is_database_down() {
             return self.reject_push(&context, READ_ONLY_MESSAGE, body).await;
         }
-        let context = PushContext { repository, client: context.client };
+        let context =
+            PushContext { repository, client: context.client, access_check: Some(context.claim) };
         let result = receive_pack(&self.push_coordinator, &context, body).await?;
         Ok(GitResponse::streaming(result.report))
     }
@@ -65,7 +67,9 @@ impl Dispatcher {
     ) -> Result<GitResponse, Rejection> {
         let create = Box::pin(async { self.create(context).await.map(|route| route.id) });
         let client = &context.client;
-        let result = receive_first_push(&self.push_coordinator, client, body, create).await?;
+        let claim = Arc::clone(&context.claim);
+        let result =
+            receive_first_push(&self.push_coordinator, client, claim, body, create).await?;
         Ok(GitResponse::streaming(result.report))
     }
 
@@ -74,7 +78,15 @@ impl Dispatcher {
         &self,
         context: &RequestContext,
     ) -> Result<Arc<Route>, CreationFailure> {
-        self.creator.create(context.target.bare_name(), &context.client.user).await?;
+        let name = context.target.bare_name();
+        // The client may have taken long to send the start of its pack.
+        context.claim.recheck(AuthTarget { name, id: None }).await.map_err(
+            |error| match error {
+                AccessError::Revoked => CreationFailure::Rejected(error.to_string()),
+                AccessError::Unavailable => CreationFailure::Unavailable(error.to_string()),
+            },
+        )?;
+        self.creator.create(name, &context.client.user).await?;
         self.route_cache.resolve(&context.target).await.ok().flatten().ok_or_else(|| {
             CreationFailure::Unavailable("cannot look up the repository: try again".to_owned())
         })

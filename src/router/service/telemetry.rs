@@ -2,6 +2,7 @@
 //!
 //! Reads and pushes that have started count their own outcomes, because they outlive the call.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use tower::ServiceExt as _;
@@ -9,11 +10,15 @@ use tracing::Instrument as _;
 use trued_replication::push::PushError;
 use trued_runtime::fair_share::LimitReached;
 use trued_runtime::memory::MemoryError;
+use trued_runtime::telemetry::LogLimit;
 use trued_runtime::telemetry::metrics::PushMetrics;
 use trued_runtime::telemetry::metrics::router::RouterMetrics;
 
-use super::{GitError, GitRequest, GitResponse, Next};
+use super::{GitCall, GitError, GitRequest, GitResponse, Next};
 use crate::authorize::Access;
+
+/// Characters of a repository name that are logged. The client chooses the name.
+const MAX_LOGGED_NAME_CHARS: usize = 255;
 
 /// An error from an inner layer, and how to count it.
 #[derive(Debug, PartialEq, Eq)]
@@ -80,17 +85,55 @@ pub(super) async fn observe(
     next: Next<GitRequest>,
 ) -> Result<GitResponse, GitError> {
     let access = request.call.access();
+    let address = request.address;
+    let name = request.name.clone();
+    let has_credentials = request.credentials.is_some()
+        || matches!(&request.call, GitCall::Lfs(lfs) if lfs.token.is_some());
     let span = tracing::info_span!(
         "router.request",
-        repository.name = request.name.as_str(),
+        repository.name = name,
         client.address = %request.address
     );
     let result = next.oneshot(request).instrument(span.clone()).await;
     result.map_err(|Rejection { error, outcome }| {
-        tracing::debug!(parent: &span, %error, "request rejected");
+        match error {
+            GitError::Unauthenticated if !has_credentials => log_challenge(address, &name, access),
+            GitError::Unauthenticated => {
+                log_denial(address, &name, access, "the credentials are not valid");
+            }
+            GitError::NotFound | GitError::Forbidden(_) => {
+                log_denial(address, &name, access, &error.to_string());
+            }
+            _ => tracing::debug!(parent: &span, %error, "request rejected"),
+        }
         if let Some(outcome) = outcome {
             rejections.count(access, outcome);
         }
         error
     })
+}
+
+/// Logs a request that was refused for lack of access, at a bounded rate.
+pub(crate) fn log_denial(client: IpAddr, name: &str, access: Access, reason: &str) {
+    static DENIALS: LogLimit = LogLimit::new();
+    if let Some(suppressed) = DENIALS.admit(client) {
+        let repository = truncate(name);
+        let access = access.as_str();
+        tracing::warn!(%client, repository, access, reason, suppressed, "Git request denied");
+    }
+}
+
+/// Git sends its credentials only after a challenge, so this is no warning, and it has a limit of
+/// its own that cannot crowd out denials.
+fn log_challenge(client: IpAddr, name: &str, access: Access) {
+    static CHALLENGES: LogLimit = LogLimit::new();
+    if let Some(suppressed) = CHALLENGES.admit(client) {
+        let repository = truncate(name);
+        let access = access.as_str();
+        tracing::info!(%client, repository, access, suppressed, "Git request without credentials");
+    }
+}
+
+fn truncate(name: &str) -> String {
+    name.chars().take(MAX_LOGGED_NAME_CHARS).collect()
 }

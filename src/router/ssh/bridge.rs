@@ -23,7 +23,7 @@ use trued_runtime::memory::{Account, MemoryError};
 
 use crate::authorize::{Access, ClientCredentials};
 use crate::service::{GitCall, GitError, GitRequest, GitResponse, GitService, LfsCall, LfsRequest};
-use input::{Input, MAX_WAIT};
+use input::Input;
 
 /// The exit status of a failed session. Git uses it for fatal errors.
 pub(super) const FAILURE_STATUS: u32 = 128;
@@ -87,8 +87,6 @@ enum SessionError {
     InvalidRequest(String),
     #[error("the client disconnected in the middle of a request")]
     Disconnected,
-    #[error("timed out after waiting {} minutes for the client", MAX_WAIT.as_secs() / 60)]
-    Idle,
     #[error("the client stopped accepting data")]
     OutputBlocked,
     #[error("the response from the fileserver is incomplete; try again")]
@@ -156,15 +154,11 @@ impl Bridge<'_> {
 
     /// Serves the commands of protocol 2, each of which is already stateless.
     async fn serve_commands(&mut self, mut input: Input) -> Result<(), SessionError> {
-        for served in 0..MAX_ROUNDS {
-            match input.is_finished().await {
-                Ok(false) => input = self.forward_request(ReadService::UploadPack, input).await?,
-                Ok(true) => return Ok(()),
-                // Git keeps the session open while it indexes the pack, however long that takes,
-                // and would then fail the fetch because of the exit status.
-                Err(SessionError::Idle) if served > 0 => return Ok(()),
-                Err(error) => return Err(error),
+        for _ in 0..MAX_ROUNDS {
+            if input.is_finished().await? {
+                return Ok(());
             }
+            input = self.forward_request(ReadService::UploadPack, input).await?;
         }
         let reason = format!("a session must have fewer than {MAX_ROUNDS} commands");
         Err(SessionError::InvalidRequest(reason))

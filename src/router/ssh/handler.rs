@@ -7,7 +7,7 @@
 use super::channel::{self, Login};
 use super::connection::Connection;
 use crate::authorize::{ClientCredentials, SshAuthError};
-use russh::keys::{Certificate, HashAlg, PublicKey};
+use russh::keys::{Algorithm, Certificate, HashAlg, PublicKey};
 use russh::server::{
     Auth, ChannelOpenHandle, Handler, Msg, PublicKeyOffer, Response, Session, VerifiedPublicKey,
 };
@@ -19,6 +19,7 @@ use std::sync::atomic::Ordering;
 use tokio_util::task::AbortOnDropHandle;
 use trued_model::git_token::ANONYMOUS_USER;
 use trued_runtime::memory::{MemoryError, Reservation};
+use trued_runtime::telemetry::LogLimit;
 
 /// Bytes that a client may send ahead during a large push. OpenSSH uses the same window.
 const UPLOAD_WINDOW: u32 = 2 * 1024 * 1024;
@@ -31,6 +32,8 @@ const MAX_REJECTION_BYTES: usize = 600;
 pub(super) struct ClientHandler {
     connection: Arc<Connection>,
     login: Login,
+    /// Distinguishes a failed login from a port scan or a load balancer's health check.
+    has_tried_login: bool,
     channels: HashMap<ChannelId, OpenChannel>,
     /// Covers an [`UPLOAD_WINDOW`] for every channel, because russh has one window size for all.
     /// `None` while the connection has the initial window.
@@ -44,7 +47,7 @@ struct OpenChannel {
 
 impl ClientHandler {
     pub(super) fn new(connection: Arc<Connection>) -> Self {
-        Self { connection, login: Login::default(), channels: HashMap::new(), upload_windows: None }
+        Self { connection, login: Login::default(), has_tried_login: false, channels: HashMap::new(), upload_windows: None }
     }
 
     fn reserve_channel(&mut self) -> Result<Reservation, MemoryError> {
@@ -74,9 +77,13 @@ impl ClientHandler {
     }
 
     fn reject(&mut self, key: &PublicKey, error: &SshAuthError) -> Auth {
+        static REJECTIONS: LogLimit = LogLimit::new();
         let fingerprint = key.fingerprint(HashAlg::Sha256);
         let client = self.connection.address;
-        tracing::debug!(%client, %fingerprint, %error, "SSH key rejected");
+        // An SSH agent offers every key that it has, so only a failed login is a warning.
+        if let Some(suppressed) = REJECTIONS.admit(client) {
+            tracing::info!(%client, %fingerprint, %error, suppressed, "SSH key rejected");
+        }
         if self.login.rejections.len() < MAX_REJECTION_BYTES {
             let _ = match error {
                 SshAuthError::UnknownKey(_) => writeln!(self.login.rejections, "trued: {error}"),
@@ -84,6 +91,20 @@ impl ClientHandler {
             };
         }
         Auth::reject()
+    }
+}
+
+impl Drop for ClientHandler {
+    fn drop(&mut self) {
+        static FAILURES: LogLimit = LogLimit::new();
+        let client = self.connection.address;
+        if self.has_tried_login
+            && !self.connection.authenticated.is_cancelled()
+            && let Some(suppressed) = FAILURES.admit(client)
+        {
+            let rejections = self.login.rejections.trim_end();
+            tracing::warn!(%client, rejections, suppressed, "SSH login failed");
+        }
     }
 }
 
@@ -100,6 +121,7 @@ impl Handler for ClientHandler {
 
     /// Every client starts with this method, so accepting it for any user would hide all keys.
     async fn auth_none(&mut self, user: &str) -> Result<Auth, Error> {
+        self.has_tried_login = true;
         if user == ANONYMOUS_USER && self.allows_anonymous() {
             return Ok(self.accept("anonymous", None));
         }
@@ -113,6 +135,12 @@ impl Handler for ClientHandler {
         _user: &str,
         offer: PublicKeyOffer<'_>,
     ) -> Result<Auth, Error> {
+        self.has_tried_login = true;
+        // russh accepts a signature only with the algorithm of an accepted offer, so this check
+        // covers keys and certificates alike.
+        if matches!(offer.algorithm, Algorithm::Rsa { hash: None }) {
+            return Ok(self.reject(offer.public_key, &SshAuthError::Weak));
+        }
         let Connection { server, address, .. } = &*self.connection;
         // russh passes only the key of a certificate, so any offer might be a valid certificate.
         if server.authorizer.accepts_ssh_certificates().await {

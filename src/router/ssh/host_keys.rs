@@ -1,6 +1,6 @@
 //! The keys with which routers prove their identity to SSH clients.
 
-use russh::keys::ssh_key::private::Ed25519Keypair;
+use russh::keys::ssh_key::private::{EcdsaKeypair, Ed25519Keypair};
 use russh::keys::{HashAlg, PrivateKey, PublicKey, load_secret_key};
 use std::path::{Path, PathBuf};
 
@@ -20,10 +20,11 @@ pub struct HostKeyError {
 pub struct HostKeys(Vec<PrivateKey>);
 
 impl HostKeys {
-    /// Derives an Ed25519 key from a secret.
+    /// Derives an Ed25519 key from a secret, and an ECDSA key for clients that lack Ed25519. The
+    /// derivation must never change, because clients pin both keys.
     #[must_use]
     pub fn from_seed(seed: &[u8; 32]) -> Self {
-        Self(vec![Ed25519Keypair::from_seed(seed).into()])
+        Self(vec![Ed25519Keypair::from_seed(seed).into(), derive_ecdsa(seed).into()])
     }
 
     /// Reads private key files, such as those of OpenSSH's `sshd`.
@@ -59,17 +60,34 @@ impl HostKeys {
     }
 }
 
+fn derive_ecdsa(seed: &[u8; 32]) -> EcdsaKeypair {
+    let mut scalar = *seed;
+    loop {
+        scalar = blake3::derive_key("trued SSH host key, ECDSA P-256", &scalar);
+        // One value in four billion is outside the curve's order.
+        if let Ok(secret) = p256::SecretKey::from_slice(&scalar) {
+            let public = secret.public_key().into();
+            return EcdsaKeypair::NistP256 { public, private: secret.into() };
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use russh::keys::ssh_key::LineEnding;
 
     #[test]
+    fn derived_keys_never_change() {
+        assert_eq!(HostKeys::from_seed(&[1; 32]).fingerprints(), ["A", "B"]);
+    }
+
+    #[test]
     fn imports_private_keys_and_rejects_public_keys() {
         let directory = tempfile::tempdir().unwrap();
         let (path, keys) = (directory.path().join("key"), HostKeys::from_seed(&[1; 32]));
         std::fs::write(&path, keys.0[0].to_openssh(LineEnding::LF).unwrap().as_bytes()).unwrap();
-        assert_eq!(HostKeys::load(&[&path]).unwrap().fingerprints(), keys.fingerprints());
+        assert_eq!(HostKeys::load(&[&path]).unwrap().fingerprints(), keys.fingerprints()[..1]);
         std::fs::write(&path, &keys.public_keys()[0]).unwrap();
         let error = HostKeys::load(&[&path]).unwrap_err().to_string();
         assert!(error.contains(path.to_str().unwrap()), "{error}");

@@ -12,7 +12,9 @@ use russh::keys::ssh_key::private::Ed25519Keypair;
 use russh::keys::{HashAlg, PrivateKey, PrivateKeyWithHashAlg, PublicKeyOrCertificate};
 use russh::{Channel, ChannelMsg};
 use std::net::SocketAddr;
+use std::path::Path;
 use tokio::sync::{mpsc, oneshot};
+use trued_db::Database;
 use trued_db::scratch::ScratchDatabase;
 use trued_db::ssh_keys::{self, NewSshKey};
 use trued_model::permissions::Permissions;
@@ -28,6 +30,17 @@ fn key(seed: u8) -> PrivateKey {
 
 fn fingerprint(seed: u8) -> String {
     key(seed).fingerprint(HashAlg::Sha256).to_string()
+}
+
+async fn register(db: &Database, public_key: &str, user: &str) {
+    let new = NewSshKey {
+        key: &public_key.parse().unwrap(),
+        user,
+        permissions: &Permissions { read: vec!["**".into()], write: Vec::new() },
+        created_by: "test",
+        ttl: None,
+    };
+    ssh_keys::add(db, &new).await.unwrap();
 }
 
 struct Client;
@@ -50,7 +63,7 @@ struct Fixture {
     address: SocketAddr,
     calls: mpsc::UnboundedReceiver<Call>,
     shutdown: Shutdown,
-    _scratch: ScratchDatabase,
+    scratch: ScratchDatabase,
 }
 
 impl Fixture {
@@ -62,14 +75,7 @@ impl Fixture {
     async fn start_with(settings: RouterSettings) -> Self {
         let scratch = ScratchDatabase::sqlite().await.unwrap();
         for (seed, user) in [(ANN, "ann"), (BOB, "bob")] {
-            let new = NewSshKey {
-                key: &key(seed).public_key().to_openssh().unwrap().parse().unwrap(),
-                user,
-                permissions: &Permissions { read: vec!["**".into()], write: Vec::new() },
-                created_by: "test",
-                ttl: None,
-            };
-            ssh_keys::add(scratch.database(), &new).await.unwrap();
+            register(scratch.database(), &key(seed).public_key().to_openssh().unwrap(), user).await;
         }
         let (sender, calls) = mpsc::unbounded_channel();
         let service = GitService::new(tower::service_fn(move |request: GitRequest| {
@@ -88,7 +94,7 @@ impl Fixture {
             Metrics::with_router().1.ssh(),
             shutdown.clone(),
         ));
-        Self { address, calls, shutdown, _scratch: scratch }
+        Self { address, calls, shutdown, scratch }
     }
 
     async fn connect(&self) -> Handle<Client> {
@@ -203,6 +209,62 @@ async fn unknown_key_is_explained_and_later_keys_are_tried() {
     assert!(matches!(last, Interactive::Failure { .. }));
     assert!(try_key(&mut client, ANN).await);
     assert_eq!(fixture.identity(&client).await, Some(fingerprint(ANN)));
+}
+
+/// Logs in with OpenSSH's client and a key of its own, and returns its standard error.
+async fn openssh(fixture: &Fixture, key: &Path, option: &str) -> String {
+    let output = tokio::process::Command::new("ssh")
+        .args(["-T", "-F/dev/null", "-oIdentitiesOnly=yes", "-oIdentityAgent=none"])
+        .args(["-oUserKnownHostsFile=/dev/null", "-oStrictHostKeyChecking=no"])
+        // The log's limits are per process, so use an address that no other test has.
+        .args(["-b127.0.0.88", &format!("-o{option}"), &format!("-p{}", fixture.address.port())])
+        .arg("-i")
+        .arg(key)
+        .arg("git@127.0.0.1")
+        .stdin(std::process::Stdio::null())
+        .output();
+    String::from_utf8_lossy(&output.await.unwrap().stderr).into_owned()
+}
+
+#[tokio::test]
+async fn offers_nist_algorithms_refuses_sha1_and_logs_failed_logins() {
+    const LOGGED_IN: &str = "Git access only";
+    let directory = tempfile::tempdir().unwrap();
+    let key = directory.path().join("id_rsa");
+    let mut keygen = std::process::Command::new("ssh-keygen");
+    if keygen.args(["-q", "-trsa", "-b2048", "-N", "", "-f"]).arg(&key).status().is_err() {
+        return trued_runtime::testing::skip("OpenSSH's client is not installed");
+    }
+    let log = directory.path().join("log");
+    let _logging = trued_runtime::testing::log_to_file(&log);
+    let fixture = Fixture::start(false).await;
+    let public_key = std::fs::read_to_string(key.with_extension("pub")).unwrap();
+    register(fixture.scratch.database(), public_key.trim(), "carol").await;
+
+    for option in [
+        "KexAlgorithms=ecdh-sha2-nistp256",
+        "KexAlgorithms=ecdh-sha2-nistp384",
+        "KexAlgorithms=ecdh-sha2-nistp521",
+        "HostKeyAlgorithms=ecdsa-sha2-nistp256",
+        "PubkeyAcceptedAlgorithms=rsa-sha2-256",
+    ] {
+        let stderr = openssh(&fixture, &key, option).await;
+        assert!(stderr.contains(LOGGED_IN), "{option}: {stderr}");
+    }
+    let stderr = openssh(&fixture, &key, "PubkeyAcceptedAlgorithms=ssh-rsa").await;
+    assert!(stderr.contains("Permission denied"), "{stderr}");
+
+    // OpenSSH obeys the server's list of algorithms, but a client need not.
+    let mut client = fixture.connect().await;
+    let private_key = Arc::new(russh::keys::load_secret_key(&key, None).unwrap());
+    let sha1 = PrivateKeyWithHashAlg::new(private_key, None);
+    assert!(!client.authenticate_publickey("git", sha1).await.unwrap().success());
+    drop(client);
+
+    assert!(fixture.shutdown.finish(Duration::from_secs(30)).await);
+    let log = std::fs::read_to_string(log).unwrap();
+    assert_eq!(log.matches("SSH login failed client=127.0.0.88").count(), 1, "{log}");
+    assert!(log.contains("SSH key rejected client=127.0.0.1 fingerprint=SHA256:"), "{log}");
 }
 
 #[tokio::test]

@@ -28,7 +28,11 @@ async fn receive(State(coordinator): State<Arc<PushCoordinator>>, request: Reque
     let stream =
         request.into_body().into_data_stream().map(|chunk| chunk.map_err(std::io::Error::other));
     let stream: ByteStream = stream.boxed();
-    let context = PushContext { repository: ID, client: Client::new("p", [127, 0, 0, 1].into()) };
+    let context = PushContext {
+        repository: ID,
+        client: Client::new("p", [127, 0, 0, 1].into()),
+        access_check: None,
+    };
     match receive_pack(&coordinator, &context, stream).await {
         Ok(result) => responses::streamed(responses::PUSH_RESULT_TYPE, result.report),
         Err(error) => responses::push_error(&error),

@@ -209,7 +209,13 @@ async fn token_is_limited_to_its_repository_operation_and_lifetime() {
     let lfs = LfsFixture::start(None, settings()).await;
     lfs.store_content().await;
     let (stored, expires_at) = (object(CONTENT), clock::now() + 600_000);
-    let token = LfsToken { repository: IT, access: Access::Read, expires_at, user: "a.b".into() };
+    let token = LfsToken {
+        repository: IT,
+        access: Access::Read,
+        expires_at,
+        user: "a.b".into(),
+        issued_to: None,
+    };
     let valid = token.sign(&KEY);
     let download = entry(lfs.batch("team/it", &valid, "download", stored)).await;
     let issued = &download["actions"]["download"]["header"][TOKEN_HEADER];
@@ -240,6 +246,40 @@ async fn a_missing_store_is_a_retryable_error() {
         assert_eq!(response.headers()["retry-after"], "5");
         assert!(response.text().await.unwrap().contains("the LFS store is unavailable"));
     }
+    lfs.router.close().await;
+}
+
+#[tokio::test]
+async fn token_ends_with_the_git_token_that_obtained_it() {
+    let lfs = LfsFixture::start(None, settings()).await;
+    lfs.store_content().await;
+    let download = entry(lfs.batch("team/it", &lfs.reader, "download", object(CONTENT))).await;
+    assert_eq!(send(follow(&download, "download")).await.0, 200);
+    trued_db::git_tokens::revoke(lfs.router.scratch.database(), "t2").await.unwrap();
+    let refused = async {
+        while send(follow(&download, "download")).await.0 != 401 {
+            tokio::time::sleep(Duration::from_millis(250)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_mins(1), refused).await.expect("the token must be refused");
+    lfs.router.close().await;
+}
+
+#[tokio::test]
+async fn downloads_are_logged_with_the_address_and_user() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("log");
+    let _logging = trued_runtime::testing::log_to_file(&path);
+    let lfs = LfsFixture::start(None, settings()).await;
+    lfs.store_content().await;
+    // The limit is per process, so use an address that no other test has.
+    let client = trued_runtime::http::plain_client_builder().unwrap();
+    let client = client.local_address(std::net::IpAddr::from([127, 0, 0, 84])).build().unwrap();
+    let url = format!("{}{}", lfs.router.url, object_path("team/it", object(CONTENT)));
+    assert_eq!(send(client.get(url).bearer_auth(&lfs.reader)).await.0, 200);
+    let log = std::fs::read_to_string(&path).unwrap();
+    let expected = r#"LFS download client=127.0.0.84 user="ci" repository="team/it""#;
+    assert!(log.contains(expected), "{log}");
     lfs.router.close().await;
 }
 

@@ -8,7 +8,9 @@ use super::{
 use crate::push::commands::{self, ParsedRequest, ReceivePackRequest};
 use crate::push::pktline::PktLineReader;
 use crate::push::snapshot::PushSnapshot;
-use crate::push::{DATABASE_DOWN_MESSAGE, PushCoordinator, PushError, PushResult, policy};
+use crate::push::{
+    AccessCheck, DATABASE_DOWN_MESSAGE, PushContext, PushCoordinator, PushError, PushResult, policy,
+};
 use futures::{StreamExt as _, stream};
 use std::io;
 use std::sync::Arc;
@@ -40,6 +42,7 @@ pub enum CreationFailure {
 pub async fn receive_first_push(
     coordinator: &Arc<PushCoordinator>,
     client: &Client,
+    access_check: Arc<dyn AccessCheck>,
     body: ByteStream,
     create: impl Future<Output = Result<RepositoryId, CreationFailure>>,
 ) -> Result<PushResult, PushError> {
@@ -82,7 +85,12 @@ pub async fn receive_first_push(
             Ok(Some(snapshot)) if snapshot.repository.object_format == ObjectFormat::Sha1 => {
                 let span =
                     tracing::info_span!("router.push", repository.id = %id, pusher = client.user);
-                let result = push(coordinator, &snapshot, request, rest, client, started, &memory);
+                let context = PushContext {
+                    repository: id,
+                    client: client.clone(),
+                    access_check: Some(access_check),
+                };
+                let result = push(coordinator, &snapshot, request, rest, &context, started, &memory);
                 return result.instrument(span).await.map(|result| result.holding(memory));
             }
             Ok(_) => (OUTCOME_REJECTED, "the repository changed concurrently: try again".into()),

@@ -40,6 +40,7 @@ pub async fn send(fleet: &TestFleet, body: Bytes) -> Result<PushResult, PushErro
     let context = PushContext {
         repository: fleet.repository.id,
         client: Client::new("p", [127, 0, 0, 1].into()),
+        access_check: None,
     };
     receive_pack(&fleet.coordinator, &context, futures::stream::iter([Ok(body)]).boxed()).await
 }

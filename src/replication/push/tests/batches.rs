@@ -40,7 +40,11 @@ async fn wait_until(description: &str, condition: impl AsyncFn() -> bool) {
 }
 
 async fn start_push(via: &Arc<PushCoordinator>, user: &str, body: Bytes) -> PushResult {
-    let context = PushContext { repository: ID, client: Client::new(user, [127, 0, 0, 1].into()) };
+    let context = PushContext {
+        repository: ID,
+        client: Client::new(user, [127, 0, 0, 1].into()),
+        access_check: None,
+    };
     receive_pack(via, &context, futures::stream::iter([Ok(body)]).boxed()).await.unwrap()
 }
 

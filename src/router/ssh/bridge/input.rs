@@ -1,22 +1,21 @@
-//! Reads the client's side of a session, with a limit on the time spent waiting for it.
+//! Reads the client's side of a session.
+//!
+//! There is no time limit between requests, because git runs the pre-push hook, compresses objects
+//! and indexes packs then, for any length of time. A waiting session holds no request slot, and
+//! keepalives detect a dead client. Within a request, the service limits the time.
 
 use std::io;
-use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures::{StreamExt as _, stream};
 use tokio::io::AsyncRead;
 use tokio::sync::oneshot;
-use tokio::time::Instant;
 use tokio_util::io::ReaderStream;
 use trued_replication::push::pktline::{self, Packet};
 use trued_runtime::body::ByteStream;
 
 use super::SessionError;
 
-/// Total time that a session waits for its client, except during the upload of a pack. Git runs the
-/// pre-push hook and compresses objects after the advertisement.
-pub(super) const MAX_WAIT: Duration = Duration::from_mins(10);
 /// Maximum bytes per read. This also limits the work of one call to the push scanner.
 const READ_SIZE: usize = 64 * 1024;
 /// Size from which a part of a request is passed on.
@@ -28,22 +27,17 @@ const DELIMITER: &[u8] = b"0001";
 pub(super) struct Input {
     blocks: ByteStream,
     buffer: BytesMut,
-    /// The unused part of [`MAX_WAIT`].
-    allowance: Duration,
 }
 
 impl Input {
     pub(super) fn new(reader: impl AsyncRead + Send + 'static) -> Self {
         let blocks = ReaderStream::with_capacity(reader, READ_SIZE).fuse().boxed();
-        Self { blocks, buffer: BytesMut::new(), allowance: MAX_WAIT }
+        Self { blocks, buffer: BytesMut::new() }
     }
 
     /// Reads more input into the buffer.
     async fn fill(&mut self) -> Result<(), SessionError> {
-        let started = Instant::now();
-        let next = tokio::time::timeout(self.allowance, self.blocks.next()).await;
-        self.allowance = self.allowance.saturating_sub(started.elapsed());
-        let Some(Ok(block)) = next.map_err(|_| SessionError::Idle)? else {
+        let Some(Ok(block)) = self.blocks.next().await else {
             return Err(SessionError::Disconnected);
         };
         self.buffer.extend_from_slice(&block);
@@ -130,7 +124,7 @@ impl Input {
         .boxed()
     }
 
-    /// Returns the unread input, without a time limit.
+    /// Returns the unread input.
     pub(super) fn rest(self) -> ByteStream {
         stream::iter([Ok(self.buffer.freeze())]).chain(self.blocks).boxed()
     }

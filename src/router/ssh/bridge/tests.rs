@@ -309,6 +309,16 @@ async fn scripted(
     input: &str,
     responses: Vec<Result<GitResponse, GitError>>,
 ) -> Transcript {
+    let (_client, silence) = tokio::io::duplex(1);
+    let input = io::Cursor::new(input.as_bytes().to_vec()).chain(silence);
+    run_scripted(session, input, responses).await
+}
+
+async fn run_scripted(
+    session: Session,
+    input: impl AsyncRead + Send + Unpin + 'static,
+    responses: Vec<Result<GitResponse, GitError>>,
+) -> Transcript {
     let responses = Arc::new(Mutex::new(responses.into_iter()));
     let requests = Arc::new(Mutex::new(Vec::new()));
     let recorded = Arc::clone(&requests);
@@ -322,8 +332,6 @@ async fn scripted(
             responses.lock().next().unwrap()
         }
     });
-    let (_client, silence) = tokio::io::duplex(1);
-    let input = io::Cursor::new(input.as_bytes().to_vec()).chain(silence);
     let (mut output, mut stderr) = (Vec::new(), Vec::new());
     let status = run(service, session, input, &mut output, &mut stderr).await;
     let [output, stderr] = [output, stderr].map(|bytes| String::from_utf8(bytes).unwrap());
@@ -424,25 +432,39 @@ async fn wants_and_commands_are_charged_to_the_connection() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiting_for_the_client_is_limited() {
-    let push = || session(Program::ReceivePack, "origin", None);
-    let commands = format!("{}0000", packet(&format!("{OID} {OID} refs/heads/a")));
-    for input in ["", commands.as_str()] {
-        let started = Instant::now();
-        let transcript = scripted(push(), input, responses(&["0000"])).await;
-        assert_eq!(started.elapsed().as_secs(), MAX_WAIT.as_secs());
-        assert_eq!(transcript.status, FAILURE_STATUS);
-        assert!(transcript.stderr.contains("waiting 10 minutes"), "{}", transcript.stderr);
+async fn client_may_work_for_hours_between_requests() {
+    /// Returns an input that pauses before each part.
+    fn slowly(parts: [String; 2]) -> impl AsyncRead + Send + Unpin + 'static {
+        let parts = stream::iter(parts).then(|part| async {
+            tokio::time::sleep(Duration::from_hours(3)).await;
+            Ok::<_, io::Error>(Bytes::from(part))
+        });
+        tokio_util::io::StreamReader::new(parts.boxed())
     }
 
-    let input = format!("{commands}PACK\0\0\0\x02\0\0\0\x01");
-    let transcript = scripted(push(), &input, responses(&["0000"])).await;
-    assert!(transcript.stderr.contains("paused for 60 s"), "{}", transcript.stderr);
-
-    // The client is still indexing a complete pack.
-    let input = format!("{}0000", packet("command=fetch"));
-    let transcript = scripted(fetch(Some("version=2")), &input, responses(&["0000", "0000"])).await;
+    // The pre-push hook runs before the commands, and compression before the pack.
+    let commands = format!("{}0000", packet(&format!("{OID} {OID} refs/heads/a")));
+    let empty_pack = format!("PACK\0\0\0\x02\0\0\0\0{}", "c".repeat(20));
+    let push = session(Program::ReceivePack, "origin", None);
+    let input = slowly([commands.clone(), empty_pack.clone()]);
+    let transcript = run_scripted(push, input, responses(&["0000", "0000"])).await;
     assert_eq!(transcript.status, 0, "{}", transcript.stderr);
+    assert_eq!(transcript.requests, [commands + &empty_pack]);
+
+    // Git indexes one pack before it fetches the tags that point into it.
+    let command = format!("{}0000", packet("command=fetch"));
+    let input = slowly([command.clone(), command]);
+    let transcript = run_scripted(fetch(Some("version=2")), input, responses(&["0000"; 3])).await;
+    assert_eq!((transcript.status, transcript.requests.len()), (0, 2), "{}", transcript.stderr);
+}
+
+#[tokio::test(start_paused = true)]
+async fn pause_within_a_pack_ends_the_push() {
+    let command = packet(&format!("{OID} {OID} refs/heads/a"));
+    let input = format!("{command}0000PACK\0\0\0\x02\0\0\0\x01");
+    let push = session(Program::ReceivePack, "origin", None);
+    let transcript = scripted(push, &input, responses(&["0000"])).await;
+    assert!(transcript.stderr.contains("paused for 60 s"), "{}", transcript.stderr);
 }
 
 #[tokio::test(start_paused = true)]
