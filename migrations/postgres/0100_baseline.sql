@@ -22,6 +22,8 @@ CREATE TABLE fleet_settings (
     id                         BIGINT PRIMARY KEY CHECK (id = 1),  -- always 1
     backup_store               TEXT,                             -- the controllers' backup.url, or NULL if backups are disabled
     backup_store_since         BIGINT NOT NULL DEFAULT 0,        -- when backup_store last changed
+    lfs_store                  TEXT,                             -- the controllers' lfs.url, or NULL if LFS is disabled
+    lfs_suspect_since          BIGINT NOT NULL DEFAULT 0,        -- when lfs_store last changed or lost an object
     default_replication_factor BIGINT NOT NULL                   -- for new repositories
         CHECK (default_replication_factor BETWEEN 1 AND 64)
 );
@@ -350,12 +352,17 @@ CREATE TABLE repositories (
     backup_due_since    BIGINT DEFAULT 0,
     backup_changes      BIGINT NOT NULL DEFAULT 0,        -- counts changes, to detect one during a backup
     full_backup_from    BIGINT NOT NULL DEFAULT 0,        -- chains begun at a lower backup_changes are not extended
+    -- Last comparison of lfs_objects with the stores. 0 while one is requested, and NULL if the
+    -- repository has no LFS objects.
+    lfs_verified_at     BIGINT,
     CHECK ((checksum IS NULL) = (checksum_key IS NULL))
 ) WITH (fillfactor = 90);
 CREATE INDEX repositories_miscounted ON repositories (id) WHERE miscounted;
 CREATE INDEX repositories_shares_rack ON repositories (id) WHERE shares_rack;
 CREATE INDEX repositories_backup_due ON repositories (backup_due_since)
     WHERE backup_due_since IS NOT NULL;
+CREATE INDEX repositories_lfs_verify_order ON repositories (lfs_verified_at)
+    WHERE lfs_verified_at IS NOT NULL;
 CREATE INDEX repositories_removed ON repositories (id) WHERE removed_at IS NOT NULL;
 CREATE INDEX repositories_removed_name ON repositories (removed_name) WHERE removed_name IS NOT NULL;
 -- Listing and prefix search need byte order, but the unique index uses the database's collation.
@@ -420,6 +427,19 @@ CREATE TABLE backup_chains (
 );
 CREATE INDEX backup_chains_verify_order ON backup_chains (verified_at) WHERE superseded_at IS NULL;
 CREATE INDEX backup_chains_superseded ON backup_chains (superseded_at) WHERE superseded_at IS NOT NULL;
+
+-- The Git LFS objects that each repository should have, and those that an operator purged.
+CREATE TABLE lfs_objects (
+    repository_id BIGINT NOT NULL REFERENCES repositories (id) ON DELETE CASCADE,  -- repository
+    oid           TEXT NOT NULL,    -- SHA-256 hash of the content, in hexadecimal
+    bytes         BIGINT NOT NULL,  -- size
+    state         TEXT NOT NULL     -- lost: damaged, and no backup has it; purging: copies may remain
+        CHECK (state IN ('intact', 'missing', 'corrupt', 'lost', 'purging', 'purged')),
+    checked_at    BIGINT NOT NULL,  -- when the state was established, or 0 while a scrub is requested
+    PRIMARY KEY (repository_id, oid)
+);
+CREATE INDEX lfs_objects_by_state ON lfs_objects (state, checked_at);
+CREATE INDEX lfs_objects_scrub_order ON lfs_objects (repository_id, state, checked_at);
 
 -- Removals and undeletes that have yet to be recorded next to a replica on disk.
 CREATE TABLE removal_markers (

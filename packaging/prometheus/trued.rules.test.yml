@@ -54,6 +54,22 @@ tests:
       - eval_time: 15m
         alertname: TruedNoReplica
         exp_alerts: []
+  - name: TruedLfsLost
+    interval: 1m
+    input_series:
+      - series: 'trued_health_code{code="LFS_LOST",instance="ctl-1"}'
+        values: '0 1x9 0x10'
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: TruedLfsLost
+        exp_alerts:
+          - exp_labels: { severity: page }
+            exp_annotations:
+              summary: "A Git LFS object is lost, and no backup has it"
+              runbook: docs/runbook/LFS_LOST.md
+      - eval_time: 15m
+        alertname: TruedLfsLost
+        exp_alerts: []
   - name: TruedLastReplica
     interval: 1m
     input_series:

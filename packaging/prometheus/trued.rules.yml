@@ -46,6 +46,13 @@ groups:
           summary: "A repository has had only one healthy replica for 5 minutes"
           runbook: docs/runbook/LAST_REPLICA.md
 
+      - alert: TruedLfsLost
+        expr: max(trued_health_code{code="LFS_LOST"}) == 1
+        labels: { severity: page }
+        annotations:
+          summary: "A Git LFS object is lost, and no backup has it"
+          runbook: docs/runbook/LFS_LOST.md
+
       - alert: TruedDatabaseBehind
         expr: max(trued_health_code{code="DATABASE_BEHIND"}) == 1
         labels: { severity: page }

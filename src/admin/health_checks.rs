@@ -60,6 +60,7 @@ pub const ALL: &[&str] = &[
     "REPOSITORY_UNAVAILABLE",
     "REPOSITORY_READ_ONLY",
     "LAST_REPLICA",
+    "LFS_LOST",
     "FILESERVER_EMPTY",
     "CONTROLLER_PARTITIONED",
     "DATABASE_BEHIND",
@@ -116,6 +117,8 @@ pub struct HealthInputs<'a> {
     pub unknown_replicas: &'a [(String, i64)],
     /// Repositories with a replica that is ahead of the database.
     pub ahead_of_database: &'a [String],
+    /// Some of the repositories that have lost LFS objects; see [`lost_lfs_examples`].
+    pub lost_lfs: &'a [String],
     /// Push outcomes during the last [`PUSH_FAILURE_WINDOW`].
     pub recent_pushes: RecentPushCounts,
     /// `(component, limit)` pairs reported during the last [`SATURATION_WINDOW`].
@@ -233,6 +236,7 @@ fn is_error(code: &str) -> bool {
             | "REPOSITORY_UNAVAILABLE"
             | "REPOSITORY_READ_ONLY"
             | "LAST_REPLICA"
+            | "LFS_LOST"
             | "FILESERVER_EMPTY"
             | "CONTROLLER_PARTITIONED"
             | "DATABASE_BEHIND"
@@ -250,6 +254,7 @@ fn run_check(code: &str, inputs: &HealthInputs<'_>) -> Option<HealthCode> {
         "KEYS_OUTDATED" => keys_outdated(inputs),
         "NO_REPLICA" => no_replica(inputs),
         "LAST_REPLICA" => last_replica(inputs),
+        "LFS_LOST" => lfs_lost(inputs),
         "FILESERVER_EMPTY" => fileserver_empty(inputs),
         "CONTROLLER_PARTITIONED" => controller_partitioned(inputs),
         "DATABASE_BEHIND" => database_behind(inputs),
@@ -654,10 +659,17 @@ pub async fn goal_examples(
 /// Returns the goal with the most findings among those that raise `code`. An unknown goal's last
 /// count is assumed to still apply.
 fn goal_raising<'a>(inputs: &HealthInputs<'a>, code: GoalHealthCode) -> Option<&'a GoalStatus> {
-    let raises = |status: &&GoalStatus| {
-        status.findings > 0 && inputs.goal_codes.get(&status.goal) == Some(&code)
-    };
-    inputs.goals.iter().filter(raises).max_by_key(|status| status.findings)
+    most_findings(inputs.goals, inputs.goal_codes, code)
+}
+
+fn most_findings<'a>(
+    goals: &'a [GoalStatus],
+    codes: &BTreeMap<String, GoalHealthCode>,
+    code: GoalHealthCode,
+) -> Option<&'a GoalStatus> {
+    let raises =
+        |status: &&GoalStatus| status.findings > 0 && codes.get(&status.goal) == Some(&code);
+    goals.iter().filter(raises).max_by_key(|status| status.findings)
 }
 
 fn no_replica(inputs: &HealthInputs<'_>) -> CheckResult {
@@ -671,6 +683,32 @@ fn last_replica(inputs: &HealthInputs<'_>) -> CheckResult {
     let status = goal_raising(inputs, GoalHealthCode::LastReplica)?;
     let message = repositories_having(status, "only one healthy replica left");
     Some((message, format!("trued backlog --goal {}", status.goal)))
+}
+
+/// Returns the names of a few repositories that goals with the code `LFS_LOST` report.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn lost_lfs_examples(
+    db: &Database,
+    goals: &[GoalStatus],
+    codes: &BTreeMap<String, GoalHealthCode>,
+) -> Result<Vec<String>> {
+    let Some(status) = most_findings(goals, codes, GoalHealthCode::LfsLost) else {
+        return Ok(Vec::new());
+    };
+    trued_db::lfs::reported_repositories(db, &status.goal, MAX_NAMES).await
+}
+
+fn lfs_lost(inputs: &HealthInputs<'_>) -> CheckResult {
+    let status = goal_raising(inputs, GoalHealthCode::LfsLost)?;
+    let message = repositories_having(status, "lost LFS objects that no backup can restore");
+    let is_partial = usize::try_from(status.findings).is_ok_and(|all| all > inputs.lost_lfs.len());
+    let names = inputs.lost_lfs.join(", ");
+    Some((
+        format!("{message}: {names}{}", if is_partial { ", …" } else { "" }),
+        format!("run git lfs push --all in a clone; trued goal run {} has details", status.goal),
+    ))
 }
 
 /// Reports racks whose failure the fleet lacks the capacity to absorb.

@@ -1,15 +1,21 @@
-//! Operation that adds a Git LFS object to a repository, for imports and restores.
+//! Operations that add a Git LFS object to a repository, for imports and restores, and purge one.
 
 use super::error::AdminError;
+use super::fileservers::with_audit;
 use super::refs::find_active;
 use super::state::Admin;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use serde::Deserialize;
+use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
-use trued_api_types::{ChangeResponse, LfsOidList};
-use trued_db::backups;
+use trued_api_types::{ChangeResponse, LfsOidList, PurgeLfsRequest};
+use trued_db::lfs;
 use trued_model::client::Client;
+use trued_model::goal::GoalEvent;
+use trued_model::humanize::format_count;
 use trued_model::id::RepositoryId;
+use trued_model::lfs::LfsState;
+use trued_model::operator::Operator;
 use trued_object_store::StoreError;
 use trued_object_store::lfs::{LfsObject, LfsOid, LfsStore};
 use trued_runtime::body::{ByteStream, drain};
@@ -20,6 +26,10 @@ use utoipa::ToSchema;
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Concurrent requests to the store for one list of objects.
 const CONCURRENT_LOOKUPS: usize = 16;
+/// Objects that one request may purge.
+const MAX_PURGED_OBJECTS: usize = 1_000;
+/// How long a purge deletes from the LFS store itself before it leaves the rest to the repair.
+const PURGE_TIME: Duration = Duration::from_secs(5);
 
 /// Query parameters that describe the request body.
 #[derive(Debug, Clone, Deserialize, ToSchema)]
@@ -31,7 +41,8 @@ pub struct LfsUploadQuery {
     size: u64,
 }
 
-/// Stores an object. Repeating the call is harmless, and replaces a corrupt copy.
+/// Stores an object. Repeating the call is harmless, and replaces a corrupt copy. Skips a purged
+/// object, so that the rest of an import or restore succeeds.
 ///
 /// # Errors
 /// Fails if LFS is disabled, the repository does not exist, the hash or size is wrong, or the store
@@ -54,14 +65,28 @@ pub async fn upload(
         .reserve_within(&Client::default(), needed, MEMORY_TIMEOUT)
         .await
         .map_err(|error| AdminError::unavailable(error.to_string()))?;
-    store.upload(repository, &object, body).await.map_err(|error| {
+    let store_failed = |error: StoreError| {
         let message = format!("cannot store LFS object {} in {name}: {error}", object.oid);
         match error {
             StoreError::Mismatch(_) | StoreError::Source(_) => AdminError::bad_request(message),
             _ => AdminError::unavailable(message),
         }
-    })?;
-    backups::mark_changed(&admin.db, repository).await?;
+    };
+    let oid = object.oid.to_string();
+    let message = format!("LFS object {oid} was purged from {name} and is not stored again");
+    let skipped = ChangeResponse { message, changed: false };
+    let is_purged = match lfs::find(&admin.db, repository, vec![oid.clone()]).await?.pop() {
+        Some(record) => record.state.is_purged(),
+        None => store.is_purged(repository, &object.oid).await.map_err(store_failed)?,
+    };
+    if is_purged {
+        drain(body).await;
+        return Ok(skipped);
+    }
+    store.upload(repository, &object, body).await.map_err(store_failed)?;
+    if !lfs::record_stored(&admin.db, repository, &oid, object.size).await? {
+        return Ok(skipped);
+    }
     let message = format!("LFS object {} stored in {name}", object.oid);
     Ok(ChangeResponse { message, changed: true })
 }
@@ -81,7 +106,16 @@ pub async fn missing(
         return Err(AdminError::bad_request(message));
     }
     let (store, repository) = find_store(admin, name).await?;
+    let records = lfs::find(&admin.db, repository, request.oids.clone()).await?;
+    let states: &HashMap<_, _> =
+        &records.into_iter().map(|record| (record.oid, record.state)).collect();
     let lookups = request.oids.into_iter().map(|oid| async move {
+        match states.get(&oid) {
+            Some(LfsState::Intact) => {}
+            Some(state) if state.is_purged() => return Ok(None),
+            // An upload repairs a damaged object, and records one that the database lacks.
+            _ => return parse_oid(&oid).map(|_| Some(oid)),
+        }
         let size = store.size(repository, &parse_oid(&oid)?).await.map_err(|error| {
             AdminError::unavailable(format!("cannot look up LFS object {oid} in {name}: {error}"))
         })?;
@@ -119,4 +153,86 @@ async fn find_store<'a>(
         .hint("set lfs.url on controllers, routers and workers, then run the command again")
     })?;
     Ok((store, repository.id))
+}
+
+/// Permanently deletes objects. Routers stop serving them at once, and a repair deletes the copies
+/// in the backup. Repeating the call is harmless.
+///
+/// # Errors
+/// Changes nothing if the reason is missing, the repository does not exist or was removed, or it
+/// does not have one of the objects.
+pub async fn purge(
+    admin: &Admin,
+    operator: Operator,
+    name: String,
+    request: PurgeLfsRequest,
+) -> Result<ChangeResponse, AdminError> {
+    if request.reason.trim().is_empty() {
+        return Err(AdminError::bad_request("a reason is required to purge LFS objects"));
+    }
+    if !(1..=MAX_PURGED_OBJECTS).contains(&request.oids.len()) {
+        let message = format!("a purge takes 1 to {MAX_PURGED_OBJECTS} LFS object IDs");
+        return Err(AdminError::bad_request(message));
+    }
+    let oids: BTreeSet<LfsOid> =
+        request.oids.iter().map(|oid| parse_oid(oid)).collect::<Result<_, _>>()?;
+    let repository = find_active(admin, &name).await?;
+    let id = repository.id;
+    let name = &repository.name;
+    require_objects(admin, id, name, &oids).await?;
+    let objects = format_count(oids.len(), "LFS object");
+    if request.dry_run {
+        let message = format!(
+            "{objects} of {name} would be permanently deleted from the LFS store and from all of \
+             the repository's backups, and could never be pushed to it again. Pointer files, \
+             clones and other repositories would not change"
+        );
+        return Ok(ChangeResponse { message, changed: false });
+    }
+    let texts: Vec<_> = oids.iter().map(LfsOid::to_string).collect();
+    let detail = serde_json::json!({ "id": id, "oids": texts });
+    let db = with_audit(admin, &operator, "repo.purge-lfs", name, Some(&request.reason), detail);
+    lfs::purge(&db, id, &texts).await?;
+    (admin.hooks.raise)(GoalEvent::LfsChanged);
+    // A router without the database serves what the store has, so do not wait for a worker.
+    if let Some(directory) = admin.lfs.as_ref().map(|store| store.directory(id)) {
+        let deletions = async {
+            for oid in oids {
+                directory.purge(oid).await?;
+            }
+            Ok::<(), StoreError>(())
+        };
+        if let Ok(Err(error)) = tokio::time::timeout(PURGE_TIME, deletions).await {
+            tracing::warn!(%error, "cannot delete purged LFS objects; a repair will retry");
+        }
+    }
+    let message = format!(
+        "{objects} of {name} purged; a repair deletes all remaining copies, including those in \
+         backups, and `trued why {name}` shows its progress"
+    );
+    Ok(ChangeResponse { message, changed: true })
+}
+
+/// Rejects an ID that the repository never had, which is probably a mistake.
+async fn require_objects(
+    admin: &Admin,
+    id: RepositoryId,
+    name: &str,
+    oids: &BTreeSet<LfsOid>,
+) -> Result<(), AdminError> {
+    let records = lfs::find(&admin.db, id, oids.iter().map(LfsOid::to_string).collect()).await?;
+    let recorded: BTreeSet<_> = records.into_iter().map(|record| record.oid).collect();
+    for oid in oids.iter().filter(|oid| !recorded.contains(&oid.to_string())) {
+        let size = match &admin.lfs {
+            Some(store) => store.size(id, oid).await.map_err(|error| {
+                AdminError::unavailable(format!("cannot look up LFS object {oid}: {error}"))
+            })?,
+            None => None,
+        };
+        if size.is_none() {
+            return Err(AdminError::not_found(format!("{name} has no LFS object {oid}"))
+                .hint("`git lfs ls-files --all --long` lists the IDs in a clone"));
+        }
+    }
+    Ok(())
 }

@@ -95,6 +95,7 @@ pub async fn read(admin: &Admin) -> Result<FleetStatus, AdminError> {
 
 /// Builds the status reported while the database is unavailable.
 fn status_without_database(admin: &Admin, db_error: &str) -> FleetStatus {
+    let lost_lfs = health_checks::lost_lfs_examples(db, &states, &goal_codes).await?;
     let (redis, repairs) = (admin.redis_error(), admin.limits.repairs.load_error());
     let missing_files = health_checks::missing_repair_files(admin);
     let inputs = HealthInputs {
@@ -112,6 +113,7 @@ fn status_without_database(admin: &Admin, db_error: &str) -> FleetStatus {
         breakers: &[],
         unknown_replicas: &[],
         ahead_of_database: &[],
+        lost_lfs: &[],
         recent_pushes: pushes::RecentPushCounts::default(),
         saturated: &[],
         stalled: &[],
@@ -234,6 +236,7 @@ pub(super) async fn assess(
         breakers: &breakers,
         unknown_replicas: &unknown,
         ahead_of_database: &ahead,
+        lost_lfs: &lost_lfs,
         recent_pushes,
         saturated: &saturated,
         stalled: &stalled,

@@ -72,7 +72,7 @@ pub use mirrors::{
     AddMirrorRequest, AddMirrorResponse, MirrorDetails, MirrorList, RemoveMirrorRequest,
     SetMirrorRequest,
 };
-pub use prunes::{PendingFileserver, PurgeProgress, PurgeUnreachableRequest};
+pub use prunes::{PendingFileserver, PurgeLfsRequest, PurgeProgress, PurgeUnreachableRequest};
 pub use quotas::{QuotaList, QuotaOverrideDetails, SetQuotaRequest, UnsetQuotaRequest};
 pub use refs::{RefChange, RefChangeResult, SetHeadRequest, UpdateRefsRequest, UpdateRefsResponse};
 pub use routing::{

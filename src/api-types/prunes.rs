@@ -1,4 +1,4 @@
-//! API types for purging a repository's unreachable objects.
+//! API types for purging a repository's unreachable objects and LFS objects.
 
 use serde::{Deserialize, Serialize};
 use trued_model::Timestamp;
@@ -8,6 +8,19 @@ use utoipa::ToSchema;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PurgeUnreachableRequest {
+    /// Reason for the audit log. Required.
+    pub reason: String,
+    /// Validate the request without changing anything.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// Request to permanently delete LFS objects from a repository and its backups.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct PurgeLfsRequest {
+    /// 1 to 1,000 object IDs: SHA-256 hashes in lower-case hexadecimal.
+    pub oids: Vec<String>,
     /// Reason for the audit log. Required.
     pub reason: String,
     /// Validate the request without changing anything.

@@ -20,12 +20,10 @@ pub fn routes() -> RouteTable {
 
 fn add_purge_routes(routes: RouteTable) -> RouteTable {
     let path = "/repositories/{name}/purge-unreachable";
-    routes.get(path, Viewer, "Get the progress of the last purge", prunes::progress).post(
-        path,
-        Admin,
-        "Permanently delete unreachable objects",
-        prunes::request,
-    )
+    routes
+        .get(path, Viewer, "Get the progress of the last purge", prunes::progress)
+        .post(path, Admin, "Permanently delete unreachable objects", prunes::request)
+        .post("/repositories/{name}/purge-lfs", Admin, "Permanently delete LFS objects", lfs::purge)
 }
 
 fn add_work_routes(routes: RouteTable) -> RouteTable {

@@ -17,11 +17,20 @@ use trued_git::refs::RefSnapshot;
 use trued_git::{Git, RunningGit};
 use trued_model::checksum::RefTarget;
 use trued_model::fleet::ObjectFormat;
-use trued_object_store::lfs::LfsOid;
+use trued_object_store::lfs::{LfsObject, LfsOid};
 use trued_object_store::{Digest, StoreError};
 
 /// Limits each git process. Callers detect a hang sooner from the lack of progress.
 const GIT_TIMEOUT: Duration = Duration::from_hours(12);
+
+/// The LFS objects of a point, without those that were purged since.
+#[derive(Debug, Default)]
+pub struct PointLfs {
+    /// The objects that it has, oldest first, each with the point that added it.
+    pub objects: Vec<(LfsObject, PointId)>,
+    /// The objects that it lacks.
+    pub missing: Vec<LfsOid>,
+}
 
 impl RepositoryBackup {
     /// Rebuilds `point` in the empty `directory`, and verifies everything that the point needs,
@@ -38,6 +47,22 @@ impl RepositoryBackup {
     ) -> Result<(), BackupError> {
         self.assemble_git(git, point, directory).await?;
         self.check_lfs(point).await
+    }
+
+    /// Lists the LFS objects of `point` without reading them.
+    ///
+    /// # Errors
+    /// Fails if a manifest is corrupt or the store is unavailable.
+    pub async fn point_lfs(&self, point: PointId) -> Result<PointLfs, BackupError> {
+        let purged = self.lfs().list().await?.purged;
+        let mut lfs = PointLfs::default();
+        for ancestor in self.ancestry(point).await? {
+            lfs.objects.extend(ancestor.lfs.iter().map(|object| (*object, ancestor.id)));
+            lfs.missing = ancestor.missing_lfs;
+        }
+        lfs.objects.retain(|(object, _)| !purged.contains(&object.oid));
+        lfs.missing.retain(|oid| !purged.contains(oid));
+        Ok(lfs)
     }
 
     /// Verifies the LFS objects that `point` has. Ignores [`crate::Manifest::missing_lfs`].
@@ -57,13 +82,11 @@ impl RepositoryBackup {
         point: PointId,
     ) -> Result<Vec<(LfsOid, BackupError)>, BackupError> {
         let mut damaged = Vec::new();
-        for ancestor in self.ancestry(point).await? {
-            for object in &ancestor.lfs {
-                let Err(error) = self.check_lfs_object(object).await else { continue };
-                match BackupError::reading(ancestor.id, &self.lfs_key(&object.oid), error) {
-                    error @ BackupError::Corrupt { .. } => damaged.push((object.oid, error)),
-                    error => return Err(error),
-                }
+        for (object, owner) in self.point_lfs(point).await?.objects {
+            let Err(error) = self.check_lfs_object(&object).await else { continue };
+            match BackupError::reading(owner, &self.lfs_key(&object.oid), error) {
+                error @ BackupError::Corrupt { .. } => damaged.push((object.oid, error)),
+                error => return Err(error),
             }
         }
         Ok(damaged)

@@ -2,13 +2,11 @@
 //! gone, and can be repeated.
 
 use crate::{BackupError, ListedPoint, RepositoryBackup};
-use futures::TryStreamExt as _;
 use std::collections::HashSet;
 use trued_model::Timestamp;
 
 impl RepositoryBackup {
-    /// Deletes all points of a chain, and returns their size in bytes. Call
-    /// [`Self::collect_garbage`] afterwards to delete the LFS objects that only this chain needed.
+    /// Deletes all points of a chain, and returns their size in bytes. Deletes no LFS object.
     ///
     /// # Errors
     /// Fails if the store is unavailable.
@@ -59,50 +57,33 @@ impl RepositoryBackup {
         }
     }
 
-    /// Deletes incomplete points that were started before `before`, and LFS objects that were
-    /// stored before then and that no manifest lists. If no point remains, deletes all LFS objects
-    /// and the removal marker. Returns the deleted bytes.
+    /// Deletes incomplete points that were started before `before`. Returns the deleted bytes.
     ///
     /// # Errors
     /// Fails if the store is unavailable.
     pub async fn collect_garbage(&self, before: Timestamp) -> Result<u64, BackupError> {
-        let (mut bytes, mut kept) = (0, Vec::new());
+        let mut bytes = 0;
         for point in self.points().await? {
-            if point.complete || point.id.created_at >= before {
-                kept.push(point);
-                continue;
-            }
-            self.store.delete(&self.point_key(point.id, "pack")).await?;
-            self.store.delete(&self.point_key(point.id, "refs")).await?;
-            bytes += point.bytes;
-        }
-        if kept.is_empty() {
-            bytes += self.store.delete_prefix(&self.key("lfs")).await?;
-            self.set_removed(false).await?;
-            return Ok(bytes);
-        }
-        let stored: Vec<_> = self.store.list(&self.key("lfs")).try_collect().await?;
-        let mut needed = HashSet::new();
-        for point in kept {
-            if !point.complete || stored.is_empty() {
-                continue;
-            }
-            match self.manifest(point.id).await {
-                Ok(manifest) => {
-                    needed.extend(manifest.lfs.iter().map(|lfs| self.lfs_key(&lfs.oid)));
-                }
-                // The damaged manifest may list any object.
-                Err(BackupError::Corrupt { .. }) => return Ok(bytes),
-                Err(error) => return Err(error),
+            if !point.complete && point.id.created_at < before {
+                self.store.delete(&self.point_key(point.id, "pack")).await?;
+                self.store.delete(&self.point_key(point.id, "refs")).await?;
+                bytes += point.bytes;
             }
         }
-        for object in stored {
-            if object.modified_at < before && !needed.contains(&object.key) {
-                self.store.delete(&object.key).await?;
-                (self.progress)(0);
-                bytes += object.size;
-            }
+        Ok(bytes)
+    }
+
+    /// Deletes the LFS objects and the removal marker if no point remains. Returns the deleted
+    /// bytes. Call it only for a removed repository: a live one may have no other copy.
+    ///
+    /// # Errors
+    /// Fails if the store is unavailable.
+    pub async fn delete_remains(&self) -> Result<u64, BackupError> {
+        if !self.points().await?.is_empty() {
+            return Ok(0);
         }
+        let bytes = self.store.delete_prefix(&self.key("lfs")).await?;
+        self.set_removed(false).await?;
         Ok(bytes)
     }
 }

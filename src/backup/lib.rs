@@ -8,9 +8,13 @@
 //! backups/FLEET/ID/points/CHAIN/TIME-vVERSION.refs      HEAD and all refs
 //! backups/FLEET/ID/points/CHAIN/TIME-vVERSION.manifest  written last; completes the point
 //! backups/FLEET/ID/lfs/OID                              shared by the repository's chains
+//! backups/FLEET/ID/lfs/OID.purged                       replaces an object that was purged
 //! backups/FLEET/ID/removed                              exists while the repository is removed
 //! backup-names/SHA256_OF_NAME/FLEET/ID                  finds repositories by name
 //! ```
+//!
+//! The backup may have the last copy of an LFS object, so only a purge or the end of the repository
+//! deletes one. Every point lists all stored objects, whatever the live store has.
 //!
 //! At most one process may write to or delete from a repository's backup at a time.
 
@@ -21,6 +25,7 @@ mod manifest;
 mod tests;
 mod write;
 
+pub use assemble::PointLfs;
 pub use manifest::{Manifest, PointId, RepositoryInfo};
 pub use write::NewPoint;
 
@@ -29,7 +34,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use trued_git::refs::RefSnapshot;
 use trued_model::id::RepositoryId;
-use trued_object_store::lfs::{LfsObject, LfsOid};
+use trued_object_store::lfs::{LfsDirectory, LfsObject, LfsOid};
 use trued_object_store::{Digest, Store, StoreError, verify};
 use trued_runtime::body::ByteStream;
 
@@ -227,6 +232,12 @@ impl RepositoryBackup {
                 .map_err(|error| StoreError::Mismatch(error.to_string()))
         });
         refs.map_err(|error| BackupError::reading(manifest.id, &key, error))
+    }
+
+    /// Returns the LFS objects that all chains share.
+    #[must_use]
+    pub fn lfs(&self) -> LfsDirectory {
+        LfsDirectory::new(self.store.clone(), self.key("lfs"))
     }
 
     /// Streams an LFS object. The stream fails before its end if the content is corrupt.

@@ -92,9 +92,9 @@ pub struct Manifest {
     pub refs: Digest,
     /// Digest of the pack, or `None` if the point adds no Git objects.
     pub pack: Option<Digest>,
-    /// The LFS objects that no ancestor lists.
+    /// The LFS objects that no ancestor lists, or that the backup had lost.
     pub lfs: Vec<LfsObject>,
-    /// All LFS objects that the point lacks because they were corrupt or lost in the live store.
+    /// All LFS objects that the point lacks because no intact copy could be read.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing_lfs: Vec<LfsOid>,
     /// Number of ancestors. 0 for a full point.

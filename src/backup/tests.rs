@@ -80,8 +80,18 @@ impl Fixture {
             replication_factor: 3,
             labels: Labels::default(),
         };
-        let (pack, lfs) = (with_pack.then(pack), Some(&self.live));
-        let point = NewPoint { parent, now: 1000, version: 1, info, refs: &refs, pack, lfs };
+        let live = self.live.directory(ID);
+        let point = NewPoint {
+            parent,
+            now: 1000,
+            version: 1,
+            info,
+            refs: &refs,
+            pack: with_pack.then(pack),
+            // As if the database knew nothing.
+            lfs: live.list().await.unwrap().sizes.into_keys().collect(),
+            live_lfs: Some(&live),
+        };
         self.backup.write_point(point).await.unwrap()
     }
 
@@ -162,14 +172,70 @@ async fn a_corrupt_live_lfs_object_is_missing_until_it_is_uploaded_again() {
 }
 
 #[tokio::test]
+async fn a_new_chain_keeps_the_lfs_objects_that_the_live_store_lost() {
+    let fixture = Fixture::new();
+    let backup = &fixture.backup;
+    let tip = fixture.commit("one");
+    let object = fixture.add_lfs("last copy").await;
+    let old = fixture.write(None, &tip, true).await;
+    fixture.live.delete_repository(ID).await.unwrap();
+    let new = fixture.write(None, &tip, true).await;
+    assert_eq!((&new.lfs, &new.missing_lfs), (&vec![object], &vec![]));
+    backup.delete_chain(old.id.chain).await.unwrap();
+    backup.collect_garbage(i64::MAX).await.unwrap();
+    assert_eq!(fixture.corrupt_point(&new).await, None);
+
+    // The object also outlasts the loss of every point.
+    fs::remove_file(fixture.file(&backup.point_key(new.id, "manifest"))).unwrap();
+    backup.collect_garbage(i64::MAX).await.unwrap();
+    assert_eq!(fixture.write(None, &tip, true).await.lfs, [object]);
+}
+
+#[tokio::test]
+async fn an_increment_replaces_an_lfs_object_that_the_backup_lost() {
+    let fixture = Fixture::new();
+    let tip = fixture.commit("one");
+    let object = fixture.add_lfs("large").await;
+    let base = fixture.write(None, &tip, true).await;
+    fs::remove_file(fixture.file(&fixture.backup.lfs_key(&object.oid))).unwrap();
+    let next = fixture.write(Some(&base), &tip, false).await;
+    assert_eq!(fixture.corrupt_point(&next).await, None);
+}
+
+#[tokio::test]
+async fn a_purged_lfs_object_is_neither_restored_nor_backed_up_again() {
+    let fixture = Fixture::new();
+    let backup = &fixture.backup;
+    let tip = fixture.commit("one");
+    let secret = fixture.add_lfs("secret").await;
+    let kept = fixture.add_lfs("kept").await;
+    let old = fixture.write(None, &tip, true).await;
+    backup.lfs().purge(secret.oid).await.unwrap();
+    assert_eq!(fixture.corrupt_point(&old).await, None);
+    assert_eq!(backup.point_lfs(old.id).await.unwrap().objects, [(kept, old.id)]);
+
+    let new = fixture.write(None, &tip, true).await;
+    assert_eq!((new.lfs, new.missing_lfs), (vec![kept], vec![]));
+    assert!(!fixture.file(&backup.lfs_key(&secret.oid)).exists());
+}
+
+#[tokio::test]
 async fn expiry_deletes_a_former_name_with_its_last_point() {
     let fixture = Fixture::new();
     let (backup, tip) = (&fixture.backup, fixture.commit("one"));
     let old = fixture.write(None, &tip, true).await;
     let refs = backup.refs(&old).await.unwrap();
     let info = RepositoryInfo { name: "renamed".to_owned(), ..old.info.clone() };
-    let point =
-        NewPoint { parent: None, now: 2000, version: 2, info, refs: &refs, pack: None, lfs: None };
+    let point = NewPoint {
+        parent: None,
+        now: 2000,
+        version: 2,
+        info,
+        refs: &refs,
+        pack: None,
+        lfs: BTreeSet::new(),
+        live_lfs: None,
+    };
     let new = backup.write_point(point).await.unwrap();
     backup.delete_chain(old.id.chain).await.unwrap();
     assert_eq!(indexed(&backup.store, "fleet").await.unwrap(), BTreeSet::from([ID]));
@@ -182,10 +248,8 @@ async fn expiry_deletes_a_former_name_with_its_last_point() {
 async fn expiry_keeps_the_data_of_other_chains_and_finally_leaves_nothing() {
     let fixture = Fixture::new();
     let (backup, tip) = (&fixture.backup, fixture.commit("one"));
-    let dropped = fixture.add_lfs("dropped").await;
     fixture.add_lfs("shared").await;
     let old = fixture.write(None, &tip, true).await;
-    fs::remove_file(fixture.file(&format!("lfs/fleet/{ID}/{}", dropped.oid))).unwrap();
     let new = fixture.write(None, &tip, true).await;
     let abandoned = fixture.write(Some(&new), &tip, true).await;
     fs::remove_file(fixture.file(&backup.point_key(abandoned.id, "manifest"))).unwrap();
@@ -195,13 +259,13 @@ async fn expiry_keeps_the_data_of_other_chains_and_finally_leaves_nothing() {
     backup.collect_garbage(i64::MAX).await.unwrap();
     let points = backup.points().await.unwrap();
     assert_eq!(points.iter().map(|point| point.id).collect::<Vec<_>>(), [new.id]);
-    assert!(!fixture.file(&backup.lfs_key(&dropped.oid)).exists());
+    assert_eq!(backup.delete_remains().await.unwrap(), 0, "a point remains");
     assert_eq!(fixture.corrupt_point(&new).await, None);
     assert_eq!(find(&backup.store, "site").await.unwrap().len(), 1);
 
     backup.set_removed(true).await.unwrap();
     backup.delete_chain(new.id.chain).await.unwrap();
-    backup.collect_garbage(0).await.unwrap();
+    backup.delete_remains().await.unwrap();
     for prefix in ["backups", "backup-names"] {
         assert_eq!(backup.store.list(prefix).count().await, 0, "{prefix}");
     }

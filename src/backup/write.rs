@@ -2,12 +2,11 @@
 
 use crate::manifest::FORMAT;
 use crate::{BackupError, Manifest, PointId, RepositoryBackup, RepositoryInfo};
-use futures::TryStreamExt as _;
 use std::collections::BTreeSet;
 use trued_git::refs::RefSnapshot;
 use trued_model::Timestamp;
-use trued_object_store::lfs::{LfsObject, LfsOid, LfsStore};
-use trued_object_store::{Digest, StoreError};
+use trued_object_store::Digest;
+use trued_object_store::lfs::{LfsCondition, LfsDirectory, LfsObject, LfsOid};
 use trued_runtime::body::ByteStream;
 
 /// The content of a point that is about to be written.
@@ -25,14 +24,17 @@ pub struct NewPoint<'a> {
     /// A pack, which may be thin, of the objects that `refs` reach and the parent's refs do not.
     /// `None` if there are no such objects. The stream must fail if its source is cut short.
     pub pack: Option<ByteStream>,
-    /// The live LFS objects, or `None` if the fleet has no LFS store.
-    pub lfs: Option<&'a LfsStore>,
+    /// The LFS objects that the repository should have. The point also gets those that only the
+    /// backup has.
+    pub lfs: BTreeSet<LfsOid>,
+    /// The source of new LFS objects, or `None` if there is no LFS store or it is unavailable.
+    pub live_lfs: Option<&'a LfsDirectory>,
 }
 
 impl RepositoryBackup {
     /// Writes a point and returns its manifest. Does not change the removal marker.
     ///
-    /// Corrupt live LFS objects are listed in [`Manifest::missing_lfs`]. If the parent lacks the
+    /// Unreadable LFS objects are listed in [`Manifest::missing_lfs`]. If the parent lacks the
     /// same objects and nothing else has changed, writes no point and returns the parent.
     ///
     /// # Errors
@@ -47,7 +49,7 @@ impl RepositoryBackup {
     }
 
     async fn write_content(&self, point: NewPoint<'_>) -> Result<Manifest, BackupError> {
-        let NewPoint { parent, now, version, info, refs, pack, lfs } = point;
+        let NewPoint { parent, now, version, info, refs, pack, lfs, live_lfs } = point;
         let newest = self.points().await?.last().map(|newest| newest.id.created_at);
         let created_at = newest.map_or(now, |newest| now.max(newest.saturating_add(1)));
         let chain = parent.map_or(created_at, |parent| parent.id.chain);
@@ -58,10 +60,7 @@ impl RepositoryBackup {
             ),
             None => None,
         };
-        let (lfs, missing_lfs) = match lfs {
-            Some(live) => self.copy_lfs_objects(live, parent).await?,
-            None => (Vec::new(), Vec::new()),
-        };
+        let (lfs, missing_lfs) = self.copy_lfs_objects(lfs, live_lfs, parent).await?;
         let text = refs.to_text();
         let refs = Digest::of(&text);
         if let Some(parent) = parent
@@ -93,54 +92,51 @@ impl RepositoryBackup {
         Ok(manifest)
     }
 
-    /// Backs up the live LFS objects that the chain does not list yet. Returns the added objects
-    /// and the missing ones.
+    /// Backs up the LFS objects that the chain lacks. Returns the added objects and the missing
+    /// ones.
     async fn copy_lfs_objects(
         &self,
-        live: &LfsStore,
+        mut wanted: BTreeSet<LfsOid>,
+        live: Option<&LfsDirectory>,
         parent: Option<&Manifest>,
     ) -> Result<(Vec<LfsObject>, Vec<LfsOid>), BackupError> {
-        let mut wanted: BTreeSet<LfsOid> =
-            live.list(self.id).map_ok(|object| object.oid).try_collect().await?;
-        if let Some(parent) = parent {
-            // Deleting a corrupt object does not make the repository whole.
-            wanted.extend(&parent.missing_lfs);
-            if !wanted.is_empty() {
-                for ancestor in self.ancestry(parent.id).await? {
-                    for object in &ancestor.lfs {
-                        wanted.remove(&object.oid);
-                    }
+        let stored = self.lfs().list().await?;
+        wanted.extend(stored.sizes.keys());
+        // Deleting a corrupt object does not make the repository whole.
+        wanted.extend(parent.iter().flat_map(|parent| &parent.missing_lfs));
+        wanted.retain(|oid| !stored.purged.contains(oid));
+        if let Some(parent) = parent.filter(|_| !wanted.is_empty()) {
+            for object in self.ancestry(parent.id).await?.iter().flat_map(|point| &point.lfs) {
+                if stored.sizes.contains_key(&object.oid) {
+                    wanted.remove(&object.oid);
                 }
             }
         }
-        let (mut added, mut missing) = (Vec::new(), Vec::new());
+        let mut added = Vec::new();
+        let mut missing = Vec::new();
         for oid in wanted {
-            match self.copy_lfs_object(live, oid).await {
-                Ok(object) => added.push(object),
-                Err(StoreError::NotFound(_) | StoreError::Mismatch(_)) => missing.push(oid),
-                Err(error) => {
-                    let message = format!("cannot copy LFS object {oid}: {error}");
-                    return Err(BackupError::Local(message));
-                }
+            // Another chain may have stored the object. Checking that copy prevents a new chain
+            // from inheriting its corruption.
+            if stored.sizes.contains_key(&oid)
+                && let LfsCondition::Intact(object) = self.lfs().check(oid, &*self.progress).await?
+            {
+                added.push(object);
+            } else if let Some(object) = self.copy_lfs_object(live, oid).await {
+                added.push(object);
+            } else {
+                missing.push(oid);
             }
         }
         Ok((added, missing))
     }
 
-    async fn copy_lfs_object(&self, live: &LfsStore, oid: LfsOid) -> Result<LfsObject, StoreError> {
+    /// Returns `None` after any failure, because one unreadable object must not keep the Git data
+    /// from being backed up. If the backup store is at fault, writing the manifest fails too.
+    async fn copy_lfs_object(&self, live: Option<&LfsDirectory>, oid: LfsOid) -> Option<LfsObject> {
+        (self.progress)(0);
+        let (object, body) = live?.download(oid).await.ok()?;
         let key = self.lfs_key(&oid);
-        // Another chain may have stored the object. Checking that copy prevents a new chain from
-        // inheriting its corruption.
-        if let Some(size) = self.store.size(&key).await? {
-            let object = LfsObject { oid, size };
-            match self.check_lfs_object(&object).await {
-                Err(StoreError::NotFound(_) | StoreError::Mismatch(_)) => {}
-                checked => return checked.map(|()| object),
-            }
-        }
-        let (size, body) = live.download(self.id, &oid, 0).await?;
-        let object = LfsObject { oid, size };
-        self.store.upload(&key, self.metered(body), Some(object.digest())).await?;
-        Ok(object)
+        self.store.upload(&key, self.metered(body), Some(object.digest())).await.ok()?;
+        Some(object)
     }
 }

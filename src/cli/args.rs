@@ -37,7 +37,7 @@ pub use debug_rule::{AddDebugRuleArgs, DebugRuleCommand, DebugRuleSubcommand};
 pub use goal::{GoalCommand, GoalOverrideArgs, GoalSubcommand, NewGoalArgs};
 pub use join::{InitArgs, JoinArgs, JoinTokenCommand, JoinTokenSubcommand};
 pub use mirror::{MirrorCommand, MirrorSettingsArgs, MirrorSubcommand};
-pub use purge::PurgeUnreachableArgs;
+pub use purge::{PurgeLfsArgs, PurgeUnreachableArgs};
 pub use push_log::{PushLogArgs, PushSelectionArgs, UndoArgs};
 pub use quota::{AccountArgs, QuotaCommand, QuotaSubcommand};
 pub use resources::{

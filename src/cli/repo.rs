@@ -60,6 +60,7 @@ pub async fn run(global: &GlobalArgs, args: RepoCommand) -> anyhow::Result<Exit>
             scrub::run(global, &name, wait, timeout.as_deref(), change).await
         }
         RepoSubcommand::PurgeUnreachable(args) => purge::run(global, args).await,
+        RepoSubcommand::PurgeLfs(args) => purge::run_lfs(global, args).await,
         RepoSubcommand::SetHead { name, branch, change } => {
             set_head(global, &name, branch, change).await
         }

@@ -91,16 +91,14 @@ pub async fn store_url(db: &Database) -> Result<Option<String>> {
 }
 
 /// Makes a backup due although the version is unchanged, for example after an LFS upload.
-///
-/// # Errors
-/// Fails on a database error.
-pub async fn mark_changed(db: &Database, id: RepositoryId) -> Result<()> {
-    on_writer!(db, p => sqlx::query(
-        "/* backups::mark_changed */ UPDATE repositories SET backup_changes = backup_changes + 1, \
-         backup_due_since = COALESCE(backup_due_since, (SELECT now FROM clock)) WHERE id = $1",
-    )
-    .bind(id).execute(p).await.map(drop))
-    .sql_context("marking a backup as due")
+pub(crate) async fn mark_changed(tx: &mut Tx, id: RepositoryId) -> Result<()> {
+    let sql = r"/* backups::mark_changed */
+        UPDATE repositories
+           SET backup_changes = backup_changes + 1,
+               backup_due_since = COALESCE(backup_due_since, (SELECT now FROM clock))
+         WHERE id = $1";
+    within!(tx, c => sqlx::query(sql).bind(id).execute(c).await.map(drop))
+        .sql_context("marking a backup as due")
 }
 
 /// Requests a backup without the usual delay. With `full`, it starts a new chain.

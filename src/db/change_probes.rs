@@ -41,6 +41,13 @@ const PROBES: [(GoalEvent, &str); 7] = [
         "/* change_probes::inventory_drift */ SELECT EXISTS (SELECT 1 FROM (SELECT found, since \
          FROM inventory_drift LIMIT 1000) i WHERE i.found <> 'untracked' AND i.since > $1)",
     ),
+    (
+        GoalEvent::LfsChanged,
+        r"/* change_probes::lfs_changed */
+        SELECT EXISTS (
+          SELECT 1 FROM lfs_objects
+           WHERE state IN ('missing', 'corrupt', 'lost', 'purging') AND checked_at > $1)",
+    ),
     // Reports only the 21st push of a burst and every 20th version after it.
     (
         GoalEvent::PushBurst,

@@ -242,7 +242,7 @@ pub async fn prune_routine(
             "/* history::routine_attempts */ DELETE FROM attempt_history WHERE id IN \
              (SELECT h.id FROM attempt_history h WHERE h.finished_at >= $1 AND h.finished_at < $2 \
                  AND h.outcome = 'succeeded' AND h.step IN ('verify', 'scrub', 'repack', \
-                 'back-up', 'verify-backup') \
+                 'back-up', 'verify-backup', 'reconcile-lfs', 'scrub-lfs') \
                  AND NOT EXISTS (SELECT 1 FROM findings f WHERE f.id = h.finding_id) \
                ORDER BY h.finished_at LIMIT $3)",
         ),
@@ -251,7 +251,8 @@ pub async fn prune_routine(
               WHERE closed_at >= $1 AND closed_at < $2 ORDER BY closed_at LIMIT 1 OFFSET $3",
             "/* history::routine_findings */ DELETE FROM finding_history WHERE id IN (SELECT h.id \
              FROM finding_history h WHERE h.closed_at >= $1 AND h.closed_at < $2 \
-             AND h.repair IN ('verify', 'scrub', 'repack', 'back-up', 'verify-backup') \
+             AND h.repair IN ('verify', 'scrub', 'repack', 'back-up', 'verify-backup', \
+             'reconcile-lfs', 'scrub-lfs') \
              AND h.tries = 0 AND h.ineffective = 0 \
              ORDER BY h.closed_at LIMIT $3)",
         ),

@@ -53,6 +53,7 @@ pub mod inventory;
 pub mod join_tokens;
 pub mod labels;
 pub mod leases;
+pub mod lfs;
 pub mod limits;
 pub mod maintenance;
 pub mod maintenance_leases;

@@ -235,19 +235,20 @@ async fn insert_repositories(tx: &mut Tx, rows: &[RepositoryRow]) -> Result<()> 
     let sql = tx.engine().sql(
         "/* rebuild::repositories, sqlite */ INSERT INTO repositories (id, name, object_format, \
          bytes, replication_factor, voter_count, version, checksum, checksum_key, push_epoch, \
-         repair_epoch, removed_name, removed_at, created_at) \
+         repair_epoch, removed_name, removed_at, created_at, lfs_verified_at) \
          SELECT value->>'id', value->>'name', value->>'object_format', value->>'bytes', \
          value->>'replication_factor', value->>'replication_factor', value->>'version', \
          unhex(value->>'checksum'), value->>'checksum_key', value->>'push_epoch', \
          value->>'repair_epoch', value->>'removed_name', (SELECT now FROM clock \
-         WHERE value->>'removed_name' IS NOT NULL), (SELECT now FROM clock) FROM json_each($1)",
+         WHERE value->>'removed_name' IS NOT NULL), (SELECT now FROM clock), 0 \
+         FROM json_each($1)",
         "/* rebuild::repositories, postgres */ INSERT INTO repositories (id, name, object_format, \
          bytes, replication_factor, voter_count, version, checksum, checksum_key, push_epoch, \
-         repair_epoch, removed_name, removed_at, created_at) \
+         repair_epoch, removed_name, removed_at, created_at, lfs_verified_at) \
          SELECT n.id, n.name, n.object_format, n.bytes, n.replication_factor, \
          n.replication_factor, n.version, decode(n.checksum, 'hex'), n.checksum_key, \
          n.push_epoch, n.repair_epoch, n.removed_name, (SELECT now FROM clock \
-         WHERE n.removed_name IS NOT NULL), (SELECT now FROM clock) \
+         WHERE n.removed_name IS NOT NULL), (SELECT now FROM clock), 0 \
          FROM jsonb_to_recordset($1) AS n (id BIGINT, name TEXT, object_format TEXT, bytes \
          BIGINT, replication_factor BIGINT, version BIGINT, checksum TEXT, checksum_key BIGINT, \
          push_epoch BIGINT, repair_epoch BIGINT, removed_name TEXT)",

@@ -4,7 +4,7 @@
 //! scrub goals already read, and the completed scrub clears the request by recording its time.
 
 use super::transaction::{Tx, retrying, within};
-use super::{Database, Result, SqlContext, on, repositories};
+use super::{Database, Result, SqlContext, lfs, on, repositories};
 use std::collections::BTreeMap;
 use trued_model::Timestamp;
 use trued_model::id::{FileserverId, RepositoryId};
@@ -12,8 +12,8 @@ use trued_model::id::{FileserverId, RepositoryId};
 /// The value of `replicas.scrubbed_at` while a requested scrub is pending.
 pub const REQUESTED: Timestamp = 0;
 
-/// Marks the live and leaving replicas of a repository as due for a scrub. Returns their number.
-/// `goals` names the goals whose repair is a scrub.
+/// Marks a repository's live and leaving replicas and its LFS objects as due for a scrub. Returns
+/// the number of replicas. `goals` names the goals whose repair is a scrub.
 ///
 /// # Errors
 /// Fails on a database error.
@@ -31,6 +31,7 @@ async fn try_request(db: &Database, id: RepositoryId, goals: &[String]) -> Resul
     )
     .bind(id).bind(REQUESTED).execute(c).await.map(|result| result.rows_affected()))
     .sql_context(context)?;
+    lfs::request_scrub(&mut tx, id).await?;
     clear_backoff(&mut tx, id, goals).await?;
     tx.commit().await?;
     Ok(replicas)

@@ -27,6 +27,7 @@ mod history;
 mod inventory;
 mod join_tokens;
 mod key_rotation;
+mod lfs;
 mod migrating;
 mod operator_actions;
 mod overrides;

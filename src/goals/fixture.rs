@@ -103,6 +103,11 @@ pub struct FixtureCase {
     /// Backup chains, oldest first. A repository without one is due for its first backup.
     #[serde(default)]
     pub backup_chains: Vec<BackupChainRow>,
+    /// LFS objects. LFS is enabled if there are any.
+    #[serde(default)]
+    pub lfs_objects: Vec<LfsObjectRow>,
+    /// Time since the LFS store was replaced or found to have lost an object. Default never.
+    pub lfs_suspect_for: Option<String>,
     /// Rows of the `traffic` view.
     #[serde(default)]
     pub traffic: Vec<TrafficRow>,
@@ -503,6 +508,20 @@ pub struct BackupChainRow {
     pub superseded: Option<String>,
     /// Why its trial restore failed.
     pub error: Option<String>,
+}
+
+/// An LFS object. By default it is intact and was checked just now.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LfsObjectRow {
+    /// Repository name.
+    pub repository: String,
+    /// Its value of `lfs_objects.state`.
+    pub state: Option<String>,
+    /// Time since its state was established.
+    pub checked: Option<String>,
+    /// Time since its repository's objects were compared with the stores.
+    pub verified: Option<String>,
 }
 
 /// An undelivered push event.

@@ -114,6 +114,11 @@ words!(
         VerifyBackup = "verify-backup",
         /// Delete a repository's expired backup chains.
         ExpireBackups = "expire-backups",
+        /// Compare a repository's LFS objects with the database, restore damaged ones from the
+        /// backup, and delete the copies of purged ones.
+        ReconcileLfs = "reconcile-lfs",
+        /// Check the content of a repository's LFS objects.
+        ScrubLfs = "scrub-lfs",
         /// Update a mirror from its upstream.
         PullMirror = "pull-mirror",
         /// Run an operator-supplied program.
@@ -152,6 +157,8 @@ impl Step {
             | Self::BackUp
             | Self::VerifyBackup
             | Self::ExpireBackups
+            | Self::ReconcileLfs
+            | Self::ScrubLfs
             | Self::PullMirror
             | Self::Exec => false,
         }
@@ -164,7 +171,13 @@ impl Step {
     pub const fn is_background(self) -> bool {
         matches!(
             self,
-            Self::Scrub | Self::Repack | Self::BackUp | Self::VerifyBackup | Self::ExpireBackups
+            Self::Scrub
+                | Self::Repack
+                | Self::BackUp
+                | Self::VerifyBackup
+                | Self::ExpireBackups
+                | Self::ReconcileLfs
+                | Self::ScrubLfs
         )
     }
 
@@ -172,7 +185,7 @@ impl Step {
     /// interrupted at any point and nothing waits for its result.
     #[must_use]
     pub const fn is_maintenance(self) -> bool {
-        matches!(self, Self::Scrub | Self::Repack | Self::VerifyBackup)
+        matches!(self, Self::Scrub | Self::ScrubLfs | Self::Repack | Self::VerifyBackup)
     }
 
     /// Returns whether the step is optional work at this priority. Optional work gives way to all
@@ -191,6 +204,8 @@ impl Step {
                 | Self::BackUp
                 | Self::VerifyBackup
                 | Self::ExpireBackups
+                | Self::ReconcileLfs
+                | Self::ScrubLfs
                 | Self::PullMirror
         )
     }

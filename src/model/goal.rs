@@ -64,6 +64,8 @@ words!(
         ReplicaAdded = "replica-added",
         /// A replica is missing from its disk, was changed outside trued, or appears corrupt.
         InventoryDrift = "inventory-drift",
+        /// An LFS object turned out to be missing, corrupt or lost, or an operator purged one.
+        LfsChanged = "lfs-changed",
         /// A repository received more than 20 pushes within a minute.
         PushBurst = "push-burst",
         /// The lease of an open push expired.
@@ -100,6 +102,8 @@ words!(
         LastReplica = "LAST_REPLICA",
         /// The data on the returned fileservers would not fit elsewhere after a rack failure.
         HeadroomLow = "HEADROOM_LOW",
+        /// The returned repositories have LFS objects of which no intact copy is left.
+        LfsLost = "LFS_LOST",
         /// The findings are routine work. They raise a warning only if their repairs keep failing,
         /// stall or are stuck.
         Routine = "routine",
@@ -111,7 +115,7 @@ impl GoalHealthCode {
     #[must_use]
     pub const fn subject(self) -> Option<SubjectKind> {
         match self {
-            Self::NoReplica | Self::LastReplica => Some(SubjectKind::Repository),
+            Self::NoReplica | Self::LastReplica | Self::LfsLost => Some(SubjectKind::Repository),
             Self::HeadroomLow => Some(SubjectKind::Fileserver),
             Self::Routine => None,
         }

@@ -25,6 +25,7 @@ pub mod id;
 pub mod key;
 pub mod keyword;
 pub mod labels;
+pub mod lfs;
 pub mod mirror;
 pub mod operator;
 pub mod per_id;

@@ -4,7 +4,7 @@
 //! if a table is in none of them.
 
 /// Tables and views that goals may read.
-pub const PUBLISHED: [&str; 53] = [
+pub const PUBLISHED: [&str; 54] = [
     "adoptions",
     "attempt_history",
     "attempts",
@@ -33,6 +33,7 @@ pub const PUBLISHED: [&str; 53] = [
     "imports",
     "inventory_drift",
     "leases",
+    "lfs_objects",
     "limits",
     "live_candidates",
     "maintenance_leases",

@@ -1,11 +1,12 @@
 //! Git LFS objects, stored under `lfs/FLEET/REPOSITORY_ID/OID`.
 //!
-//! Repositories share no objects, so knowing an object ID never gives access to its content. The
-//! store is the only record of which objects exist.
+//! Repositories share no objects, so knowing an object ID never gives access to its content.
+
+mod directory;
+
+pub use directory::{LfsCondition, LfsDirectory, LfsListing};
 
 use crate::{Digest, Sha256Hash, Store, StoreError, StoreUrl, verify};
-use futures::stream::BoxStream;
-use futures::{StreamExt as _, TryStreamExt as _, future};
 use serde::{Deserialize, Serialize};
 use trued_model::id::RepositoryId;
 use trued_runtime::body::ByteStream;
@@ -50,12 +51,28 @@ impl LfsStore {
         self.store.url()
     }
 
+    /// See [`Store::problem`].
+    #[must_use]
+    pub fn problem(&self) -> Option<String> {
+        self.store.problem()
+    }
+
     /// Returns an object's size in bytes, or `None` if the repository does not have it.
     ///
     /// # Errors
     /// Fails if the store is unavailable.
     pub async fn size(&self, id: RepositoryId, oid: &LfsOid) -> Result<Option<u64>, StoreError> {
         self.store.size(&self.key(id, oid)).await
+    }
+
+    /// Returns whether the store has a purge marker for the object, which the database may have
+    /// forgotten.
+    ///
+    /// # Errors
+    /// Fails if the store is unavailable.
+    pub async fn is_purged(&self, id: RepositoryId, oid: &LfsOid) -> Result<bool, StoreError> {
+        let marker = format!("{}{}", self.key(id, oid), directory::PURGED_SUFFIX);
+        Ok(self.store.size(&marker).await?.is_some())
     }
 
     /// Adds an object to a repository.
@@ -86,14 +103,10 @@ impl LfsStore {
         Ok((size, if offset == 0 { verify(body, Digest { sha256: *oid, size }) } else { body }))
     }
 
-    /// Lists a repository's objects, in no particular order.
+    /// Returns the objects of one repository.
     #[must_use]
-    pub fn list(&self, id: RepositoryId) -> BoxStream<'static, Result<LfsObject, StoreError>> {
-        let objects = self.store.list(&self.prefix(id)).try_filter_map(|object| {
-            let oid = object.key.rsplit('/').next().and_then(|name| name.parse().ok());
-            future::ok(oid.map(|oid| LfsObject { oid, size: object.size }))
-        });
-        objects.boxed()
+    pub fn directory(&self, id: RepositoryId) -> LfsDirectory {
+        LfsDirectory::new(self.store.clone(), self.prefix(id))
     }
 
     /// Deletes all objects of a repository, and returns their total size in bytes.

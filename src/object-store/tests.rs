@@ -57,7 +57,7 @@ async fn lfs_objects_belong_to_one_repository_and_are_verified_when_read() {
     lfs.upload(ten, &object, chunks(b"content")).await.unwrap();
     assert_eq!(lfs.size(one, &object.oid).await.unwrap(), None);
     assert_eq!(lfs.delete_repository(one).await.unwrap(), 0);
-    assert_eq!(lfs.list(ten).try_collect::<Vec<_>>().await.unwrap(), [object]);
+    assert_eq!(lfs.directory(ten).list().await.unwrap().sizes, [(object.oid, 7)].into());
 
     store.put(&format!("lfs/fleet/10/{}", object.oid), "CONTENT".into()).await.unwrap();
     let (_, mut body) = lfs.download(ten, &object.oid, 0).await.unwrap();

@@ -126,6 +126,8 @@ pub const fn subject_of(step: Step) -> Option<SubjectKind> {
         | Step::BackUp
         | Step::VerifyBackup
         | Step::ExpireBackups
+        | Step::ReconcileLfs
+        | Step::ScrubLfs
         | Step::PullMirror => Some(SubjectKind::Repository),
         Step::Resync
         | Step::Verify

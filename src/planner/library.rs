@@ -24,6 +24,8 @@ pub const SHIPPED: &[(&str, &str)] = &[
     ("back-up", include_str!("../../repairs/back-up.toml")),
     ("expire-backups", include_str!("../../repairs/expire-backups.toml")),
     ("verify-backup", include_str!("../../repairs/verify-backup.toml")),
+    ("reconcile-lfs", include_str!("../../repairs/reconcile-lfs.toml")),
+    ("scrub-lfs", include_str!("../../repairs/scrub-lfs.toml")),
     ("evacuate", include_str!("../../repairs/evacuate.toml")),
     ("move-removed", include_str!("../../repairs/move-removed.toml")),
     ("pull", include_str!("../../repairs/pull.toml")),
@@ -227,8 +229,10 @@ mod tests {
                 "back-up",
                 "expire-backups",
                 "purge-unreachable",
+                "reconcile-lfs",
                 "repack",
                 "scrub",
+                "scrub-lfs",
                 "verify",
                 "verify-backup"
             ]

@@ -90,6 +90,8 @@ pub fn plan_with_load(
         | Step::BackUp
         | Step::VerifyBackup
         | Step::ExpireBackups
+        | Step::ReconcileLfs
+        | Step::ScrubLfs
         | Step::PullMirror
         | Step::Exec => planner.removal_fileserver()?,
     };

@@ -132,6 +132,8 @@ pub fn repair(step: Step) -> Repair {
         Step::VerifyBackup => "verify-backup",
         Step::ExpireBackups => "expire-backups",
         Step::MoveRemoved => "move-removed",
+        Step::ReconcileLfs => "reconcile-lfs",
+        Step::ScrubLfs => "scrub-lfs",
         Step::PullMirror => "pull",
         Step::Exec => "tell",
     };
@@ -175,6 +177,8 @@ pub fn finding(id: i64, step: Step, subject: Subject) -> Finding {
         Step::VerifyBackup => ("backups-verified", 20),
         Step::ExpireBackups => ("backups-expire", 10),
         Step::MoveRemoved => ("removals-evacuate", 150),
+        Step::ReconcileLfs => ("lfs-objects-intact", 110),
+        Step::ScrubLfs => ("lfs-objects-scrubbed", 20),
         Step::PullMirror => ("mirrors-fresh", 60),
         Step::Exec => ("things-told", 20),
     };

@@ -163,7 +163,9 @@ impl ProcessContext {
     /// Fails on a database error.
     pub async fn publish_settings(&self) -> anyhow::Result<()> {
         let backup_url = self.config.backup.url.as_ref().map(ToString::to_string);
-        Ok(trued_db::backups::publish_store(&self.db, backup_url.as_deref()).await?)
+        trued_db::backups::publish_store(&self.db, backup_url.as_deref()).await?;
+        let lfs_url = self.config.lfs.url.as_ref().map(ToString::to_string);
+        Ok(trued_db::lfs::publish_store(&self.db, lfs_url.as_deref()).await?)
     }
 
     /// Starts a controller and the API, after [`Self::publish_settings`].

@@ -142,6 +142,8 @@ impl Worker {
             Step::BackUp => steps::back_up(self, attempt, control).boxed().await,
             Step::VerifyBackup => steps::verify_backup(self, attempt, control).boxed().await,
             Step::ExpireBackups => steps::expire_backups(self, attempt, control).boxed().await,
+            Step::ReconcileLfs => steps::reconcile_lfs(self, attempt, control).boxed().await,
+            Step::ScrubLfs => steps::scrub_lfs(self, attempt, control).boxed().await,
             Step::PullMirror => steps::pull_mirror(self, attempt, control).boxed().await,
             Step::Exec => Ok(self.exec(attempt).await),
             _ => Ok(self.run_replica_step(attempt, control, barrier).await),

@@ -122,6 +122,8 @@ impl RepositorySnapshot {
             | Step::BackUp
             | Step::VerifyBackup
             | Step::ExpireBackups
+            | Step::ReconcileLfs
+            | Step::ScrubLfs
             | Step::PullMirror
             | Step::Exec => {
                 return Err(StepOutcome::Stale(

@@ -15,6 +15,7 @@ use trued_rpc::{AgentClient, CallControl, CallError};
 mod backup;
 mod catch_up;
 mod compare;
+mod lfs;
 mod mirror;
 mod move_removed;
 mod prune;
@@ -32,6 +33,7 @@ mod set_replication;
 mod verify;
 
 pub(super) use backup::{back_up, expire_backups, verify_backup};
+pub(super) use lfs::{reconcile_lfs, scrub_lfs};
 pub(super) use mirror::pull_mirror;
 pub(super) use move_removed::move_removed;
 pub(super) use purge::purge;
@@ -84,6 +86,8 @@ pub(super) async fn run(ctx: &StepContext<'_>, snapshot: RepositorySnapshot) -> 
         | Step::BackUp
         | Step::VerifyBackup
         | Step::ExpireBackups
+        | Step::ReconcileLfs
+        | Step::ScrubLfs
         | Step::PullMirror
         | Step::Exec => {
             Err(StepOutcome::Stale("the step does not apply to a single replica".into()))

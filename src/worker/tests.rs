@@ -42,6 +42,7 @@ macro_rules! on_each_engine {
 }
 
 mod concurrent_push;
+mod lfs;
 mod maintenance;
 mod removal;
 mod removed_repositories;

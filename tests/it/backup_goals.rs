@@ -9,7 +9,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Returns the sorted files below `directory` whose names end with `suffix`.
-fn files(directory: &Path, suffix: &str) -> Vec<PathBuf> {
+pub fn files(directory: &Path, suffix: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         let path = entry.path();

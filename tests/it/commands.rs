@@ -42,6 +42,7 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("repo rename", "demo demo-2 --dry-run", 0),
     ("repo scrub", "demo --dry-run", 0),
     ("repo purge-unreachable", "demo --reason x --dry-run", 0),
+    ("repo purge-lfs", "demo not-a-hash --reason x --dry-run", 2),
     ("repo set-replicas", "demo 2 --dry-run", 0),
     // Before the default drops to two replicas, which would make `ok-to-stop` depend on placement.
     ("mirror add", "upstream-copy file:///srv/a.git", 2),

@@ -40,6 +40,7 @@ mod heal;
 mod key_rotation;
 mod large;
 mod lfs;
+mod lfs_goals;
 mod mirrors;
 mod multi_process;
 mod policies;

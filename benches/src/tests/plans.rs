@@ -18,7 +18,8 @@ use trued_goals::builtin;
 use trued_goals::session::GoalEvaluator;
 
 /// Tables that grow with the fleet or over time.
-const LARGE_TABLES: [&str; 7] = [
+const LARGE_TABLES: [&str; 8] = [
+    "lfs_objects",
     "repositories",
     "repository_labels",
     "replicas",

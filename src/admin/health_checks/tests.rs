@@ -52,6 +52,7 @@ pub(crate) fn facts<'a>(
         breakers,
         unknown_replicas: &[],
         ahead_of_database: &[],
+        lost_lfs: &[],
         recent_pushes: RecentPushCounts::default(),
         saturated: &[],
         stalled: &[],

@@ -148,6 +148,7 @@ fn viewers_cannot_mutate_and_only_admins_manage_credentials() {
     for below in [
         "/tokens",
         "/repositories/{name}/purge-unreachable",
+        "/repositories/{name}/purge-lfs",
         "/git-tokens",
         "/join-tokens",
         "/ssh-keys",

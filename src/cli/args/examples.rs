@@ -65,6 +65,7 @@ const EXAMPLES: &[(&str, &str)] = &[
         "repo purge-unreachable",
         "trued repo purge-unreachable team/site --reason 'leaked key' --wait",
     ),
+    ("repo purge-lfs", "trued repo purge-lfs team/site OID --reason 'leaked key' --dry-run"),
     ("repo rename", "trued repo rename team/site team/www"),
     ("repo set-replicas", "trued repo set-replicas team/site 5 --reason 'high read traffic'"),
     ("repo default-replicas", "trued repo default-replicas 4 --reason 'new durability policy'"),

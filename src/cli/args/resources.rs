@@ -142,7 +142,7 @@ pub enum RepoSubcommand {
     Log(super::PushLogArgs),
     /// Revert a push, or a user's pushes in a period, after a preview. The undo is logged too.
     Undo(super::UndoArgs),
-    /// Check every object of every replica now. Corrupt replicas are rebuilt automatically.
+    /// Check every replica and LFS object now. Corrupt ones are repaired automatically.
     Scrub {
         /// Repository name or ID.
         name: String,
@@ -159,6 +159,8 @@ pub enum RepoSubcommand {
     },
     /// Permanently delete the objects that no ref reaches, such as a secret removed by force-push.
     PurgeUnreachable(super::PurgeUnreachableArgs),
+    /// Permanently delete Git LFS objects from a repository and its backups.
+    PurgeLfs(super::PurgeLfsArgs),
     /// Point HEAD at another branch. The replicas vote on the change as on a push.
     SetHead {
         /// Repository name or ID.

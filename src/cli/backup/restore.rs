@@ -9,11 +9,11 @@ use tempfile::TempDir;
 use trued_api_types::{
     ChangeResponse, CompareResponse, FleetStatus, LabelRequest, RepositoryDetails, RepositoryList,
 };
-use trued_backup::{BackupError, ListedPoint, Manifest, PointId, RepositoryBackup};
+use trued_backup::{BackupError, ListedPoint, Manifest, PointId, PointLfs, RepositoryBackup};
 use trued_git::Git;
 use trued_model::Timestamp;
 use trued_model::id::RepositoryId;
-use trued_object_store::lfs::LfsOid;
+use trued_object_store::lfs::{LfsObject, LfsOid};
 
 use super::{History, LIST_HINT, Source};
 use crate::args::{GlobalArgs, OutputFormat, RestoreArgs};
@@ -312,13 +312,16 @@ impl Restorer<'_> {
                 if args.change.dry_run { Outcome::Verified } else { Outcome::Restored }
             }
         };
-        let mut lost: BTreeSet<LfsOid> = manifest.missing_lfs.iter().copied().collect();
+        let PointLfs { mut objects, missing } = backup.point_lfs(point).await?;
+        let mut lost: BTreeSet<LfsOid> = missing.into_iter().collect();
         // Otherwise `assemble` has verified the LFS objects.
         if args.skip_damaged_lfs || assembled.is_none() {
             lost.extend(backup.damaged_lfs(point).await?.into_iter().map(|(oid, _)| oid));
         }
         if !args.change.dry_run {
-            let completed = self.complete(backup, manifest, name, existing.as_ref(), &lost).await;
+            objects.retain(|(object, _)| !lost.contains(&object.oid));
+            let completed =
+                self.complete(backup, manifest, name, existing.as_ref(), &objects).await;
             completed.context("its refs are restored, but its labels or LFS objects are not")?;
         }
         let time = output::format_timestamp(point.created_at, trued_runtime::clock::now());
@@ -393,14 +396,14 @@ impl Restorer<'_> {
         Ok(())
     }
 
-    /// Adds the point's LFS objects except `lost`, and the labels that the repository lacks.
+    /// Adds the LFS objects, and the labels that the repository lacks.
     async fn complete(
         &self,
         backup: &RepositoryBackup,
         manifest: Manifest,
         name: &str,
         existing: Option<&RepositoryDetails>,
-        lost: &BTreeSet<LfsOid>,
+        objects: &[(LfsObject, PointId)],
     ) -> anyhow::Result<()> {
         let mut set = manifest.info.labels;
         set.0.retain(|key, _| existing.is_none_or(|found| !found.labels.0.contains_key(key)));
@@ -414,10 +417,8 @@ impl Restorer<'_> {
             };
             let _: ChangeResponse = self.client.post(&["labels", "repositories"], &request).await?;
         }
-        for ancestor in backup.ancestry(manifest.id).await? {
-            for object in ancestor.lfs.iter().filter(|object| !lost.contains(&object.oid)) {
-                lfs::upload(&self.client, name, object, backup.lfs_object(object).await?).await?;
-            }
+        for (object, _) in objects {
+            lfs::upload(&self.client, name, object, backup.lfs_object(object).await?).await?;
         }
         Ok(())
     }

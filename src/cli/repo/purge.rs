@@ -1,13 +1,15 @@
-//! `trued repo purge-unreachable`: requests the purge and reports the copies that remain.
+//! `trued repo purge-unreachable`, which also reports the copies that remain, and `purge-lfs`.
 
-use crate::args::{GlobalArgs, PurgeUnreachableArgs};
+use crate::args::{GlobalArgs, PurgeLfsArgs, PurgeUnreachableArgs};
 use crate::client::ApiClient;
 use crate::confirm::confirm_by_name;
 use crate::failure::{CliError, Exit};
 use crate::{drain, output};
 use std::time::Duration;
 use tokio::time::Instant;
-use trued_api_types::{ChangeResponse, PendingFileserver, PurgeProgress, PurgeUnreachableRequest};
+use trued_api_types::{
+    ChangeResponse, PendingFileserver, PurgeLfsRequest, PurgeProgress, PurgeUnreachableRequest,
+};
 use trued_model::humanize::format_count;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -44,6 +46,23 @@ pub(super) async fn run(global: &GlobalArgs, args: PurgeUnreachableArgs) -> anyh
     output::print_value(global.output, &progress, || render(name, &progress))?;
     let is_open = !is_complete(&progress) && (args.wait || args.status);
     Ok(if is_open { Exit::Open } else { Exit::Done })
+}
+
+/// Runs `trued repo purge-lfs`.
+pub(super) async fn run_lfs(global: &GlobalArgs, args: PurgeLfsArgs) -> anyhow::Result<Exit> {
+    let Some(reason) = args.change.reason.filter(|reason| !reason.trim().is_empty()) else {
+        return Err(CliError::missing_reason("purging objects requires --reason").into());
+    };
+    let client = ApiClient::new(global)?;
+    let path = ["repositories", &args.name, "purge-lfs"];
+    let mut request = PurgeLfsRequest { oids: args.oids, reason, dry_run: true };
+    let mut response: ChangeResponse = client.post(&path, &request).await?;
+    if !args.change.dry_run {
+        confirm_by_name(&args.name, &response.message, args.yes)?;
+        request.dry_run = false;
+        response = client.post(&path, &request).await?;
+    }
+    super::print_response(global, &response)
 }
 
 fn can_progress(pending: &PendingFileserver) -> bool {

@@ -127,11 +127,11 @@ async fn track_replicas(tx: &mut Tx, found: &RestoredRepository) -> Result<u64> 
 }
 
 /// Raises the epochs and replication factor, and deletes the rows of replicas that are not `on`
-/// disk.
+/// disk. Requests a search for the LFS objects of the forgotten pushes.
 async fn catch_up(tx: &mut Tx, found: &RestoredRepository, on: &[FileserverId]) -> Result<()> {
     let context = "rolling a repository forward";
     within!(&mut *tx, c => sqlx::query(
-        "/* rebuild::catch_up */ UPDATE repositories SET bytes = $2, \
+        "/* rebuild::catch_up */ UPDATE repositories SET bytes = $2, lfs_verified_at = 0, \
          push_epoch = CASE WHEN push_epoch < $3 THEN $3 ELSE push_epoch END, \
          repair_epoch = CASE WHEN repair_epoch < $4 THEN $4 ELSE repair_epoch END, \
          voter_count = CASE WHEN replication_factor < $5 THEN $5 ELSE voter_count END, \

@@ -2,7 +2,7 @@
 
 use super::{evaluate, execute, fileservers, on_each_engine, repository, repository_rows};
 use crate::backups::{self, PendingBackup, WrittenPoint};
-use crate::{Database, attempts, findings, repositories};
+use crate::{Database, attempts, findings, lfs, repositories};
 use trued_model::attempt::{Attempt, Plan, Step};
 use trued_model::finding::PriorityClass;
 use trued_model::id::RepositoryId;
@@ -46,7 +46,7 @@ on_each_engine! {
     async fn a_change_during_a_backup_stays_due(db) {
         create(db).await;
         let (attempt, before) = (claim(db).await, pending(db).await);
-        backups::mark_changed(db, ID).await.unwrap();
+        assert!(lfs::record_stored(db, ID, "a", 1).await.unwrap());
         finish(db, &attempt, before, 10).await;
         let before = pending(db).await;
         backups::request(db, ID, true).await.unwrap();

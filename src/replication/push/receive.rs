@@ -101,8 +101,7 @@ async fn receive(
         )
         .await),
         ParsedRequest::Push(request) => {
-            push(coordinator, &snapshot, request, reader.rest(), context, started, &memory)
-                .await
+            push(coordinator, &snapshot, request, reader.rest(), context, started, &memory).await
         }
     };
     result.map(|result| result.holding(memory))

@@ -1,18 +1,19 @@
 //! Serves Git LFS: the batch API, basic transfers and `git-lfs-authenticate`.
 
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+mod objects;
+
+use objects::{Availability, RepositoryObjects};
 use percent_encoding::utf8_percent_encode;
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;
 use trued_db::routing::Route;
-use trued_db::{DatabaseError, backups, mirrors};
+use trued_db::{DatabaseError, mirrors};
 use trued_model::client::Client;
-use trued_model::id::RepositoryId;
 use trued_object_store::StoreError;
 use trued_object_store::lfs::LfsObject;
 use trued_replication::push::CreationFailure;
-use trued_runtime::body::{ByteStream, with_idle_timeout};
+use trued_runtime::body::ByteStream;
 use trued_runtime::memory::hold;
 use trued_runtime::telemetry::LogLimit;
 
@@ -23,15 +24,10 @@ use crate::authorize::{Access, ClientCredentials};
 use crate::lfs::{DISABLED_MESSAGE, LfsSettings, LfsToken, TOKEN_HEADER, TOKEN_TTL};
 use crate::route_cache::NAME_ESCAPES;
 
-/// Concurrent store lookups for one batch.
-const CONCURRENT_LOOKUPS: usize = 16;
-/// Memory in bytes for one lookup, which may need a connection to the store.
-const LOOKUP_MEMORY: usize = 32 * 1024;
 /// How long an upload waits for memory, because git-lfs starts eight at once. It gives up after
 /// 30 s without progress.
 const UPLOAD_MEMORY_TIMEOUT: Duration = Duration::from_secs(20);
-/// A download fails if the store sends nothing for this long.
-const STORE_IDLE_TIMEOUT: Duration = Duration::from_mins(1);
+const PURGED_MESSAGE: &str = "an administrator has permanently deleted the object";
 
 /// An LFS operation and its parameters.
 pub struct LfsRequest {
@@ -99,41 +95,34 @@ impl Dispatcher {
         // `.git` is not appended, because `NAME.git` may be another repository.
         let url = format!("{base_url}/{}/info/lfs", utf8_percent_encode(&route.name, NAME_ESCAPES));
         let (memory, client) = (&self.settings.memory, &context.client);
+        let stored = RepositoryObjects::new(&self.creator.database, &lfs.store, route.id);
         let response = match call {
             LfsCall::Authenticate(_) => {
                 let header = json!({ "Authorization": format!("Bearer {token}") });
                 json!({ "href": url, "header": header, "expires_in": expires_in })
             }
             LfsCall::Batch(_, objects) => {
-                let lookups = objects.len().min(CONCURRENT_LOOKUPS);
-                let _buffers = memory.reserve(client, lookups * LOOKUP_MEMORY)?;
+                let _buffers =
+                    memory.reserve(client, stored.lookup_memory(objects.len(), access))?;
                 let action = json!({ "header": { TOKEN_HEADER: token }, "expires_in": expires_in });
-                let entry = |(object, stored)| {
-                    batch_entry(lfs, access, object, stored, &url, action.clone())
+                let entry = |(object, availability)| {
+                    batch_entry(lfs, access, object, availability, &url, action.clone())
                 };
-                let objects = stored_sizes(lfs, route.id, objects).await?;
+                let objects = stored.look_up(objects, access).await?;
                 let objects: Vec<Value> = objects.into_iter().map(entry).collect();
                 json!({ "transfer": "basic", "objects": objects })
             }
             LfsCall::Download(object, offset) => {
                 let buffers =
                     memory.reserve(client, lfs.store.url().download_memory(object.size))?;
-                let (size, body) = lfs.store.download(route.id, &object.oid, offset).await?;
-                if size != object.size {
-                    return Err(GitError::NotFound);
-                }
-                let body = with_idle_timeout(body, STORE_IDLE_TIMEOUT);
+                let body = stored.download(object, offset).await?;
                 return Ok(GitResponse::streaming(hold(body, buffers)));
             }
             LfsCall::Upload(object, body) => {
-                if let Some(message) = size_violation(lfs, &object) {
-                    return Err(GitError::InvalidRequest(message));
-                }
+                stored.admit_upload(object, size_violation(lfs, &object)).await?;
                 let needed = lfs.store.url().upload_memory(object.size);
                 let _buffers = memory.reserve_within(client, needed, UPLOAD_MEMORY_TIMEOUT).await?;
-                lfs.store.upload(route.id, &object, body).await?;
-                let marked = backups::mark_changed(&self.creator.database, route.id).await;
-                marked.map_err(|error| database_down(&error))?;
+                stored.upload(object, body).await?;
                 json!({})
             }
         };
@@ -188,24 +177,12 @@ fn log_transfer(client: &Client, route: &Route, call: &LfsCall) {
     }
 }
 
-/// Pairs each object with the size that the repository has stored under its ID.
-async fn stored_sizes(
-    lfs: &LfsSettings,
-    repository: RepositoryId,
-    objects: Vec<LfsObject>,
-) -> Result<Vec<(LfsObject, Option<u64>)>, StoreError> {
-    let lookups = stream::iter(objects).map(|object: LfsObject| async move {
-        lfs.store.size(repository, &object.oid).await.map(|size| (object, size))
-    });
-    lookups.buffered(CONCURRENT_LOOKUPS).try_collect().await
-}
-
 /// Returns an object's entry in a batch response. `action` lacks only the URL.
 fn batch_entry(
     lfs: &LfsSettings,
     access: Access,
     object: LfsObject,
-    stored: Option<u64>,
+    availability: Availability,
     url: &str,
     mut action: Value,
 ) -> Value {
@@ -214,14 +191,22 @@ fn batch_entry(
         let error = json!({ "code": code, "message": message });
         json!({ "oid": oid, "size": size, "error": error })
     };
-    let operation = match (access, stored) {
-        (_, Some(stored)) if stored != size => {
+    let operation = match (access, availability) {
+        (_, Availability::Purged) => return error(410, PURGED_MESSAGE),
+        (_, Availability::Stored(stored)) if stored != size => {
             return error(422, &format!("the object has {stored} bytes, not {size}"));
         }
-        (Access::Read, None) => return error(404, "the object does not exist"),
-        (Access::Read, Some(_)) => "download",
-        (Access::Write, Some(_)) => return json!(object),
-        (Access::Write, None) => match size_violation(lfs, &object) {
+        (Access::Read, Availability::Absent) => return error(404, "the object does not exist"),
+        (Access::Read, Availability::Damaged) => {
+            let message = "the server's copy of the object is missing or corrupt; it is restored \
+                           if a backup has it, or by `git lfs push --all`";
+            return error(404, message);
+        }
+        (Access::Read, Availability::Stored(_)) => "download",
+        (Access::Write, Availability::Stored(_)) => return json!(object),
+        // The size limit is for new objects. An import may have stored a larger one.
+        (Access::Write, Availability::Damaged) => "upload",
+        (Access::Write, Availability::Absent) => match size_violation(lfs, &object) {
             Some(message) => return error(422, &message),
             None => "upload",
         },

@@ -47,7 +47,13 @@ struct OpenChannel {
 
 impl ClientHandler {
     pub(super) fn new(connection: Arc<Connection>) -> Self {
-        Self { connection, login: Login::default(), has_tried_login: false, channels: HashMap::new(), upload_windows: None }
+        Self {
+            connection,
+            login: Login::default(),
+            has_tried_login: false,
+            channels: HashMap::new(),
+            upload_windows: None,
+        }
     }
 
     fn reserve_channel(&mut self) -> Result<Reservation, MemoryError> {

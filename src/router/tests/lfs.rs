@@ -2,11 +2,11 @@
 
 use super::*;
 use crate::lfs::{LfsToken, TOKEN_HEADER};
-use futures::TryStreamExt as _;
 use reqwest::{Method, RequestBuilder};
 use serde_json::{Value, json};
 use trued_db::mirrors::{self, MirrorSettings};
 use trued_db::with_pool;
+use trued_model::lfs::LfsState;
 use trued_object_store::lfs::{LfsObject, LfsStore};
 use trued_object_store::{Digest, Store, StoreUrl};
 use trued_runtime::clock::{self, SyncedClock};
@@ -94,6 +94,19 @@ impl LfsFixture {
         let body = futures::stream::iter([Ok(Bytes::from(CONTENT))]).boxed();
         self.store.upload(IT, &object(CONTENT), body).await.unwrap();
     }
+
+    /// Uploads [`CONTENT`] as a client does, and returns its file.
+    async fn push_content(&self) -> std::path::PathBuf {
+        let wanted = object(CONTENT);
+        let upload = entry(self.batch("team/it", &self.writer, "upload", wanted)).await;
+        assert_eq!(send(follow(&upload, "upload").body(CONTENT)).await.0, 200);
+        self.directory.path().join(format!("lfs/fleet/{IT}/{}", wanted.oid))
+    }
+
+    async fn state(&self) -> LfsState {
+        let oids = vec![object(CONTENT).oid.to_string()];
+        trued_db::lfs::find(self.router.scratch.database(), IT, oids).await.unwrap()[0].state
+    }
 }
 
 #[tokio::test]
@@ -114,7 +127,7 @@ async fn stores_only_matching_content_and_resumes_downloads() {
     }
     assert_eq!(std::fs::read_dir(lfs.directory.path()).unwrap().count(), 0);
     assert_eq!(send(follow(&upload, "upload").body(CONTENT)).await.0, 200);
-    assert_eq!(lfs.store.list(IT).try_collect::<Vec<_>>().await.unwrap(), [wanted]);
+    assert_eq!(lfs.store.directory(IT).list().await.unwrap().sizes, [(wanted.oid, 10)].into());
     assert_eq!(changes().await, before + 1, "a backup should be due");
     assert_eq!(entry(lfs.batch("team/it", writer, "upload", wanted)).await, json!(wanted));
 
@@ -150,6 +163,68 @@ async fn stores_only_matching_content_and_resumes_downloads() {
         assert_eq!(send(request).await.0, status);
     }
     assert_eq!(lfs.router.get("/team/it.git/info/lfs/locks/verify").await.0, 501);
+    lfs.router.close().await;
+}
+
+#[tokio::test]
+async fn a_repeated_push_replaces_damage_that_nothing_has_noticed() {
+    let lfs = LfsFixture::start(None, settings()).await;
+    let file = lfs.push_content().await;
+    for damage in [Some("0123456780"), Some("012"), None] {
+        match damage {
+            Some(content) => std::fs::write(&file, content).unwrap(),
+            None => std::fs::remove_file(&file).unwrap(),
+        }
+        lfs.push_content().await;
+        assert_eq!(std::fs::read_to_string(&file).unwrap(), CONTENT);
+        assert_eq!(lfs.state().await, LfsState::Intact);
+    }
+    lfs.router.close().await;
+}
+
+#[tokio::test]
+async fn a_download_records_damage_but_not_an_unreachable_store() {
+    let lfs = LfsFixture::start(None, settings()).await;
+    let wanted = object(CONTENT);
+    let batch = || lfs.batch("team/it", &lfs.reader, "download", wanted);
+    std::fs::write(lfs.push_content().await, "0123456780").unwrap();
+    let download = async { follow(&entry(batch()).await, "download").send().await?.bytes().await };
+    assert!(download.await.is_err());
+    assert_eq!(lfs.state().await, LfsState::Corrupt);
+
+    lfs.push_content().await;
+    std::fs::remove_dir_all(lfs.directory.path()).unwrap();
+    assert_eq!(send(batch()).await.0, 503);
+    assert_eq!(lfs.state().await, LfsState::Intact);
+    std::fs::create_dir(lfs.directory.path()).unwrap();
+    assert_eq!(entry(batch()).await["error"]["code"], 404);
+    assert_eq!(lfs.state().await, LfsState::Missing);
+    lfs.router.close().await;
+}
+
+#[tokio::test]
+async fn a_purged_object_is_neither_served_nor_accepted() {
+    let lfs = LfsFixture::start(None, settings()).await;
+    let secret = object(CONTENT);
+    let path = object_path("team/it", secret);
+    let assert_refused = async || {
+        for operation in ["download", "upload"] {
+            let refused = entry(lfs.batch("team/it", &lfs.writer, operation, secret)).await;
+            assert_eq!(refused["error"]["code"], 410, "{refused}");
+        }
+        assert_eq!(send(lfs.request(Method::GET, &path, &lfs.writer)).await.0, 404);
+        assert_eq!(send(lfs.request(Method::PUT, &path, &lfs.writer).body(CONTENT)).await.0, 403);
+    };
+    lfs.push_content().await;
+    let db = lfs.router.scratch.database();
+    trued_db::lfs::purge(db, IT, &[secret.oid.to_string()]).await.unwrap();
+    assert_refused().await;
+
+    // The store remembers a purge that the database has forgotten.
+    lfs.store.directory(IT).purge(secret.oid).await.unwrap();
+    let sql = "DELETE FROM lfs_objects";
+    with_pool!(db, p => sqlx::query(sql).execute(p).await.map(drop)).unwrap();
+    assert_refused().await;
     lfs.router.close().await;
 }
 

@@ -5,13 +5,14 @@
 mod source;
 
 use super::StepResult;
+use super::lfs::RepositoryLfs;
 use crate::Worker;
 use crate::completion::StepOutcome;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::time::Instant;
 use trued_backup::{
-    BackupError, ListedPoint, Manifest, NewPoint, RepositoryBackup, RepositoryInfo,
+    BackupError, ListedPoint, Manifest, NewPoint, PointId, RepositoryBackup, RepositoryInfo,
 };
 use trued_db::backups::{self, Chain, PendingBackup, WrittenPoint};
 use trued_db::labels::{self, LabelOwner};
@@ -21,10 +22,12 @@ use trued_model::attempt::Attempt;
 use trued_model::fleet::Repository;
 use trued_model::humanize::format_count;
 use trued_model::id::RepositoryId;
+use trued_model::lfs::LfsState;
 use trued_model::units::format_rounded_size;
 use trued_model::wire::OperationProgress;
 use trued_model::{DurationMs, Timestamp};
 use trued_object_store::Store;
+use trued_object_store::lfs::{LfsDirectory, LfsOid};
 use trued_rpc::CallControl;
 
 /// Maximum number of points in a chain. A restore runs git once for each.
@@ -49,10 +52,13 @@ pub(crate) async fn back_up(
     let stored: BTreeSet<Timestamp> = points.iter().map(|point| point.id.chain).collect();
     let is_untracked = |id: &Timestamp| chains.iter().all(|chain| chain.chain != *id);
     let untracked: Vec<Timestamp> = stored.into_iter().filter(is_untracked).collect();
+    let mut lfs = RepositoryLfs::load(worker, backup.id, control).await?;
     let Some(repository) = live_repository(worker, backup.id).await? else {
+        // No other step runs for a removed repository.
+        lfs.apply_purges(&backup.lfs(), &backup.lfs().list().await?).await?;
         if points.is_empty() && chains.is_empty() {
             // No chain will expire, so delete the LFS objects of an interrupted first backup now.
-            backup.collect_garbage(pending.read_at).await?;
+            backup.delete_remains().await?;
         } else {
             backup.set_removed(true).await?;
         }
@@ -63,9 +69,15 @@ pub(crate) async fn back_up(
     if points.iter().any(|point| !point.complete) {
         backup.collect_garbage(pending.read_at - GARBAGE_AGE_MS).await?;
     }
+    lfs.compare(&backup.lfs()).await?;
+    // The Git data is backed up even while the LFS store is unavailable.
+    let live = lfs.compare_live().await.map(|(directory, _)| directory);
     let written = async {
+        let lfs =
+            LfsSource { oids: lfs.oids(|state| !state.is_purged()), live: live.as_ref().ok() };
         let parent = find_parent(&backup, pending, &chains, &points).await?;
-        write_point(worker, attempt, &backup, repository, parent.as_ref(), pending.read_at).await
+        write_point(worker, attempt, &backup, repository, parent.as_ref(), lfs, pending.read_at)
+            .await
     };
     let manifest = match written.await {
         Ok(manifest) => manifest,
@@ -81,19 +93,19 @@ pub(crate) async fn back_up(
         bytes: signed(manifest.base_bytes + manifest.increment_bytes),
         version: manifest.id.version,
     };
-    pending.stays_due = !manifest.missing_lfs.is_empty();
+    let copy_error = explain_missing_lfs(&mut lfs, live, &manifest).await.err();
+    pending.stays_due = copy_error.is_some();
     backups::finish(db, attempt, pending, Some(point), &untracked).await?;
-    if let Some(oid) = manifest.missing_lfs.first() {
-        return Err(StepOutcome::failed(format!(
-            "LFS object {oid} (1 of {}) is corrupt or lost, so backup {} lacks it; delete it from \
-             the LFS store and push it again with `git lfs push --object-id`",
-            manifest.missing_lfs.len(),
-            manifest.id
-        )));
+    if let Some(outcome) = copy_error {
+        return Err(outcome);
     }
     let bytes = signed(manifest.refs.size + manifest.pack.map_or(0, |pack| pack.size));
     let kind = if manifest.parent.is_some() { "incremental" } else { "full" };
-    let message = format!("{kind} backup {}, {}", manifest.id, format_rounded_size(bytes));
+    let note = match manifest.missing_lfs.len() {
+        0 => String::new(),
+        count => format!(", without {}", format_count(count, "damaged LFS object")),
+    };
+    let message = format!("{kind} backup {}, {}{note}", manifest.id, format_rounded_size(bytes));
     Ok(StepOutcome::Succeeded { message, bytes })
 }
 
@@ -105,6 +117,31 @@ fn wait_for_store(worker: &Worker) -> Result<(), StepOutcome> {
         return Ok(());
     };
     Err(StepOutcome::Unavailable(format!("the backup store is unavailable: {problem}")))
+}
+
+/// Records the damage that kept LFS objects out of a point. Their repair makes a backup due again.
+/// Fails if the point lacks an object that may be intact.
+async fn explain_missing_lfs(
+    lfs: &mut RepositoryLfs<'_>,
+    live: Result<LfsDirectory, StepOutcome>,
+    manifest: &Manifest,
+) -> Result<(), StepOutcome> {
+    let first_unexplained = |lfs: &RepositoryLfs<'_>| {
+        let intact = lfs.oids(|state| state == LfsState::Intact);
+        manifest.missing_lfs.iter().copied().find(|oid| intact.contains(oid))
+    };
+    if first_unexplained(lfs).is_some() {
+        lfs.check(&live?, &manifest.missing_lfs).await?;
+    }
+    first_unexplained(lfs).map_or(Ok(()), |oid| {
+        Err(StepOutcome::failed(format!("cannot copy LFS object {oid} to backup {}", manifest.id)))
+    })
+}
+
+/// The LFS objects of a new point.
+struct LfsSource<'a> {
+    oids: BTreeSet<LfsOid>,
+    live: Option<&'a LfsDirectory>,
 }
 
 /// Why a point was not written.
@@ -153,6 +190,7 @@ async fn write_point(
     backup: &RepositoryBackup,
     repository: Repository,
     parent: Option<&Manifest>,
+    lfs: LfsSource<'_>,
     now: Timestamp,
 ) -> Result<Manifest, WriteError> {
     let haves = match parent {
@@ -169,8 +207,8 @@ async fn write_point(
         replication_factor: repository.replication_factor,
         labels: labels.remove(&backup.id.0).unwrap_or_default(),
     };
-    let lfs = worker.stores.lfs.as_ref();
-    let point = NewPoint { parent, now, version, info, refs: &refs, pack, lfs };
+    let LfsSource { oids: lfs, live: live_lfs } = lfs;
+    let point = NewPoint { parent, now, version, info, refs: &refs, pack, lfs, live_lfs };
     Ok(Box::pin(backup.write_point(point)).await?)
 }
 
@@ -192,7 +230,9 @@ pub(crate) async fn verify_backup(
         let (directory, git) = scratch_directory(worker).await?;
         let path = directory.path().join("repository.git");
         match Box::pin(backup.assemble(&git, newest.id, &path)).await {
-            Ok(()) => None,
+            Ok(()) => find_omitted_lfs(worker, control, &backup, newest.id)
+                .await?
+                .map(|oid| format!("backup point {} lacks LFS object {oid}", newest.id)),
             Err(corrupt @ BackupError::Corrupt { .. }) => Some(corrupt.to_string()),
             Err(unknown) => return Err(unknown.into()),
         }
@@ -206,6 +246,25 @@ pub(crate) async fn verify_backup(
     }
     let bytes = signed(points.iter().map(|point| point.bytes).sum());
     Ok(StepOutcome::Succeeded { message: format!("chain {} restored", chain.chain), bytes })
+}
+
+/// Returns an intact LFS object that `point` should have, but does not list.
+async fn find_omitted_lfs(
+    worker: &Worker,
+    control: &CallControl,
+    backup: &RepositoryBackup,
+    point: PointId,
+) -> Result<Option<LfsOid>, StepOutcome> {
+    let lfs = RepositoryLfs::load(worker, backup.id, control).await?;
+    let mut omitted = lfs.oids(|state| state == LfsState::Intact);
+    // A new record makes a backup due in the same transaction, so the order of the reads matters.
+    if omitted.is_empty() || backups::pending(&worker.database, backup.id).await?.is_some() {
+        return Ok(None);
+    }
+    for (object, _) in backup.point_lfs(point).await?.objects {
+        omitted.remove(&object.oid);
+    }
+    Ok(omitted.first().copied())
 }
 
 async fn scratch_directory(worker: &Worker) -> Result<(tempfile::TempDir, Git), StepOutcome> {
@@ -231,11 +290,35 @@ pub(crate) async fn expire_backups(
     let chain = backups::begin_expiry(db, attempt, backup.id).await?;
     // An edited goal may keep returning the repository, so fail to make attempts back off.
     let chain = chain.ok_or_else(|| StepOutcome::failed("every backup chain is still needed"))?;
-    let freed = backup.delete_chain(chain).await?
+    let is_live = live_repository(worker, backup.id).await?.is_some();
+    if is_live && !has_replacement(&backup, &backups::chains(db, backup.id).await?).await? {
+        backups::request(db, backup.id, true).await?;
+        return Err(StepOutcome::failed(format!(
+            "the store has lost the chain that replaces chain {chain}; starting a new chain"
+        )));
+    }
+    let mut freed = backup.delete_chain(chain).await?
         + backup.collect_garbage(db.now().await? - GARBAGE_AGE_MS).await?;
+    if !is_live {
+        freed += backup.delete_remains().await?;
+    }
     backups::finish_expiry(db, backup.id, chain).await?;
     let message = format!("chain {chain} deleted, {} freed", format_rounded_size(signed(freed)));
     Ok(StepOutcome::Succeeded { message, bytes: 0 })
+}
+
+/// Returns whether the store still has the manifests of the current chain. Its trial restore may
+/// have been weeks ago.
+async fn has_replacement(backup: &RepositoryBackup, chains: &[Chain]) -> Result<bool, BackupError> {
+    let current = current_chain(chains).map(|chain| chain.chain);
+    let points = backup.points().await?;
+    let newest = points.iter().rfind(|point| point.complete && Some(point.id.chain) == current);
+    let Some(newest) = newest else { return Ok(false) };
+    match backup.ancestry(newest.id).await {
+        Ok(_) => Ok(true),
+        Err(BackupError::Corrupt { .. }) => Ok(false),
+        Err(error) => Err(error),
+    }
 }
 
 /// Opens the backup of the attempt's repository, reporting its progress as `phase`.
@@ -245,22 +328,42 @@ async fn open(
     control: &CallControl,
     phase: &'static str,
 ) -> Result<RepositoryBackup, StepOutcome> {
-    let (Some(id), Some(url)) =
-        (attempt.plan.repository_id, backups::store_url(&worker.database).await?)
-    else {
-        return Err(StepOutcome::Stale("backups are disabled".into()));
-    };
+    let id = attempt.plan.repository_id;
+    let id = id.ok_or_else(|| StepOutcome::Stale("the plan has no repository".into()))?;
+    let backup = open_if_enabled(worker, id, control, phase).await?;
+    backup.ok_or_else(|| StepOutcome::Stale("backups are disabled".into()))
+}
+
+/// Like [`open`], but returns `None` if the fleet has no backups.
+pub(super) async fn open_if_enabled(
+    worker: &Worker,
+    id: RepositoryId,
+    control: &CallControl,
+    phase: &'static str,
+) -> Result<Option<RepositoryBackup>, StepOutcome> {
+    let Some(url) = backups::store_url(&worker.database).await? else { return Ok(None) };
     let store = worker.stores.backup.clone().filter(|store| store.url().to_string() == url);
     let store = store.ok_or_else(|| {
         StepOutcome::failed(format!("set backup.url to {url} on worker {}", worker.name))
     })?;
-    let (progress, started, total) = (control.progress.clone(), Instant::now(), AtomicU64::new(0));
-    Ok(RepositoryBackup::new(store, worker.agents.fleet(), id).with_progress(move |bytes| {
+    let backup = RepositoryBackup::new(store, worker.agents.fleet(), id);
+    Ok(Some(backup.with_progress(progress_reporter(control, phase))))
+}
+
+/// Returns a function that adds transferred bytes to the attempt's progress.
+pub(super) fn progress_reporter(
+    control: &CallControl,
+    phase: &'static str,
+) -> impl Fn(u64) + Send + Sync + use<> {
+    let progress = control.progress.clone();
+    let started = Instant::now();
+    let total = AtomicU64::new(0);
+    move |bytes| {
         // The time makes work that transfers nothing count as progress.
         let phase = format!("{phase} ({} s)", started.elapsed().as_secs());
         let bytes = signed(total.fetch_add(bytes, Ordering::Relaxed) + bytes);
         progress.send_replace(Some(OperationProgress { phase, bytes, total: 0 }));
-    }))
+    }
 }
 
 async fn live_repository(

@@ -11,12 +11,13 @@ use cache::MirrorCache;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use trued_db::mirrors::{self, Mirror};
-use trued_db::{backups, repositories};
+use trued_db::{lfs, repositories};
 use trued_model::DurationMs;
 use trued_model::attempt::Attempt;
 use trued_model::checksum::RefTarget;
 use trued_model::humanize::{format_count, truncate};
 use trued_model::id::RepositoryId;
+use trued_model::lfs::LfsState;
 use trued_model::mirror::{MirrorCredentials, matches_pattern, plan_pull};
 use trued_model::push::RefUpdateError;
 use trued_model::wire::OperationProgress;
@@ -111,7 +112,7 @@ impl Pull<'_> {
         let (current, head) = (push::list_refs(&worker.coordinator, id).await?, remote.head);
         let listed = remote.refs.into_iter().map(|(name, oid)| (name, RefTarget::Object(oid)));
         let is_equal = plan_pull(&current, &mirror.refs, head.as_deref(), listed)?.is_empty();
-        let rescan = self.rescans_lfs();
+        let rescan = self.rescans_lfs().await?;
         if is_equal && (!rescan || patterns.is_empty()) {
             return Ok(StepOutcome::Succeeded { message: "already up to date".into(), bytes: 0 });
         }
@@ -164,10 +165,15 @@ impl Pull<'_> {
 
     /// Whether to check the LFS objects of the whole history: on the first pull, and on a requested
     /// pull while objects are missing.
-    fn rescans_lfs(&self) -> bool {
-        let Mirror { pulled_at, due_at, interval_ms, lfs_warning, .. } = self.mirror;
-        let is_incomplete = lfs_warning.is_some() && self.worker.stores.lfs.is_some();
-        pulled_at.is_none_or(|pulled_at| is_incomplete && *due_at < pulled_at + interval_ms)
+    async fn rescans_lfs(&self) -> trued_db::Result<bool> {
+        let Mirror { repository_id, pulled_at, due_at, interval_ms, lfs_warning, .. } = self.mirror;
+        let Some(pulled_at) = pulled_at else { return Ok(true) };
+        let is_requested = *due_at < pulled_at + interval_ms;
+        if !is_requested || self.worker.stores.lfs.is_none() {
+            return Ok(false);
+        }
+        let lost = lfs::oldest(&self.worker.database, *repository_id, LfsState::Lost, 1).await?;
+        Ok(lfs_warning.is_some() || !lost.is_empty())
     }
 
     /// Copies the LFS objects that the repository lacks. Returns a warning if any stay missing.
@@ -202,9 +208,17 @@ impl Pull<'_> {
         store: &LfsStore,
         objects: &[LfsObject],
     ) -> anyhow::Result<usize> {
-        let (id, mut needed) = (self.mirror.repository_id, Vec::new());
+        let db = &self.worker.database;
+        let id = self.mirror.repository_id;
+        let mut needed = Vec::new();
         for object in objects {
-            if store.size(id, &object.oid).await?.is_none() {
+            let record = lfs::find(db, id, vec![object.oid.to_string()]).await?.pop();
+            let is_needed = match record.map(|record| record.state) {
+                Some(LfsState::Intact) => store.size(id, &object.oid).await? != Some(object.size),
+                Some(state) => state.is_damaged(),
+                None => !store.is_purged(id, &object.oid).await?,
+            };
+            if is_needed {
                 needed.push(*object);
             }
         }
@@ -215,15 +229,12 @@ impl Pull<'_> {
                     Err(StoreError::Mismatch(_)) => return Ok(()),
                     result => result?,
                 }
+                lfs::record_stored(db, id, &object.oid.to_string(), object.size).await?;
                 stored.fetch_add(1, Ordering::Relaxed);
                 anyhow::Ok(())
             })
             .await;
-        let stored = stored.load(Ordering::Relaxed);
-        if stored > 0 {
-            backups::mark_changed(&self.worker.database, id).await?;
-        }
-        result.map(|_| needed.len() - stored)
+        result.map(|_| needed.len() - stored.load(Ordering::Relaxed))
     }
 
     /// Reports progress while running work that has its own idle timeouts.

@@ -145,6 +145,12 @@ async fn change_repositories(checker: &mut AuditChecker) {
     checker.change("POST", "/repositories/{name}/scrub", "a", json!({ "reason": REASON })).await;
     let payload = json!({ "reason": REASON });
     checker.change("POST", "/repositories/{name}/purge-unreachable", "a", payload).await;
+    let (_, details) = checker.fixture.send("GET", "/api/v1/repositories/a", None).await;
+    let id = RepositoryId(details["id"].as_i64().unwrap());
+    let oid = "a".repeat(64);
+    trued_db::lfs::record_stored(&checker.fixture.api.admin.db, id, &oid, 1).await.unwrap();
+    let payload = json!({ "oids": [oid], "reason": REASON });
+    checker.change("POST", "/repositories/{name}/purge-lfs", "a", payload).await;
     let payload = json!({ "replication_factor": 3, "reason": REASON });
     checker.change("PUT", "/repositories/{name}/replication-factor", "a", payload).await;
     let payload = json!({ "replication_factor": 4, "reason": REASON });

@@ -90,7 +90,8 @@ pub async fn receive_first_push(
                     client: client.clone(),
                     access_check: Some(access_check),
                 };
-                let result = push(coordinator, &snapshot, request, rest, &context, started, &memory);
+                let result =
+                    push(coordinator, &snapshot, request, rest, &context, started, &memory);
                 return result.instrument(span).await.map(|result| result.holding(memory));
             }
             Ok(_) => (OUTCOME_REJECTED, "the repository changed concurrently: try again".into()),
