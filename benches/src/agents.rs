@@ -205,6 +205,7 @@ async fn status(State(agents): AgentsState, Path(name): Path<String>) -> Respons
         long_reads: 0,
         agent_version: text(&server.agent_version),
         git_version: text(&server.git_version),
+        disk_state: trued_model::fleet::DiskState::Ok,
         inventory_generation: 0,
         inventory_complete: true,
         components_digest,

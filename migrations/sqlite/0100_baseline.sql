@@ -78,6 +78,8 @@ CREATE TABLE fileservers (
     capacity               BIGINT NOT NULL DEFAULT 0,        -- bytes the agent may use, 0 before its first heartbeat
     disk_used              BIGINT NOT NULL DEFAULT 0,        -- bytes used
     disk_free              BIGINT NOT NULL DEFAULT 0,        -- bytes available for new replicas
+    disk_state             TEXT NOT NULL DEFAULT 'ok'        -- condition of the disk, as last reported
+        CHECK (disk_state IN ('ok', 'nearly-full', 'full', 'failing')),
     load                   BIGINT NOT NULL DEFAULT 0,        -- one-minute load average, in thousandths
     processes              BIGINT NOT NULL DEFAULT 0,        -- running git processes
     long_reads             BIGINT NOT NULL DEFAULT 0,        -- reads running for over a minute
@@ -1217,7 +1219,8 @@ CREATE VIEW fileserver_status AS
   SELECT f.id AS fileserver_id, f.name AS fileserver, k.name AS rack, f.intent, f.health, f.health_since,
          f.counts_for_replication, f.capacity, f.disk_used, f.disk_free, f.load, f.processes, f.long_reads,
          f.seen_at, f.self_test_error,
-         f.drain_since, f.drain_replicas, f.drain_left, f.lost_at, f.agent_version, f.git_version
+         f.drain_since, f.drain_replicas, f.drain_left, f.lost_at, f.agent_version, f.git_version,
+         f.disk_state
     FROM fileservers f JOIN racks k ON k.id = f.rack_id;
 
 CREATE VIEW repair_history AS

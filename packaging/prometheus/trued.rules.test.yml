@@ -124,6 +124,54 @@ tests:
       - eval_time: 15m
         alertname: TruedFileserverEmpty
         exp_alerts: []
+  - name: TruedDiskFull
+    interval: 1m
+    input_series:
+      - series: 'trued_health_code{code="DISK_FULL",instance="ctl-1"}'
+        values: '0 1x19 0x10'
+    alert_rule_test:
+      - eval_time: 18m
+        alertname: TruedDiskFull
+        exp_alerts:
+          - exp_labels: { severity: page }
+            exp_annotations:
+              summary: "A fileserver's disk is full"
+              runbook: docs/runbook/DISK_FULL.md
+      - eval_time: 25m
+        alertname: TruedDiskFull
+        exp_alerts: []
+  - name: TruedDiskFailing
+    interval: 1m
+    input_series:
+      - series: 'trued_health_code{code="DISK_FAILING",instance="ctl-1"}'
+        values: '0 1x19 0x10'
+    alert_rule_test:
+      - eval_time: 18m
+        alertname: TruedDiskFailing
+        exp_alerts:
+          - exp_labels: { severity: ticket }
+            exp_annotations:
+              summary: "A fileserver's disk is read-only or returns I/O errors"
+              runbook: docs/runbook/DISK_FAILING.md
+      - eval_time: 25m
+        alertname: TruedDiskFailing
+        exp_alerts: []
+  - name: TruedDiskNearlyFull
+    interval: 1m
+    input_series:
+      - series: 'trued_health_code{code="DISK_NEARLY_FULL",instance="ctl-1"}'
+        values: '0 1x19 0x10'
+    alert_rule_test:
+      - eval_time: 18m
+        alertname: TruedDiskNearlyFull
+        exp_alerts:
+          - exp_labels: { severity: ticket }
+            exp_annotations:
+              summary: "A fileserver's disk has less than 10% of its bytes or inodes free"
+              runbook: docs/runbook/DISK_NEARLY_FULL.md
+      - eval_time: 25m
+        alertname: TruedDiskNearlyFull
+        exp_alerts: []
   - name: TruedRoutersFailing
     interval: 1m
     input_series:

@@ -1,4 +1,4 @@
-# Alerting rules for trued. Keep to at most fourteen alerts, each requiring operator action.
+# Alerting rules for trued. Keep to at most twenty alerts, each requiring operator action.
 # The `runbook` annotation names the page with instructions. All controllers export the same
 # values, so expressions aggregate with max().
 # `trued health mute CODE` silences the alerts that use that code. Alerts on counts also test the
@@ -66,6 +66,30 @@ groups:
         annotations:
           summary: "A fileserver reports an empty or replaced storage root"
           runbook: docs/runbook/FILESERVER_EMPTY.md
+
+      - alert: TruedDiskFull
+        expr: max(trued_health_code{code="DISK_FULL"}) == 1
+        for: 2m
+        labels: { severity: page }
+        annotations:
+          summary: "A fileserver's disk is full"
+          runbook: docs/runbook/DISK_FULL.md
+
+      - alert: TruedDiskFailing
+        expr: max(trued_health_code{code="DISK_FAILING"}) == 1
+        for: 2m
+        labels: { severity: ticket }
+        annotations:
+          summary: "A fileserver's disk is read-only or returns I/O errors"
+          runbook: docs/runbook/DISK_FAILING.md
+
+      - alert: TruedDiskNearlyFull
+        expr: max(trued_health_code{code="DISK_NEARLY_FULL"}) == 1
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: "A fileserver's disk has less than 10% of its bytes or inodes free"
+          runbook: docs/runbook/DISK_NEARLY_FULL.md
 
       - alert: TruedRoutersFailing
         expr: |

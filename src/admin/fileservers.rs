@@ -116,6 +116,7 @@ fn build_details(
         offline_ms: fileserver.offline_ms,
         empty_since: fileserver.empty_since,
         capacity: fileserver.capacity,
+        disk_state: fileserver.disk_state,
         load: fileserver.load,
         processes: fileserver.processes,
         long_reads: fileserver.long_reads,

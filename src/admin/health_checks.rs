@@ -19,7 +19,7 @@ use trued_db::report::{self, BacklogCounts, activity, tally};
 use trued_db::{Database, Result};
 use trued_model::circuit_breaker::{CircuitBreaker, PARTITIONED, START};
 use trued_model::finding::FindingState;
-use trued_model::fleet::{Fileserver, Health, Intent};
+use trued_model::fleet::{DiskState, Fileserver, Health, Intent};
 use trued_model::goal::{GoalHealthCode, GoalState, GoalStatus, NO_DATA_CODE, SubjectKind};
 use trued_model::humanize::{format_count, format_list, format_list_with};
 use trued_model::{DurationMs, Timestamp};
@@ -31,6 +31,7 @@ pub use repairs::missing_repair_files;
 pub use trued_model::finding::STALLED_AFTER;
 
 mod dependencies;
+mod disks;
 pub mod muted;
 mod repairs;
 mod service;
@@ -64,6 +65,8 @@ pub const ALL: &[&str] = &[
     "FILESERVER_EMPTY",
     "CONTROLLER_PARTITIONED",
     "DATABASE_BEHIND",
+    "DISK_FULL",
+    "DISK_FAILING",
     "FILESERVER_DOWN",
     "COMPONENT_DOWN",
     "LFS_STORE_DOWN",
@@ -82,6 +85,7 @@ pub const ALL: &[&str] = &[
     "BREAKER_OPEN",
     "BACKLOG_STALLED",
     "DRAIN_STALLED",
+    "DISK_NEARLY_FULL",
     "HEADROOM_LOW",
     "REDIS_DOWN",
 ];
@@ -238,6 +242,7 @@ fn is_error(code: &str) -> bool {
             | "LAST_REPLICA"
             | "LFS_LOST"
             | "FILESERVER_EMPTY"
+            | "DISK_FULL"
             | "CONTROLLER_PARTITIONED"
             | "DATABASE_BEHIND"
     )
@@ -256,6 +261,9 @@ fn run_check(code: &str, inputs: &HealthInputs<'_>) -> Option<HealthCode> {
         "LAST_REPLICA" => last_replica(inputs),
         "LFS_LOST" => lfs_lost(inputs),
         "FILESERVER_EMPTY" => fileserver_empty(inputs),
+        "DISK_FULL" => disks::full(inputs),
+        "DISK_FAILING" => disks::failing(inputs),
+        "DISK_NEARLY_FULL" => disks::nearly_full(inputs),
         "CONTROLLER_PARTITIONED" => controller_partitioned(inputs),
         "DATABASE_BEHIND" => database_behind(inputs),
         "PUSHES_FAILING" => pushes_failing(inputs),
@@ -480,19 +488,27 @@ pub fn is_retired_or_lost(fileserver: &Fileserver, drains: &[Drain]) -> bool {
         || drains.iter().any(|drain| drain.id == fileserver.id && drain.lost_at.is_some())
 }
 
-/// Returns the fileservers that are offline but expected to respond.
+/// Returns the fileservers that are offline but expected to respond, except for failing disks.
 fn offline<'a>(inputs: &HealthInputs<'a>) -> Vec<&'a Fileserver> {
     let is_down = |fileserver: &&Fileserver| {
-        fileserver.health == Health::Offline && !is_retired_or_lost(fileserver, inputs.drains)
+        fileserver.health == Health::Offline
+            && fileserver.disk_state != DiskState::Failing
+            && !is_retired_or_lost(fileserver, inputs.drains)
     };
     inputs.fileservers.iter().filter(is_down).collect()
 }
 
 fn fileserver_down(inputs: &HealthInputs<'_>) -> CheckResult {
     let offline = offline(inputs);
-    let names = summarize_names(offline.iter().map(|fileserver| fileserver.name.as_str()))?;
+    let silent = offline.iter().filter(|fileserver| fileserver.self_test_error.is_none());
+    let silent = summarize_names(silent.map(|fileserver| fileserver.name.as_str()));
+    let unhealthy = offline.iter().filter_map(|fileserver| {
+        Some(format!("{} reported: {}", fileserver.name, fileserver.self_test_error.as_ref()?))
+    });
+    let silent = silent.map(|names| format!("no response from {names}"));
+    let messages: Vec<String> = silent.into_iter().chain(unhealthy).collect();
     Some((
-        format!("no response from {names}"),
+        format_list_with(&messages, MAX_NAMES, "; "),
         format!("run trued fileserver show {}, then check the agent's log", offline.first()?.name),
     ))
 }

@@ -23,6 +23,7 @@ use trued_db::pauses::{self, Pause};
 use trued_db::report::traffic::{self, TrafficFilter};
 use trued_db::report::{BacklogCounts, tally};
 use trued_db::{Database, circuit_breakers, fileservers, goals, inventory, pushes};
+use trued_git::vulnerability_warning;
 use trued_goals::Goal;
 use trued_model::attempt::Step;
 use trued_model::circuit_breaker::CircuitBreaker;
@@ -159,7 +160,7 @@ async fn read_all(admin: &Admin, db_error: Option<&str>) -> Result<FleetStatus, 
     Ok(FleetStatus {
         traffic,
         fileservers,
-        notes: [rules, collect_notes(admin)].concat(),
+        notes: [rules, collect_notes(admin), vulnerable_git_notes(&all)].concat(),
         ..status
     })
 }
@@ -322,6 +323,20 @@ fn collect_notes(admin: &Admin) -> Vec<String> {
     let mut notes = admin.db.health().warnings;
     notes.extend(admin.source.note().map(str::to_owned));
     notes
+}
+
+/// Returns one warning for each vulnerable version of git that fileservers run.
+fn vulnerable_git_notes(fileservers: &[Fileserver]) -> Vec<String> {
+    let mut by_warning: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    for fileserver in fileservers {
+        if let Some(warning) = fileserver.git_version.as_deref().and_then(vulnerability_warning) {
+            by_warning.entry(warning).or_default().push(&fileserver.name);
+        }
+    }
+    let describe = |(warning, names): (String, Vec<&str>)| {
+        format!("{}: {warning}", trued_model::humanize::format_list(&names, 3))
+    };
+    by_warning.into_iter().map(describe).collect()
 }
 
 /// Returns the `sql` backpressure status while the controller is throttled.

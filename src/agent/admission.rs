@@ -38,8 +38,9 @@ pub(super) use machine::Machine;
 pub(super) use scheduler::{Decision, JobId, ShedReason};
 
 const TICK: Duration = Duration::from_secs(1);
-/// CPU time charged at least per git process. The kernel reports CPU time in steps of 10 ms.
-const MIN_CPU: Duration = Duration::from_millis(3);
+/// CPU time charged at least per git process. Until it exits, the kernel reports its CPU time in
+/// steps of 10 ms, and an abandoned read is not measured again.
+const MIN_CPU: Duration = Duration::from_millis(1);
 /// Longest pause between two blocks of a response that exceeds a bandwidth quota.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 /// How long shedding is reported. Longer than the interval between heartbeats.

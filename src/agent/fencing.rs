@@ -32,7 +32,7 @@ use rustix::fs::{CWD, FlockOperation, RenameFlags, flock, renameat_with};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
-use trued_git::io_error::is_transient;
+use trued_git::io_error::write_error_code;
 use trued_model::id::RepositoryId;
 use trued_model::wire::{RpcError, RpcErrorCode};
 
@@ -478,11 +478,8 @@ async fn blocking<T: Send + 'static>(
 ) -> Result<T, RpcError> {
     let result = tokio::task::spawn_blocking(work).await.map_err(io::Error::other).flatten();
     result.map_err(|error| {
-        // A transient error, such as running out of file descriptors, says nothing about the
-        // journal.
-        let code = if is_transient(&error) { RpcErrorCode::Busy } else { RpcErrorCode::Failed };
         RpcError::new(
-            code,
+            write_error_code(&error),
             format!("cannot access the repository's epoch journal or lock: {error}"),
         )
     })

@@ -17,6 +17,7 @@
 //! ROOT/journal/spare                 space reserved for epochs on a full disk
 //! ROOT/journal/pushes/<id>.json      prepared push, until it is finished
 //! ROOT/log/operations.jsonl          operation log; older files end in .1 to .3
+//! ROOT/ballast/                      space held back for deletions on a full disk
 //! ROOT/self-test/                    scratch files of the self-test
 //! ```
 use std::path::{Path, PathBuf};
@@ -93,6 +94,12 @@ impl RootLayout {
     #[must_use]
     pub fn log(&self) -> PathBuf {
         self.root.join("log")
+    }
+
+    /// The directory of the files that hold space back for a full disk.
+    #[must_use]
+    pub fn ballast(&self) -> PathBuf {
+        self.root.join("ballast")
     }
 
     /// The directory that the self-test writes to.

@@ -113,6 +113,9 @@ pub struct AgentOptions {
     /// Bytes per second for verifying the packs of replicas that serve clients; 0 disables it.
     /// Default: 8 MiB.
     pub pack_verify_rate: i64,
+    /// Memory limit in bytes of each git process that serves a client; 0 disables all limits. See
+    /// [`Git::with_memory_limit`]. Default: 2 GiB.
+    pub max_git_memory: u64,
     /// Schedule of the inventory scan. Default: [`InventoryScanSettings::default`].
     pub inventory_scan: InventoryScanSettings,
     /// Maximum concurrent transfers, imports and verifications. Further requests wait ten seconds
@@ -149,6 +152,7 @@ impl AgentOptions {
             capacity: None,
             bytes_per_second: 0,
             pack_verify_rate: 8 << 20,
+            max_git_memory: 2 << 30,
             inventory_scan: InventoryScanSettings::default(),
             max_transfers: 32,
             max_checks: 16,
@@ -261,12 +265,14 @@ pub async fn run(
         .map_err(AgentError::InvalidCredentials)?;
     store.bandwidth = Arc::new(BandwidthLimiter::new(options.bytes_per_second));
     store.fsck = fsck;
+    let machine = Machine::detect(&options.admission);
+    store.limit_git_memory(options.max_git_memory, machine.memory);
     store.cache.set_max_size(u64::try_from(options.fetch_cache_size).unwrap_or(0));
     let config = store.peers.identity().server_config();
     let config = config.map_err(io::Error::other).map_err(AgentError::io("initializing TLS"))?;
     let transport = Transport::MutualTls { config, trusted: trusted_keys.subscribe() };
     let (store, tasks) = (Arc::new(store), Shutdown::new());
-    let admission = Admission::new(options.admission, Machine::detect(&options.admission));
+    let admission = Admission::new(options.admission, machine);
     let operation_log = OperationLog::new();
     let read_server = ReadServer::new(
         Arc::clone(&store),

@@ -11,12 +11,13 @@ mod tests;
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use trued_git::ResourceUsage;
 use trued_model::Timestamp;
 use trued_model::client::Client;
 use trued_model::id::RepositoryId;
@@ -45,6 +46,8 @@ pub(super) struct OperationLog {
     /// Records that wait for the writer, or `None` if no files are written.
     unwritten: Mutex<Option<Vec<OperationRecord>>>,
     dropped: AtomicUsize,
+    /// CPU time of all finished operations, in microseconds.
+    cpu_micros: AtomicU64,
 }
 
 /// The record of a running operation. It is logged when the last holder drops it.
@@ -53,6 +56,7 @@ pub(super) struct PendingOperation {
     log: Arc<OperationLog>,
     started: Instant,
     record: Mutex<OperationRecord>,
+    cpu: Mutex<Duration>,
 }
 
 impl OperationLog {
@@ -84,7 +88,15 @@ impl OperationLog {
             outcome: OperationOutcome::Abandoned,
         };
         let (log, record) = (Arc::clone(self), Mutex::new(record));
-        Arc::new(PendingOperation { log, started: Instant::now(), record })
+        Arc::new(PendingOperation { log, started: Instant::now(), record, cpu: Mutex::default() })
+    }
+
+    /// Converts an operation's CPU time to whole milliseconds. The remainder is carried over to the
+    /// next operation, because most take only a few milliseconds and totals must not drift.
+    fn cpu_millis(&self, cpu: Duration) -> i64 {
+        let micros = u64::try_from(cpu.as_micros()).unwrap_or(0);
+        let carried = self.cpu_micros.fetch_add(micros, Ordering::Relaxed) % 1_000;
+        i64::try_from((carried + micros) / 1_000).unwrap_or(i64::MAX)
     }
 
     fn append(&self, record: OperationRecord) {
@@ -178,11 +190,20 @@ impl PendingOperation {
     pub(super) fn update(&self, change: impl FnOnce(&mut OperationRecord)) {
         change(&mut self.record.lock());
     }
+
+    /// Raises the CPU time and the peak memory to those of `usage`.
+    pub(super) fn record_usage(&self, usage: ResourceUsage) {
+        let memory = i64::try_from(usage.memory).unwrap_or(i64::MAX);
+        self.update(|record| record.peak_memory_bytes = record.peak_memory_bytes.max(memory));
+        let mut cpu = self.cpu.lock();
+        *cpu = usage.cpu.max(*cpu);
+    }
 }
 
 impl Drop for PendingOperation {
     fn drop(&mut self) {
         let duration_ms = i64::try_from(self.started.elapsed().as_millis()).unwrap_or(i64::MAX);
-        self.log.append(OperationRecord { duration_ms, ..self.record.get_mut().clone() });
+        let cpu_ms = self.log.cpu_millis(*self.cpu.get_mut());
+        self.log.append(OperationRecord { duration_ms, cpu_ms, ..self.record.get_mut().clone() });
     }
 }

@@ -146,7 +146,9 @@ fn has_data(layout: &RootLayout) -> Result<bool, AgentError> {
 
 fn lock(layout: &RootLayout) -> Result<File, AgentError> {
     let path = layout.root_lock();
-    let file = open_lock(&path).map_err(AgentError::io(format!("opening {}", path.display())))?;
+    // An agent must start on a read-only disk, in order to report it.
+    let file = open_lock(&path).or_else(|error| File::open(&path).map_err(|_| error));
+    let file = file.map_err(AgentError::io(format!("opening {}", path.display())))?;
     if !lock_exclusive(&file).map_err(AgentError::io(format!("locking {}", path.display())))? {
         return Err(AgentError::RootInUse { root: layout.root().to_owned() });
     }

@@ -331,7 +331,9 @@ impl IntoResponse for RpcErrorResponse {
             RpcErrorCode::BadRequest => StatusCode::BAD_REQUEST,
             RpcErrorCode::Rejected => StatusCode::UNPROCESSABLE_ENTITY,
             RpcErrorCode::SourceFailed | RpcErrorCode::SourceCorrupt => StatusCode::BAD_GATEWAY,
-            RpcErrorCode::Corrupt | RpcErrorCode::Failed => StatusCode::INTERNAL_SERVER_ERROR,
+            RpcErrorCode::Corrupt | RpcErrorCode::DiskFailing | RpcErrorCode::Failed => {
+                StatusCode::INTERNAL_SERVER_ERROR
+            }
         };
         let mut response = (status, axum::Json(self.0)).into_response();
         if status == StatusCode::SERVICE_UNAVAILABLE {

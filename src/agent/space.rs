@@ -3,18 +3,27 @@
 //! With a configured capacity, several agents can share a disk, each counting only its own
 //! repositories. Reported free space never exceeds that of the disk.
 
+mod ballast;
+
 use super::inventory::Inventory;
 use parking_lot::Mutex;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
+use trued_model::fleet::DiskState;
 use trued_model::humanize::{format_size, format_size_pair};
 use trued_model::wire::{RpcError, RpcErrorCode};
 
 /// Bounds of the safety margin for journals and locks, which is 2% of the capacity.
 const MIN_MARGIN: i64 = 1024 * 1024;
 const MAX_MARGIN: i64 = 256 * 1024 * 1024;
+/// Bounds of the same margin in inodes, which is 1% of them.
+const MIN_INODE_MARGIN: u64 = 32;
+const MAX_INODE_MARGIN: u64 = 10_000;
+
+/// A disk with less free space is full: every transfer reserves at least this much.
+const MIN_FREE: i64 = 1024 * 1024;
 
 /// Reservation increment for a stream of unknown length. A larger one would keep small repositories
 /// off a nearly full disk.
@@ -30,6 +39,8 @@ pub(super) struct SpaceTotals {
     pub(super) reserved: i64,
     /// Whether the totals describe the whole disk rather than a configured capacity.
     pub(super) whole_disk: bool,
+    /// How full the disk is. Reservations are temporary and do not count.
+    pub(super) state: DiskState,
 }
 
 /// Tracks disk usage and reservations.
@@ -85,8 +96,12 @@ impl Reservation {
     /// Returns [`RpcErrorCode::DiskFull`] with the space totals.
     pub fn reserve_and_record(&mut self, bytes: i64) -> Result<(), RpcError> {
         while self.bytes - *self.written.get_mut() < bytes {
-            self.space.claim(RESERVATION_INCREMENT)?;
-            self.bytes += RESERVATION_INCREMENT;
+            let missing = bytes - (self.bytes - *self.written.get_mut());
+            self.bytes += match self.space.claim(RESERVATION_INCREMENT) {
+                Ok(()) => RESERVATION_INCREMENT,
+                // A small push may still fit.
+                Err(_) => self.space.claim(missing).map(|()| missing)?,
+            };
         }
         self.record_written(bytes);
         Ok(())
@@ -147,6 +162,14 @@ struct DiskUsage {
     total: i64,
     used: i64,
     available: i64,
+    /// `None` if the file system has no fixed number of inodes.
+    inodes: Option<InodeUsage>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct InodeUsage {
+    total: u64,
+    available: u64,
 }
 
 impl DiskUsage {
@@ -155,7 +178,36 @@ impl DiskUsage {
         let bytes =
             |blocks: u64| i64::try_from(blocks.saturating_mul(stat.f_frsize)).unwrap_or(i64::MAX);
         let used = bytes(stat.f_blocks.saturating_sub(stat.f_bfree));
-        Ok(Self { total: bytes(stat.f_blocks), used, available: bytes(stat.f_bavail) })
+        let inodes = InodeUsage { total: stat.f_files, available: stat.f_favail };
+        Ok(Self {
+            total: bytes(stat.f_blocks),
+            used,
+            available: bytes(stat.f_bavail),
+            inodes: (inodes.total > 0).then_some(inodes),
+        })
+    }
+
+    /// Whether only the margin of inodes is left.
+    fn lacks_inodes(self) -> bool {
+        self.inodes.is_some_and(|inodes| {
+            inodes.available < (inodes.total / 100).clamp(MIN_INODE_MARGIN, MAX_INODE_MARGIN)
+        })
+    }
+
+    /// Classifies the disk, or the configured capacity if that is the tighter limit.
+    fn state(self, capacity: Option<i64>, replica_bytes: i64, margin: i64) -> DiskState {
+        let capacity = capacity.unwrap_or(i64::MAX);
+        let remaining = (capacity - replica_bytes).min(self.available);
+        // Blocks that are reserved for root are neither used nor available.
+        let usable = capacity.min(self.used.saturating_add(self.available));
+        let has_few_inodes = self.inodes.is_some_and(|inodes| inodes.available < inodes.total / 10);
+        if remaining - margin < MIN_FREE || self.lacks_inodes() {
+            DiskState::Full
+        } else if remaining < usable / 10 || has_few_inodes {
+            DiskState::NearlyFull
+        } else {
+            DiskState::Ok
+        }
     }
 
     /// Computes the totals from the size of installed replicas, the reserved bytes and their
@@ -168,6 +220,8 @@ impl DiskUsage {
         unwritten: i64,
     ) -> SpaceTotals {
         let whole_disk = capacity.is_none();
+        let margin = (capacity.unwrap_or(self.total) / 50).clamp(MIN_MARGIN, MAX_MARGIN);
+        let state = self.state(capacity, replica_bytes, margin);
         let on_disk = self.available.saturating_sub(unwritten);
         let (capacity, used, remaining) = match capacity {
             Some(capacity) => (
@@ -177,19 +231,22 @@ impl DiskUsage {
             ),
             None => (self.total, self.used, on_disk),
         };
-        let margin = (capacity / 50).clamp(MIN_MARGIN, MAX_MARGIN);
         SpaceTotals {
             capacity,
             used,
-            free: remaining.saturating_sub(margin).max(0),
+            free: if self.lacks_inodes() { 0 } else { remaining.saturating_sub(margin).max(0) },
             reserved: total_reserved,
             whole_disk,
+            state,
         }
     }
 
     /// Explains why `bytes` do not fit. Reports the disk's totals if the disk, rather than the
     /// capacity, is the limit.
     fn describe_shortage(self, bytes: i64, totals: SpaceTotals) -> String {
+        if self.lacks_inodes() {
+            return "the disk has run out of inodes".to_owned();
+        }
         let (needed, free) = format_size_pair(bytes, totals.free);
         let within_capacity = totals.capacity - totals.used - totals.reserved;
         let (used, limit) = if totals.whole_disk || self.available < within_capacity {
@@ -233,7 +290,8 @@ mod tests {
 
     #[test]
     fn free_space_is_capped_by_disk() {
-        let disk = DiskUsage { total: 100 * MIB, used: 90 * MIB, available: 10 * MIB };
+        let disk =
+            DiskUsage { total: 100 * MIB, used: 90 * MIB, available: 10 * MIB, inodes: None };
         let totals = disk.totals(Some(1_000 * MIB), 0, 0, 0);
         assert_eq!(
             (totals.capacity, totals.used, totals.free),
@@ -245,9 +303,33 @@ mod tests {
     }
 
     #[test]
+    fn state_follows_bytes_inodes_and_capacity_but_not_reservations() {
+        for (free_mib, free_inodes, capacity, expected) in [
+            (500, 5_000, None, DiskState::Ok),
+            (99, 5_000, None, DiskState::NearlyFull),
+            (20, 5_000, None, DiskState::Full),
+            (500, 999, None, DiskState::NearlyFull),
+            (500, 99, None, DiskState::Full),
+            (500, 5_000, Some(105 * MIB), DiskState::NearlyFull),
+            (500, 5_000, Some(100 * MIB), DiskState::Full),
+            (1, 5_000, Some(500 * MIB), DiskState::Full),
+        ] {
+            let disk = DiskUsage {
+                total: 1_000 * MIB,
+                used: (1_000 - free_mib) * MIB,
+                available: free_mib * MIB,
+                inodes: Some(InodeUsage { total: 10_000, available: free_inodes }),
+            };
+            let state = disk.totals(capacity, 100 * MIB, 500 * MIB, 500 * MIB).state;
+            assert_eq!(state, expected, "{disk:?} {capacity:?}");
+        }
+    }
+
+    #[test]
     fn written_bytes_are_not_counted_twice() {
         // Of 20 MiB reserved, 15 are already written, and the disk has 10 MiB left.
-        let disk = DiskUsage { total: 100 * MIB, used: 90 * MIB, available: 10 * MIB };
+        let disk =
+            DiskUsage { total: 100 * MIB, used: 90 * MIB, available: 10 * MIB, inodes: None };
         assert_eq!(disk.totals(None, 0, 20 * MIB, 5 * MIB).free, 3 * MIB, "the margin is 2 MiB");
         assert_eq!(
             disk.totals(Some(50 * MIB), 25 * MIB, 20 * MIB, 5 * MIB).free,
@@ -285,7 +367,7 @@ mod tests {
 
     #[test]
     fn shortage_message_names_the_limit() {
-        let full = DiskUsage { total: 100 * MIB, used: 99 * MIB, available: MIB };
+        let full = DiskUsage { total: 100 * MIB, used: 99 * MIB, available: MIB, inodes: None };
         let totals = full.totals(Some(1 << 40), 5 * MIB, 0, 0);
         let message = full.describe_shortage(4 * MIB, totals);
         assert_eq!(

@@ -2,7 +2,8 @@
 //! in the response instead of delaying it.
 //!
 //! Disk space, load and the root are sampled every two seconds. Every ten seconds, a self-test
-//! writes and syncs a file and runs git in a scratch repository.
+//! writes and syncs a file and runs git in a scratch repository. Its result tells a full disk from
+//! a failing one.
 
 use super::durable::{self, Durability};
 use super::fencing::RecordedEpochs;
@@ -17,10 +18,12 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
+use trued_git::io_error::write_error_code;
 use trued_git::load_average;
+use trued_model::fleet::DiskState;
 use trued_model::id::RepositoryId;
 use trued_model::traffic::TrafficStatus;
-use trued_model::wire::AgentStatus;
+use trued_model::wire::{AgentStatus, RpcErrorCode};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 const SELF_TEST_INTERVAL: Duration = Duration::from_secs(10);
@@ -45,7 +48,27 @@ struct HealthSample {
     load: i64,
     highest_repository: RepositoryId,
     root_error: Option<String>,
-    self_test_error: Option<String>,
+    self_test: Option<SelfTestFailure>,
+}
+
+/// Why the self-test did not pass.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum SelfTestFailure {
+    /// A write found no space. The agent is still healthy, because reads work.
+    DiskFull,
+    /// The disk rejected a write for another reason.
+    DiskFailing(String),
+    /// A failure that may pass or that is not the disk's, such as a timeout or a broken git.
+    Other(String),
+}
+
+impl SelfTestFailure {
+    fn message(&self) -> Option<String> {
+        match self {
+            Self::DiskFull => None,
+            Self::DiskFailing(message) | Self::Other(message) => Some(message.clone()),
+        }
+    }
 }
 
 impl StatusMonitor {
@@ -70,7 +93,14 @@ impl StatusMonitor {
             free: 0,
             reserved: 0,
             whole_disk: false,
+            state: DiskState::Ok,
         });
+        let disk_state = match latest.self_test {
+            Some(SelfTestFailure::DiskFailing(_)) => DiskState::Failing,
+            // A quota or a lack of space for metadata does not show in the totals.
+            Some(SelfTestFailure::DiskFull) => DiskState::Full,
+            Some(SelfTestFailure::Other(_)) | None => totals.state,
+        };
         let (inventory_generation, inventory_complete) = store.inventory.progress();
         AgentStatus {
             fileserver: store.fileserver.clone(),
@@ -82,7 +112,8 @@ impl StatusMonitor {
             // The controller assumes that a report includes every removal before it. A sampled
             // value would make a disk that was just relieved look overfull again.
             disk_used: if totals.whole_disk { totals.used } else { store.inventory.used() },
-            disk_free: totals.free,
+            disk_free: if disk_state == DiskState::Full { 0 } else { totals.free },
+            disk_state,
             load: latest.load,
             processes: store.git.running(),
             long_reads,
@@ -103,7 +134,7 @@ impl StatusMonitor {
             traffic,
             self_test_error: latest
                 .root_error
-                .or(latest.self_test_error)
+                .or_else(|| latest.self_test?.message())
                 .or_else(|| store.inventory.scan_error()),
         }
     }
@@ -151,20 +182,18 @@ impl StatusMonitor {
         cancel: CancellationToken,
     ) {
         repeat(SELF_TEST_INTERVAL, &cancel, async || {
-            let failure = match tokio::time::timeout(SELF_TEST_TIMEOUT, self_test(&store, &cancel))
-                .await
-            {
-                Ok(tested) => tested.err(),
-                Err(_) => {
-                    Some(format!("the self-test timed out after {} s", SELF_TEST_TIMEOUT.as_secs()))
-                }
-            };
-            if failure != self.latest.lock().self_test_error
-                && let Some(failure) = &failure
+            let tested = tokio::time::timeout(SELF_TEST_TIMEOUT, self_test(&store, &cancel)).await;
+            let result = tested.unwrap_or_else(|_| {
+                let seconds = SELF_TEST_TIMEOUT.as_secs();
+                Err(SelfTestFailure::Other(format!("the self-test timed out after {seconds} s")))
+            });
+            let failure = result.err();
+            if failure != self.latest.lock().self_test
+                && let Some(failure) = failure.as_ref().and_then(SelfTestFailure::message)
             {
                 tracing::warn!(failure, "self-test failed");
             }
-            self.latest.lock().self_test_error = failure;
+            self.latest.lock().self_test = failure;
         })
         .await;
     }
@@ -200,19 +229,45 @@ fn check_root(layout: &RootLayout, expected: &RootOwner) -> Option<String> {
     }
 }
 
-/// Writes and syncs a file, then runs git. A full disk is not a failure: the space totals report
-/// it, and reads still work.
-async fn self_test(store: &Arc<ReplicaStore>, cancel: &CancellationToken) -> Result<(), String> {
+/// Restores the ballast and tests the disk. A power failure can leave the scratch files in any
+/// state, so a failure counts only if it recurs without them.
+async fn self_test(
+    store: &Arc<ReplicaStore>,
+    cancel: &CancellationToken,
+) -> Result<(), SelfTestFailure> {
+    let space = Arc::clone(&store.space);
+    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || space.restore_ballast()).await {
+        tracing::debug!(%error, "cannot allocate the ballast");
+    }
+    match write_and_run_git(store, cancel).await {
+        Err(SelfTestFailure::DiskFailing(_) | SelfTestFailure::Other(_)) => {}
+        result => return result,
+    }
+    let directory = store.layout.self_test();
+    if tokio::fs::remove_dir_all(&directory).await.is_err() {
+        // If this fails too, the second test reports why.
+        let _ = tokio::fs::remove_file(&directory).await;
+    }
+    write_and_run_git(store, cancel).await
+}
+
+async fn write_and_run_git(
+    store: &Arc<ReplicaStore>,
+    cancel: &CancellationToken,
+) -> Result<(), SelfTestFailure> {
     let directory = store.layout.self_test();
     let (file, timestamp) = (directory.join("written"), trued_runtime::clock::now().to_string());
     let written = tokio::task::spawn_blocking(move || {
         durable::write(&file, timestamp.as_bytes(), Durability::Durable)
     });
-    match written.await.map_err(io::Error::other).flatten() {
-        Err(error) if error.kind() == io::ErrorKind::StorageFull => return Ok(()),
-        Err(error) => return Err(format!("cannot write and sync in the root directory: {error}")),
-        Ok(()) => {}
-    }
+    written.await.map_err(io::Error::other).flatten().map_err(|error| {
+        let message = format!("cannot write and sync in the root directory: {error}");
+        match write_error_code(&error) {
+            RpcErrorCode::DiskFull => SelfTestFailure::DiskFull,
+            RpcErrorCode::Busy => SelfTestFailure::Other(message),
+            _ => SelfTestFailure::DiskFailing(message),
+        }
+    })?;
     let repository = directory.join("scratch.git");
     if !repository.join("HEAD").exists() {
         let mut arguments: Vec<OsString> =
@@ -228,22 +283,51 @@ async fn run_test_command(
     command: trued_git::GitCommand,
     input: &[u8],
     cancel: &CancellationToken,
-) -> Result<(), String> {
-    match command.run(input, 4096, SELF_TEST_TIMEOUT, cancel).await {
-        Ok(output) if output.code == Some(0) => Ok(()),
-        Ok(output) if output.stderr.contains("No space left on device") => Ok(()),
-        Ok(output) => {
-            Err(format!("git failed in the scratch repository: {}", output.stderr.trim()))
-        }
-        Err(trued_git::GitError::Cancelled) => Ok(()),
-        Err(error) => Err(format!("git failed in the scratch repository: {error}")),
-    }
+) -> Result<(), SelfTestFailure> {
+    let reason = match command.run(input, 4096, SELF_TEST_TIMEOUT, cancel).await {
+        Ok(output) if output.ok() => return Ok(()),
+        Ok(output) if output.hit_disk_full() => return Err(SelfTestFailure::DiskFull),
+        Ok(output) => output.error_message(),
+        Err(trued_git::GitError::Cancelled) => return Ok(()),
+        Err(error) => error.to_string(),
+    };
+    Err(SelfTestFailure::Other(format!("git failed in the scratch repository: {reason}")))
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::testing::credentials;
     use super::*;
+
+    fn store(root: &std::path::Path) -> Arc<ReplicaStore> {
+        let git = trued_git::Git::find(root).unwrap();
+        let credentials = credentials("fleet", "alpha");
+        Arc::new(ReplicaStore::new(RootLayout::new(root), git, &credentials, None).unwrap())
+    }
+
+    #[tokio::test]
+    async fn self_test_recovers_from_any_state_of_its_scratch_files() {
+        let root = tempfile::tempdir().unwrap();
+        let store = store(root.path());
+        let cancel = CancellationToken::new();
+        for name in ["scratch.git/HEAD", "scratch.git/config", "scratch.git/objects", ""] {
+            assert_eq!(self_test(&store, &cancel).await, Ok(()));
+            let path: std::path::PathBuf = store.layout.self_test().join(name).iter().collect();
+            let _ = std::fs::remove_dir_all(&path);
+            std::fs::write(path, [0; 20]).unwrap();
+            assert_eq!(self_test(&store, &cancel).await, Ok(()), "{name}");
+        }
+    }
+
+    #[tokio::test]
+    async fn self_test_reports_a_full_disk() {
+        let root = tempfile::tempdir().unwrap();
+        let store = store(root.path());
+        std::fs::create_dir(store.layout.self_test()).unwrap();
+        crate::testing::fill_disk_for(&store.layout.self_test().join("written"));
+        let result = self_test(&store, &CancellationToken::new()).await;
+        assert_eq!(result, Err(SelfTestFailure::DiskFull));
+    }
 
     #[test]
     fn reports_missing_or_replaced_root() {

@@ -22,6 +22,7 @@ use trued_git::Git;
 use trued_git::io_error::is_transient;
 use trued_model::checksum::ChecksumKey;
 use trued_model::grant::{Credentials, Endpoint};
+use trued_model::humanize::format_size;
 use trued_model::id::RepositoryId;
 use trued_model::wire::{OperationProgress, RpcError, RpcErrorCode};
 
@@ -33,8 +34,10 @@ pub(super) const MAX_MERGES: u32 = 4;
 pub struct ReplicaStore {
     /// Paths under the root.
     pub layout: RootLayout,
-    /// Runs git commands.
+    /// Runs git for repairs, imports and maintenance.
     pub git: Git,
+    /// Runs git on a client's input, with a lower memory limit.
+    pub(super) client_git: Git,
     /// The fleet's checksum key.
     pub key: ChecksumKey,
     /// The fleet's ID.
@@ -90,6 +93,7 @@ impl ReplicaStore {
         let (fleet, fileserver) = (credentials.fleet.clone(), credentials.component.name.clone());
         Ok(Self {
             layout,
+            client_git: git.clone(),
             git,
             key,
             fleet,
@@ -107,6 +111,21 @@ impl ReplicaStore {
             bandwidth: Arc::new(BandwidthLimiter::new(0)),
             fsck: String::new(),
         })
+    }
+
+    /// Limits each git process that serves a client to `per_client` bytes, unless that is 0. Other
+    /// processes must handle whatever was imported, so they may use `available` if that is more.
+    pub(super) fn limit_git_memory(&mut self, per_client: u64, available: u64) {
+        if per_client > 0 {
+            self.client_git = self.git.clone().with_memory_limit(Some(per_client));
+            self.git = self.git.clone().with_memory_limit(Some(per_client.max(available)));
+        }
+    }
+
+    /// Names the memory limit of [`Self::client_git`] for error messages, if there is one.
+    pub(super) fn client_memory_limit(&self) -> Option<String> {
+        let bytes = i64::try_from(self.client_git.memory_limit()?).unwrap_or(i64::MAX);
+        Some(format!("agent.max_git_memory ({})", format_size(bytes)))
     }
 
     /// Reserves disk space.

@@ -8,6 +8,7 @@
 //! reports the exit to the router, which compares replicas. The agent flags a replica itself only
 //! if no client chose git's input, or if its refs fail [`crate::storage::ref_check`].
 
+mod archive;
 mod body;
 mod command;
 mod gate;
@@ -28,6 +29,7 @@ use futures::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
+use trued_git::Git;
 use trued_model::client::Client;
 use trued_model::hidden_refs::HiddenRefs;
 use trued_model::id::RepositoryId;
@@ -139,6 +141,11 @@ impl ReadOptions {
     /// Returns whether trued itself chose the request.
     pub(super) const fn is_repair(&self) -> bool {
         matches!(self.caller, ReadCaller::Peer | ReadCaller::Worker)
+    }
+
+    /// Returns the command builder with the memory limit for this read.
+    const fn git<'a>(&self, store: &'a ReplicaStore) -> &'a Git {
+        if self.is_repair() { &store.git } else { &store.client_git }
     }
 
     fn is_version_2(&self) -> bool {
@@ -283,9 +290,19 @@ impl ReadServer {
     /// Returns a reader of the response, from the cache or from a new git process.
     async fn open(
         self: &Arc<Self>,
-        read: ParsedRead,
+        mut read: ParsedRead,
         permit: impl Future<Output = Result<ReadPermit, RpcError>>,
     ) -> Result<SpoolReader, RpcError> {
+        if read.summary.operation == Operation::Archive {
+            match archive::checked_request(&read.body.into_prefix().await) {
+                Ok(request) => {
+                    let memory = MemoryBudget::process().account(&read.options.client).empty();
+                    let body = RequestBody::buffer(request.into(), false, memory).await;
+                    read.body = body.map_err(|error| crate::server::memory_error(&error))?;
+                }
+                Err(reason) => return Ok(archive::rejection(reason).await),
+            }
+        }
         let (cache, size) = (&self.store.cache, self.store.inventory.bytes(read.id));
         // Such a clone would evict every other entry and still not fit.
         let too_large = read.summary.operation == Operation::Clone

@@ -1,7 +1,7 @@
 //! API types for fileservers.
 
 use serde::{Deserialize, Serialize};
-use trued_model::fleet::{Health, Intent};
+use trued_model::fleet::{DiskState, Health, Intent};
 use trued_model::humanize::percent;
 use trued_model::labels::Labels;
 use trued_model::{DurationMs, Timestamp};
@@ -58,6 +58,8 @@ pub struct FileserverDetails {
     pub empty_since: Option<Timestamp>,
     /// Usable capacity in bytes.
     pub capacity: i64,
+    /// The last reported condition of its disk.
+    pub disk_state: DiskState,
     /// Load average, in thousandths.
     pub load: i64,
     /// Number of running Git processes.

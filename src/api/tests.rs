@@ -256,6 +256,7 @@ fn status(name: &str, number: u8) -> AgentStatus {
         whole_disk: false,
         agent_version: "1".into(),
         git_version: "2".into(),
+        disk_state: trued_model::fleet::DiskState::Ok,
         inventory_generation: 1,
         inventory_complete: true,
         components_digest: String::new(),

@@ -101,10 +101,11 @@ async fn show(global: &GlobalArgs, name: &str) -> anyhow::Result<Exit> {
             format!("counted  {}", yes_no(fileserver.row.counts_for_replication)),
             format!("replicas {}", format_number(fileserver.row.replicas)),
             format!(
-                "disk     {} used, {} free, of {}",
+                "disk     {} used, {} free, of {} ({})",
                 size(fileserver.row.disk_used),
                 size(fileserver.row.disk_free),
-                size(fileserver.capacity)
+                size(fileserver.capacity),
+                fileserver.disk_state
             ),
             format!("git      {} processes", fileserver.processes),
             format!(

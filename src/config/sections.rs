@@ -325,13 +325,13 @@ pub struct PushConfig {
     #[serde(deserialize_with = "de::boolean")]
     pub pre_receive_objects: bool,
     #[serde(deserialize_with = "de::size")]
+    pub pre_receive_max_memory: i64,
+    #[serde(deserialize_with = "de::size")]
     pub max_pack_size: i64,
     #[serde(deserialize_with = "de::size")]
     pub max_object_size: i64,
     #[serde(deserialize_with = "de::size")]
     pub max_inflated_size: i64,
-    #[serde(deserialize_with = "de::size")]
-    pub max_memory: i64,
     #[serde(deserialize_with = "de::size")]
     pub max_repository_size: i64,
     #[serde(deserialize_with = "de::count::<_, _, 1, 1_000_000>")]
@@ -448,6 +448,8 @@ pub struct AgentConfig {
     pub push_idle_timeout: Duration,
     #[serde(deserialize_with = "de::size")]
     pub pack_verify_rate: i64,
+    #[serde(deserialize_with = "de::size")]
+    pub max_git_memory: i64,
     #[serde(deserialize_with = "de::text")]
     pub fsck: String,
     #[serde(deserialize_with = "de::duration")]

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use trued_db::fileservers::HealthAssessment;
 use trued_db::routing::PeerReport;
-use trued_model::fleet::{Fileserver, Health, Intent};
+use trued_model::fleet::{DiskState, Fileserver, Health, Intent};
 use trued_model::id::FileserverId;
 use trued_model::wire::AgentStatus;
 use trued_model::{DurationMs, Timestamp};
@@ -18,9 +18,9 @@ const WRITE_INTERVAL: DurationMs = 5_000;
 /// Whether a fileserver's live replicas count towards the replication factor.
 ///
 /// This requires the intent serve or quiesce, an unchanged root, and not being offline past the
-/// grace period. A fileserver that stopped counting counts again only when it is online and its
-/// inventory has been compared since the agent last started, because it may have lost data during
-/// the outage.
+/// grace period. A failing disk gets no grace period, because it will not recover by itself. A
+/// fileserver that stopped counting counts again only when it is online and its inventory has been
+/// compared since the agent last started, because it may have lost data during the outage.
 #[must_use]
 pub fn counts_for_replication(
     row: &Fileserver,
@@ -30,7 +30,8 @@ pub fn counts_for_replication(
     grace_period: DurationMs,
 ) -> bool {
     let in_service = matches!(row.intent, Intent::Serve | Intent::Quiesce);
-    let expired = detector.health == Health::Offline && detector.offline_ms >= grace_period;
+    let expired = detector.health == Health::Offline
+        && (detector.offline_ms >= grace_period || row.disk_state == DiskState::Failing);
     if !in_service || empty || expired {
         return false;
     }
@@ -118,6 +119,13 @@ mod tests {
         let mut row = row.clone();
         (row.health, row.offline_ms) = (health, offline_ms);
         FailureDetector::resume(&row, 0)
+    }
+
+    #[test]
+    fn failing_disk_gets_no_grace_period() {
+        let row = Fileserver { disk_state: DiskState::Failing, ..fileserver(1) };
+        let offline = detector_in(&row, Health::Offline, 0);
+        assert!(!counts_for_replication(&row, &offline, false, true, GRACE));
     }
 
     #[test]

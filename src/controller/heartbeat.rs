@@ -17,7 +17,7 @@ use trued_db::components;
 use trued_db::fileservers::{self, HealthAssessment};
 use trued_db::routing::{self, PeerReport};
 use trued_model::Timestamp;
-use trued_model::fleet::{Fileserver, Health, Intent};
+use trued_model::fleet::{DiskState, Fileserver, Health, Intent};
 use trued_model::goal::GoalEvent;
 use trued_model::grant::Endpoint;
 use trued_model::id::FileserverId;
@@ -254,11 +254,12 @@ impl HeartbeatMonitor {
             Err(_) => HeartbeatOutcome::Missed,
         };
         let previous = monitored.detector.health;
-        let changed = monitored.detector.observe(
-            consensus(outcome, id, &self.peer_reports),
-            now,
-            config.reset_after,
-        );
+        let agreed = match &response {
+            // Routers can still read from a disk that rejects writes, so they have no vote.
+            Ok(status) if status.disk_state == DiskState::Failing => outcome,
+            _ => consensus(outcome, id, &self.peer_reports),
+        };
+        let changed = monitored.detector.observe(agreed, now, config.reset_after);
         monitored.in_flight = false;
         let mut interval = monitored.detector.interval(&config);
         if monitored.row.intent == Intent::Evacuate {
@@ -333,7 +334,12 @@ impl HeartbeatMonitor {
         if let Some(saturation) = &status.saturation {
             components::record_saturation(&self.shared.database, &row.name, saturation).await?;
         }
+        if status.disk_state != row.disk_state {
+            log_disk_change(&row, &status);
+            self.shared.trigger.raise(GoalEvent::FileserverChanged);
+        }
         if let Some(monitored) = self.monitored.get_mut(&id) {
+            monitored.row.disk_state = status.disk_state;
             monitored.status = Some(status);
         }
         self.write_assessment(id, empty_since).await?;
@@ -570,6 +576,15 @@ fn log_health_change(
         target: "trued::event",
         kind = "fileserver.health", fileserver = name, health = %now, previous = %was,
         "fileserver {name} is {now}{detail}",
+    );
+}
+
+fn log_disk_change(row: &Fileserver, status: &AgentStatus) {
+    tracing::info!(
+        target: "trued::event",
+        kind = "fileserver.disk", fileserver = row.name, disk = %status.disk_state,
+        previous = %row.disk_state,
+        "the disk of fileserver {} is {}", row.name, status.disk_state,
     );
 }
 

@@ -62,6 +62,8 @@ pub(crate) fn fileserver(id: i64) -> Fileserver {
         weight: 100,
         agent_version: None,
         git_version: None,
+        disk_state: trued_model::fleet::DiskState::Ok,
+        self_test_error: None,
         inventory_generation: 0,
         seen_at: Some(0),
     }
@@ -418,6 +420,7 @@ pub(crate) fn idle_status(public_key: trued_model::key::PublicKey) -> AgentStatu
         whole_disk: false,
         agent_version: "1".into(),
         git_version: "2".into(),
+        disk_state: trued_model::fleet::DiskState::Ok,
         inventory_generation: 0,
         inventory_complete: false,
         components_digest: String::new(),

@@ -23,7 +23,8 @@ pub async fn all(db: &Database) -> Result<Vec<Fileserver>> {
         "/* fileservers::all */ SELECT f.id, f.name, f.rack_id, r.name AS rack, f.url, f.intent, \
          f.health, f.health_since, f.offline_ms, f.counts_for_replication, f.empty_since, \
          f.compared_start_id, f.start_id, f.root_id, f.root, f.capacity, f.disk_used, \
-         f.disk_free, f.load, f.processes, f.long_reads, f.weight, f.agent_version, \
+         f.disk_free, f.disk_state, f.self_test_error, \
+         f.load, f.processes, f.long_reads, f.weight, f.agent_version, \
          f.git_version, f.inventory_generation, f.seen_at, c.public_key, c.next_public_key \
          FROM fileservers f LEFT JOIN components c ON c.id = f.name AND c.revoked_at IS NULL \
          JOIN racks r ON r.id = f.rack_id ORDER BY f.name",
@@ -54,7 +55,8 @@ pub async fn by_ids(db: &Database, ids: &[FileserverId]) -> Result<Vec<Fileserve
          SELECT f.id, f.name, f.rack_id, r.name AS rack, f.url, f.intent, f.health, \
          f.health_since, f.offline_ms, f.counts_for_replication, f.empty_since, \
          f.compared_start_id, f.start_id, f.root_id, f.root, f.capacity, f.disk_used, \
-         f.disk_free, f.load, f.processes, f.long_reads, f.weight, f.agent_version, \
+         f.disk_free, f.disk_state, f.self_test_error, \
+         f.load, f.processes, f.long_reads, f.weight, f.agent_version, \
          f.git_version, f.inventory_generation, f.seen_at, c.public_key, c.next_public_key \
          FROM fileservers f LEFT JOIN components c ON c.id = f.name AND c.revoked_at IS NULL \
          JOIN racks r ON r.id = f.rack_id WHERE f.id IN (SELECT value FROM json_each($1))",
@@ -62,7 +64,8 @@ pub async fn by_ids(db: &Database, ids: &[FileserverId]) -> Result<Vec<Fileserve
          SELECT f.id, f.name, f.rack_id, r.name AS rack, f.url, f.intent, f.health, \
          f.health_since, f.offline_ms, f.counts_for_replication, f.empty_since, \
          f.compared_start_id, f.start_id, f.root_id, f.root, f.capacity, f.disk_used, \
-         f.disk_free, f.load, f.processes, f.long_reads, f.weight, f.agent_version, \
+         f.disk_free, f.disk_state, f.self_test_error, \
+         f.load, f.processes, f.long_reads, f.weight, f.agent_version, \
          f.git_version, f.inventory_generation, f.seen_at, c.public_key, c.next_public_key \
          FROM fileservers f LEFT JOIN components c ON c.id = f.name AND c.revoked_at IS NULL \
          JOIN racks r ON r.id = f.rack_id WHERE f.id = ANY($1)",
@@ -236,7 +239,7 @@ async fn forget_observations(tx: &mut Tx, id: FileserverId) -> Result<()> {
     for sql in [
         "/* fileservers::forget_status */ UPDATE fileservers SET health = 'offline', \
          health_since = (SELECT now FROM clock), empty_since = NULL, self_test_error = NULL, \
-         compared_start_id = NULL WHERE id = $1",
+         disk_state = 'ok', compared_start_id = NULL WHERE id = $1",
         "/* fileservers::forget_drift */ DELETE FROM inventory_drift WHERE fileserver_id = $1",
         "/* fileservers::forget_quarantine */ DELETE FROM quarantine WHERE fileserver_id = $1",
         "/* fileservers::forget_prunes */ DELETE FROM pending_prunes WHERE fileserver_id = $1",
@@ -277,13 +280,14 @@ pub async fn record_status(
          SET start_id = $2, seen_root_id = $3, capacity = $4, disk_used = $5, disk_free = $6, \
          load = $7, processes = $8, long_reads = $9, agent_version = $10, git_version = $11, \
          self_test_error = $12, seen_at = $13, root = $14, locks_removed = $15, whole_disk = $16, \
-         bytes_per_second = $17 WHERE id = $1",
+         bytes_per_second = $17, disk_state = $18 WHERE id = $1",
     )
     .bind(id).bind(&status.start_id).bind(&status.root_id).bind(status.capacity)
     .bind(status.disk_used).bind(status.disk_free).bind(status.load).bind(status.processes)
     .bind(status.long_reads).bind(&status.agent_version).bind(&status.git_version).bind(&status.self_test_error)
     .bind(at).bind(&status.root).bind(status.locks_removed).bind(status.whole_disk)
     .bind(status.bytes_per_second)
+    .bind(status.disk_state.as_str())
     .execute(p).await.map(drop))
     .sql_context("recording a fileserver's status")
 }

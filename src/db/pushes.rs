@@ -15,7 +15,7 @@
 
 use sqlx::types::Json;
 use trued_model::checksum::Checksum;
-use trued_model::fleet::{Health, Intent, ReplicaState, Repository};
+use trued_model::fleet::{DiskState, Health, Intent, ReplicaState, Repository};
 use trued_model::grant::Endpoint;
 use trued_model::id::{FileserverId, RackId, RepositoryId};
 use trued_model::push::{QuorumUnavailable, VoterCandidate, VoterSelection, select_voters};
@@ -69,6 +69,8 @@ pub struct PushReplica {
     pub counts: bool,
     /// Whether the storage root differs from the one that stored its replicas.
     pub root_replaced: bool,
+    /// The last reported condition of the fileserver's disk.
+    pub disk_state: DiskState,
 }
 
 impl PushReplica {
@@ -118,6 +120,7 @@ struct PushReplicaRow {
     health: String,
     counts_for_replication: bool,
     empty_since: Option<Timestamp>,
+    disk_state: String,
 }
 
 impl TryFrom<PushReplicaRow> for PushReplica {
@@ -134,6 +137,7 @@ impl TryFrom<PushReplicaRow> for PushReplica {
             health: parse_enum(&row.health)?,
             counts: row.counts_for_replication,
             root_replaced: row.empty_since.is_some(),
+            disk_state: parse_enum(&row.disk_state)?,
         })
     }
 }
@@ -145,7 +149,7 @@ impl TryFrom<PushReplicaRow> for PushReplica {
 pub async fn replicas(db: &Database, repository: RepositoryId) -> Result<Vec<PushReplica>> {
     let rows: Vec<PushReplicaRow> = on!(db, p => sqlx::query_as(
         "/* pushes::replicas */ SELECT r.fileserver_id, f.name, f.url, f.rack_id, r.state, \
-         r.in_sync, f.intent, f.health, f.counts_for_replication, f.empty_since, \
+         r.in_sync, f.intent, f.health, f.counts_for_replication, f.empty_since, f.disk_state, \
          c.public_key, c.next_public_key FROM replicas r \
          JOIN fileservers f ON f.id = r.fileserver_id \
          LEFT JOIN components c ON c.id = f.name AND c.revoked_at IS NULL \
@@ -159,7 +163,7 @@ pub async fn replicas(db: &Database, repository: RepositoryId) -> Result<Vec<Pus
 async fn replicas_in_tx(tx: &mut Tx, repository: RepositoryId) -> Result<Vec<PushReplica>> {
     let rows: Vec<PushReplicaRow> = within!(tx, c => sqlx::query_as(
         "/* pushes::replicas_in_tx */ SELECT r.fileserver_id, f.name, f.url, f.rack_id, r.state, \
-         r.in_sync, f.intent, f.health, f.counts_for_replication, f.empty_since, \
+         r.in_sync, f.intent, f.health, f.counts_for_replication, f.empty_since, f.disk_state, \
          c.public_key, c.next_public_key FROM replicas r \
          JOIN fileservers f ON f.id = r.fileserver_id \
          LEFT JOIN components c ON c.id = f.name AND c.revoked_at IS NULL \

@@ -1,4 +1,4 @@
-//! Distinguishes unreadable repository files from temporary resource shortages.
+//! Distinguishes unreadable repository files, disk faults and temporary resource shortages.
 
 use rustix::io::Errno;
 use std::io;
@@ -18,4 +18,17 @@ pub fn is_transient(error: &io::Error) -> bool {
 pub fn read_error(context: &str, error: &io::Error) -> RpcError {
     let code = if is_transient(error) { RpcErrorCode::Busy } else { RpcErrorCode::Corrupt };
     RpcError::new(code, format!("{context}: {error}"))
+}
+
+/// Returns the code for a failed write: `DiskFull`, `DiskFailing`, `Busy` if the error is
+/// transient, or else `Failed`.
+#[must_use]
+pub fn write_error_code(error: &io::Error) -> RpcErrorCode {
+    match error.kind() {
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => RpcErrorCode::DiskFull,
+        io::ErrorKind::ReadOnlyFilesystem => RpcErrorCode::DiskFailing,
+        _ if Errno::from_io_error(error) == Some(Errno::IO) => RpcErrorCode::DiskFailing,
+        _ if is_transient(error) => RpcErrorCode::Busy,
+        _ => RpcErrorCode::Failed,
+    }
 }

@@ -8,15 +8,19 @@
 //! [`refs`] reads a repository's refs without running git.
 
 pub mod io_error;
+mod memory;
 pub mod refs;
 mod running;
 mod throttle;
 mod usage;
+mod vulnerabilities;
 
+pub use memory::reports_failed_allocation;
 pub use running::{GitOutput, RunningGit};
 pub use throttle::GitThrottle;
 pub use throttle::load_average;
 pub use usage::{ResourceUsage, UsageMeter};
+pub use vulnerabilities::vulnerability_warning;
 
 use anyhow::Context as _;
 use std::ffi::OsString;
@@ -66,7 +70,7 @@ const SETTINGS: &[&str] = &[
 pub struct Git {
     shared: Arc<GitState>,
     /// See [`Git::with_memory_limit`].
-    max_memory: Option<u64>,
+    memory_limit: Option<u64>,
 }
 
 /// State shared by all clones of [`Git`] and by its running processes.
@@ -92,7 +96,6 @@ pub struct GitCommand {
     settings: Vec<(String, String)>,
     lock: Option<PathBuf>,
     descriptors: Vec<command_fds::FdMapping>,
-    memory_limit: Option<u64>,
     is_noise: fn(&str) -> bool,
     env_error: Option<std::io::Error>,
 }
@@ -138,6 +141,10 @@ impl Git {
                 MIN_VERSION.1
             );
         }
+        if let Some(warning) = vulnerability_warning(&version) {
+            static WARNED: std::sync::Once = std::sync::Once::new();
+            WARNED.call_once(|| tracing::warn!("{warning}"));
+        }
         let shared = GitState {
             version,
             empty_dir,
@@ -146,15 +153,27 @@ impl Git {
             running: AtomicI64::new(0),
             reaper: TaskTracker::new(),
         };
-        Ok(Self { shared: Arc::new(shared), max_memory: None })
+        Ok(Self { shared: Arc::new(shared), memory_limit: None })
     }
 
-    /// Limits the heap and thread stacks of every git process, and of each of its helpers, to
-    /// `bytes`. Unlike [`GitCommand::memory_limit`], this covers helpers that start before git reads
-    /// its input, such as `ssh`, at the cost of starting a shell.
+    /// Limits the heap and thread stacks of every git process, and of each of its children, to
+    /// `bytes` plus an allowance for each packed object of its repository. Mapped packs do not
+    /// count. See [`GitOutput::failed_to_allocate`].
     #[must_use]
     pub fn with_memory_limit(self, bytes: Option<u64>) -> Self {
-        Self { max_memory: bytes, ..self }
+        Self { memory_limit: bytes, ..self }
+    }
+
+    /// Returns the value given to [`Self::with_memory_limit`].
+    #[must_use]
+    pub const fn memory_limit(&self) -> Option<u64> {
+        self.memory_limit
+    }
+
+    /// Returns the number of threads that `pack-objects` can run within the memory limit.
+    #[must_use]
+    pub fn max_threads(&self) -> usize {
+        memory::max_threads(self.memory_limit.unwrap_or(u64::MAX))
     }
 
     /// Returns the git version, for example `2.47.3`.
@@ -181,7 +200,6 @@ impl Git {
             settings: Vec::new(),
             lock: None,
             descriptors: Vec::new(),
-            memory_limit: None,
             is_noise: |_| false,
             env_error: None,
         }
@@ -195,8 +213,13 @@ impl Git {
     }
 
     /// Builds a `git` command with a cleared environment and the fixed settings.
-    fn base_command(&self) -> std::process::Command {
-        let mut process = subprocess::with_memory_limit(&self.shared.program, self.max_memory);
+    fn base_command(&self, repository: Option<&Path>) -> std::io::Result<std::process::Command> {
+        // The shell that sets a limit would report this as an exit code, which callers would blame
+        // on the repository.
+        rustix::fs::access(&self.shared.program, rustix::fs::Access::EXEC_OK)?;
+        let allowance = || repository.map_or(0, memory::object_allowance);
+        let limit = self.memory_limit.map(|bytes| bytes.saturating_add(allowance()));
+        let mut process = subprocess::with_memory_limit(&self.shared.program, limit);
         std::os::unix::process::CommandExt::arg0(&mut process, "git");
         process.env_clear();
         process.env("PATH", &self.shared.path);
@@ -211,10 +234,10 @@ impl Git {
         for setting in SETTINGS {
             process.arg("-c").arg(setting);
         }
-        for setting in self.max_memory.into_iter().flat_map(settings_within) {
+        for setting in self.memory_limit.into_iter().flat_map(memory::pack_settings) {
             process.arg("-c").arg(setting);
         }
-        process
+        Ok(process)
     }
 }
 
@@ -266,14 +289,6 @@ impl GitCommand {
         self
     }
 
-    /// Limits the process's heap and thread stacks to `bytes`. Mapped packs do not count. The limit
-    /// is in force before git receives any input. See [`GitOutput::failed_to_allocate`].
-    #[must_use]
-    pub fn memory_limit(mut self, bytes: u64) -> Self {
-        self.memory_limit = Some(bytes);
-        self
-    }
-
     /// Sets a predicate for unimportant stderr lines. They may fill only a small part of the stderr
     /// buffer, which leaves space for later errors.
     #[must_use]
@@ -304,8 +319,9 @@ impl GitCommand {
         if let Some(env_error) = self.env_error {
             return Err(GitError::Start(env_error));
         }
-        let mut process = self.git.base_command();
-        if let Some(repository) = &self.repository {
+        let repository = self.repository.as_deref();
+        let mut process = self.git.base_command(repository).map_err(GitError::Start)?;
+        if let Some(repository) = repository {
             process.current_dir(repository).arg("--git-dir=.");
         } else {
             process.current_dir(&self.git.shared.empty_dir);
@@ -315,7 +331,6 @@ impl GitCommand {
         set_settings(&mut process, &self.settings);
         process.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         std::os::unix::process::CommandExt::process_group(&mut process, 0);
-        let mut process = tokio::process::Command::from(process);
         if let Some(lock) = &self.lock {
             let lock_fd = running::open_shared(lock).map_err(GitError::Start)?;
             command_fds::CommandFdExt::preserved_fds(&mut process, vec![lock_fd]);
@@ -331,23 +346,8 @@ impl GitCommand {
             let command = self.arguments.first().and_then(|argument| argument.to_str());
             tracing::info_span!("git", command, exit = tracing::field::Empty)
         };
-        let running = RunningGit::start(process, &self.git.shared, span, self.is_noise)?;
-        if let Some(bytes) = self.memory_limit {
-            running.limit_memory(bytes).map_err(GitError::Start)?;
-        }
-        Ok(running)
+        RunningGit::start(process, &self.git.shared, span, self.is_noise)
     }
-}
-
-/// Returns settings that keep git's optional use of memory well below `bytes`. By default it grows
-/// with the number of cores and the size of files, so that valid repositories would hit the limit.
-fn settings_within(bytes: u64) -> [String; 3] {
-    let threads = (bytes >> 30).clamp(1, 8);
-    [
-        format!("pack.threads={threads}"),
-        format!("pack.windowMemory={}", bytes / threads / 4),
-        format!("core.bigFileThreshold={}", bytes / threads / 16),
-    ]
 }
 
 fn set_settings(process: &mut std::process::Command, settings: &[(String, String)]) {

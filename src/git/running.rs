@@ -5,24 +5,25 @@ use std::future::Future;
 use std::os::fd::OwnedFd;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
+use std::process::{Child, Command, ExitStatus};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use rustix::fs::FlockOperation;
-use rustix::process::{
-    Pid, Resource, Rlimit, Signal, getrlimit, kill_process_group, prlimit, test_kill_process_group,
-};
+use rustix::process::{Pid, Signal, kill_process_group, test_kill_process_group};
 use tokio::io::{
     AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, BufReader,
 };
-use tokio::process::{Child, ChildStdin, ChildStdout, Command};
+use tokio::process::{ChildStderr, ChildStdin, ChildStdout};
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use wait4::Wait4 as _;
 
 use super::usage::{self, MeteredProcess, ResourceUsage};
-use super::{GitError, GitState, GitThrottle};
+use super::{GitError, GitState, GitThrottle, reports_failed_allocation};
 
 /// Time between SIGTERM and SIGKILL.
 const TERM_GRACE_PERIOD: Duration = Duration::from_secs(2);
@@ -40,19 +41,11 @@ const MAX_UNREAD_STDOUT: usize = 1024 * 1024;
 /// Git messages that indicate a lack of memory or file descriptors.
 const RESOURCE_ERRORS: [&str; 4] =
     ["out of memory", "Out of memory", "Cannot allocate memory", "Too many open files"];
-/// Starts of the messages with which git exits when an allocation fails. A thread needs a stack.
-const ALLOCATION_ERRORS: [&str; 5] = [
-    "fatal: Out of memory",
-    "fatal: unable to create thread",
-    "fatal: inflateInit: out of memory",
-    "fatal: inflate: out of memory",
-    "fatal: deflateInit: out of memory",
-];
 /// Git messages that indicate a full disk.
 const DISK_FULL_ERRORS: [&str; 2] = ["No space left on device", "Disk quota exceeded"];
 
 /// The exit status and output of a git process.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct GitOutput {
     /// Exit code, or `None` if terminated by a signal.
     pub code: Option<i32>,
@@ -62,6 +55,8 @@ pub struct GitOutput {
     pub stdout: Vec<u8>,
     /// Standard error, up to 16 KiB.
     pub stderr: String,
+    /// User and system CPU time of the process and the children that it waited for.
+    pub cpu: Duration,
 }
 
 impl GitOutput {
@@ -89,14 +84,19 @@ impl GitOutput {
     /// Whether git exited because it could not allocate memory.
     #[must_use]
     pub fn failed_to_allocate(&self) -> bool {
-        let matches = |line: &str| ALLOCATION_ERRORS.iter().any(|start| line.starts_with(start));
-        !self.ok() && self.stderr.lines().any(matches)
+        !self.ok() && reports_failed_allocation(&self.stderr)
     }
 
     /// Whether git reported that the local disk is full.
     #[must_use]
     pub fn hit_disk_full(&self) -> bool {
         self.stderr_contains_any(&DISK_FULL_ERRORS)
+    }
+
+    /// Whether git reported that the local disk is read-only.
+    #[must_use]
+    pub fn hit_read_only_disk(&self) -> bool {
+        self.stderr_contains_any(&["Read-only file system"])
     }
 
     /// Searches the local git's messages. Lines relayed from the remote end share the pipe and are
@@ -140,6 +140,7 @@ pub struct RunningGit {
 /// The child process and its bookkeeping.
 #[derive(Debug)]
 struct GitProcess {
+    /// Not tokio's type, which discards the resource usage when it reaps the process.
     child: Child,
     group: Option<Pid>,
     stderr: oneshot::Receiver<Vec<u8>>,
@@ -156,19 +157,7 @@ impl Drop for GitProcess {
 }
 
 impl RunningGit {
-    /// Lowers the process's data limit to `bytes`, unless the inherited limit is lower.
-    pub(super) fn limit_memory(&self, bytes: u64) -> std::io::Result<()> {
-        // Git leads its process group, so the group ID is its process ID.
-        let Some(pid) = self.git_process.as_ref().and_then(|process| process.group) else {
-            return Ok(());
-        };
-        let limit = Some(getrlimit(Resource::Data).current.unwrap_or(u64::MAX).min(bytes));
-        prlimit(Some(pid), Resource::Data, Rlimit { current: limit, maximum: limit })?;
-        Ok(())
-    }
-
-    /// Returns the usage of the process and its descendants. After git has closed its output, this
-    /// includes all of its CPU time.
+    /// Samples the usage of the process and its descendants. [`GitOutput::cpu`] is more precise.
     #[must_use]
     pub fn usage(&self) -> ResourceUsage {
         let pid = self.git_process.as_ref().and_then(|process| process.group);
@@ -191,10 +180,11 @@ impl RunningGit {
         is_noise: fn(&str) -> bool,
     ) -> Result<Self, GitError> {
         let mut child = process.spawn().map_err(GitError::Start)?;
-        let group = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
+        let group = Some(Pid::from_child(&child));
         shared.running.fetch_add(1, Ordering::Relaxed);
-        let (stdin, stdout, stderr) =
-            (child.stdin.take(), child.stdout.take(), child.stderr.take());
+        let stdin = child.stdin.take().map(ChildStdin::from_std).transpose();
+        let stdout = child.stdout.take().map(ChildStdout::from_std).transpose();
+        let stderr = child.stderr.take().and_then(|pipe| ChildStderr::from_std(pipe).ok());
         let (sender, stderr_receiver) = oneshot::channel();
         shared.reaper.spawn(async move {
             let _ = sender.send(capture_stderr(stderr, is_noise).await);
@@ -202,7 +192,11 @@ impl RunningGit {
         let (shared, metered) = (Arc::clone(shared), group.and_then(MeteredProcess::new));
         let git_process =
             GitProcess { child, group, stderr: stderr_receiver, shared, metered, span };
-        Ok(Self { stdin, stdout, git_process: Some(git_process) })
+        // If a pipe is unusable, dropping this terminates the process.
+        let mut running = Self { stdin: None, stdout: None, git_process: Some(git_process) };
+        running.stdin = stdin.map_err(GitError::Start)?;
+        running.stdout = stdout.map_err(GitError::Start)?;
+        Ok(running)
     }
 
     /// Closes stdin and waits for the process to exit. Collects up to 1 MiB of stdout if the caller
@@ -254,11 +248,11 @@ impl RunningGit {
         };
         git_process.sample();
         let waited = with_deadline(deadline, cancel, async {
-            git_process.child.wait().await.map_err(GitError::Io)
+            git_process.wait().await.map_err(GitError::Io)
         })
         .await;
-        let status = match waited {
-            Ok(status) => status,
+        let (status, cpu) = match waited {
+            Ok(exit) => exit,
             Err(error) => return Err(self.abort(error).await),
         };
         git_process.span.record("exit", status.code());
@@ -266,7 +260,7 @@ impl RunningGit {
             Some(git_process) => git_process.stderr_text().await,
             None => String::new(),
         };
-        Ok(GitOutput { code: status.code(), signal: status.signal(), stdout: output, stderr })
+        Ok(GitOutput { code: status.code(), signal: status.signal(), stdout: output, stderr, cpu })
     }
 
     /// Like [`RunningGit::finish`], but throttled and with `input` on stdin. Reports the running
@@ -383,15 +377,31 @@ impl GitProcess {
         }
     }
 
+    /// Reaps the process, and returns its status and CPU time. Cancel safe.
+    async fn wait(&mut self) -> std::io::Result<(ExitStatus, Duration)> {
+        // Subscribe first, so that an exit just after a check is not missed.
+        let mut exits = signal(SignalKind::child())?;
+        loop {
+            if let Some(exit) = self.child.try_wait4()? {
+                let cpu = exit.rusage.utime + exit.rusage.stime;
+                if let Some(metered) = &mut self.metered {
+                    metered.record_cpu(cpu);
+                }
+                return Ok((exit.status, cpu));
+            }
+            exits.recv().await;
+        }
+    }
+
     async fn terminate(mut self) {
         self.signal(Signal::TERM);
         // A stopped process does not handle SIGTERM until it is resumed.
         self.signal(Signal::CONT);
-        let result = tokio::time::timeout(TERM_GRACE_PERIOD, self.child.wait()).await;
+        let result = tokio::time::timeout(TERM_GRACE_PERIOD, self.wait()).await;
         // Children may outlive git itself, so always kill the group.
         self.signal(Signal::KILL);
         if result.is_err() {
-            let _ = self.child.wait().await;
+            let _ = self.wait().await;
         }
         self.wait_for_group_exit().await;
     }

@@ -284,3 +284,29 @@ async fn meter_samples_a_process_before_terminating_it() {
         git.wait_for_reaper().await;
     }
 }
+
+#[tokio::test]
+async fn meter_counts_processes_shorter_than_a_clock_tick() {
+    let (_root, git) = git();
+    let meter = Arc::new(UsageMeter::default());
+    for _ in 0..20 {
+        let before = meter.total().cpu;
+        let output = meter.scope(run(&git, None, &["version"])).await;
+        assert!(output.cpu > Duration::ZERO);
+        assert_eq!(meter.total().cpu, before + output.cpu);
+    }
+}
+
+#[tokio::test]
+async fn children_inherit_a_memory_limit_that_grows_with_the_repository() {
+    let (root, git) = git();
+    let path = repository(&git, root.path()).await;
+    let limited = git.with_memory_limit(Some(100 << 20));
+    let limit_in_kib = async || {
+        let output = run(&limited, Some(&path), &["-c", "alias.limit=!ulimit -d", "limit"]).await;
+        String::from_utf8(output.stdout).unwrap()
+    };
+    assert_eq!(limit_in_kib().await, "102400\n");
+    std::fs::write(path.join("objects/pack/pack-1.idx"), vec![0; 64 << 10]).unwrap();
+    assert_eq!(limit_in_kib().await, "103424\n");
+}

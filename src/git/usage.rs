@@ -1,4 +1,7 @@
 //! Measures the CPU time and memory of a process and its descendants through `/proc`.
+//!
+//! `/proc` truncates CPU times to clock ticks of 10 ms, which hides most git processes. The precise
+//! total is added when a process is reaped.
 
 use std::fs::read_to_string;
 use std::sync::Arc;
@@ -13,7 +16,7 @@ const MAX_PROCESSES: usize = 64;
 /// Resources used by a git process and its descendants.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ResourceUsage {
-    /// User and system CPU time, usually in steps of 10 ms.
+    /// User and system CPU time.
     pub cpu: Duration,
     /// Resident bytes, excluding mapped files such as packs, which the kernel can reclaim.
     pub memory: u64,
@@ -29,7 +32,7 @@ tokio::task_local! {
 /// exit too soon for its memory to be sampled.
 #[derive(Debug, Default)]
 pub struct UsageMeter {
-    cpu_ms: AtomicU64,
+    cpu_micros: AtomicU64,
     peak_memory: AtomicU64,
 }
 
@@ -43,7 +46,7 @@ impl UsageMeter {
     #[must_use]
     pub fn total(&self) -> ResourceUsage {
         ResourceUsage {
-            cpu: Duration::from_millis(self.cpu_ms.load(Ordering::Relaxed)),
+            cpu: Duration::from_micros(self.cpu_micros.load(Ordering::Relaxed)),
             memory: self.peak_memory.load(Ordering::Relaxed),
         }
     }
@@ -55,22 +58,30 @@ pub(super) struct MeteredProcess {
     meter: Arc<UsageMeter>,
     process: Pid,
     /// CPU time that the meter already includes.
-    counted_ms: u64,
+    counted: Duration,
 }
 
 impl MeteredProcess {
     /// Returns `None` outside [`UsageMeter::scope`].
     pub(super) fn new(process: Pid) -> Option<Self> {
-        METER.try_with(|meter| Self { meter: Arc::clone(meter), process, counted_ms: 0 }).ok()
+        METER
+            .try_with(|meter| Self { meter: Arc::clone(meter), process, counted: Duration::ZERO })
+            .ok()
     }
 
     /// Updates the meter. The process must not have been reaped, because its ID may be reused.
     pub(super) fn sample(&mut self) {
         let usage = measure(self.process);
-        let cpu_ms = u64::try_from(usage.cpu.as_millis()).unwrap_or(0).max(self.counted_ms);
-        self.meter.cpu_ms.fetch_add(cpu_ms - self.counted_ms, Ordering::Relaxed);
         self.meter.peak_memory.fetch_max(usage.memory, Ordering::Relaxed);
-        self.counted_ms = cpu_ms;
+        self.record_cpu(usage.cpu);
+    }
+
+    /// Raises the CPU time of the process to `total`.
+    pub(super) fn record_cpu(&mut self, total: Duration) {
+        let added = total.saturating_sub(self.counted);
+        self.counted += added;
+        let micros = u64::try_from(added.as_micros()).unwrap_or(0);
+        self.meter.cpu_micros.fetch_add(micros, Ordering::Relaxed);
     }
 }
 

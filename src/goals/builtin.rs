@@ -52,6 +52,7 @@ files!(
     "replicas-scrubbed",
     "replicas-suffice",
     "replicas-verified",
+    "replicas-writable",
     "unreachable-purged",
 );
 

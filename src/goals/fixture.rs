@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use toml::de::{DeTable, DeValue, Deserializer};
 use trued_model::Timestamp;
 use trued_model::finding::{FindingState, Subject, Violation};
-use trued_model::fleet::{Health, Intent, ReplicaState};
+use trued_model::fleet::{DiskState, Health, Intent, ReplicaState};
 use trued_model::goal::{GoalState, SubjectKind};
 use trued_model::labels::Labels;
 
@@ -138,6 +138,8 @@ pub struct FileserverRow {
     pub capacity: Option<i64>,
     /// Bytes used. Default 0.
     pub used: Option<i64>,
+    /// Condition of its disk. Default `ok`.
+    pub disk: Option<DiskState>,
     /// Placement weight in percent. Default 100.
     pub weight: Option<i64>,
     /// Time since its health last changed. Default zero.

@@ -36,6 +36,20 @@ words!(
 );
 
 words!(
+    /// The condition of a fileserver's disk, as its agent reports it.
+    DiskState, "disk state" {
+        /// Accepts writes and has space.
+        Ok = "ok",
+        /// Less than a tenth of its bytes or inodes is free.
+        NearlyFull = "nearly-full",
+        /// Has no bytes or no inodes left for new objects. Reads and ref deletions still work.
+        Full = "full",
+        /// Rejects writes for another reason, such as a read-only file system or an I/O error.
+        Failing = "failing",
+    }
+);
+
+words!(
     /// Lifecycle state of a replica.
     ReplicaState, "replica state" {
         /// Being copied. Does not serve reads, vote or count towards the replication factor.
@@ -148,6 +162,10 @@ pub struct Fileserver {
     pub disk_used: i64,
     /// Bytes available for new replicas.
     pub disk_free: i64,
+    /// The last reported condition of its disk.
+    pub disk_state: DiskState,
+    /// The last reported self-test failure, if any.
+    pub self_test_error: Option<String>,
     /// Load average over one minute, in thousandths.
     pub load: i64,
     /// Number of running git processes.

@@ -63,7 +63,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Timestamp;
 use super::checksum::{Checksum, RefTarget};
-use super::fleet::ObjectFormat;
+use super::fleet::{DiskState, ObjectFormat};
 use super::grant::{Component, SignedReceipt};
 use super::id::RepositoryId;
 use super::key::{self, PublicKey, SignatureError};
@@ -82,6 +82,8 @@ words!(
         Exists = "exists",
         /// Not enough disk space.
         DiskFull = "disk-full",
+        /// The disk is read-only or returned an I/O error.
+        DiskFailing = "disk-failing",
         /// The limit on concurrent copies or git processes has been reached.
         Busy = "busy",
         /// The Git client has reached its share of a limit. The agent still serves other clients.
@@ -168,6 +170,8 @@ pub struct AgentStatus {
     pub disk_used: i64,
     /// Bytes available for new replicas.
     pub disk_free: i64,
+    /// The condition of the disk. If it is failing, `self_test_error` has the cause.
+    pub disk_state: DiskState,
     /// Load average over one minute, in thousandths.
     pub load: i64,
     /// Number of running git processes.

@@ -6,7 +6,7 @@
 
 use trued_model::attempt::{Plan, Step};
 use trued_model::finding::{Deferral, Finding, PriorityClass};
-use trued_model::fleet::{Fileserver, Health, Intent, ReplicaState};
+use trued_model::fleet::{DiskState, Fileserver, Health, Intent, ReplicaState};
 use trued_model::id::FileserverId;
 
 use super::file::Repair;
@@ -78,7 +78,8 @@ pub fn plan_with_load(
     let destination = match repair.step {
         Step::Replicate => planner.replicate_destination(seed)?,
         Step::Move => planner.move_destination(seed)?,
-        Step::Resync | Step::Verify | Step::Scrub | Step::Repack => planner.subject_fileserver()?,
+        Step::Resync | Step::Repack => planner.fileserver_with_space()?,
+        Step::Verify | Step::Scrub => planner.subject_fileserver()?,
         Step::Resume => planner.unfinished_fileserver()?,
         // Only `Remove` reaches this arm. The other steps returned above.
         Step::Remove
@@ -176,6 +177,17 @@ impl Planner<'_> {
             return Err(subject_missing());
         }
         self.check_available(id)
+    }
+
+    /// Like [`Self::subject_fileserver`], but waits while its disk is full.
+    fn fileserver_with_space(&self) -> Result<FileserverId, Deferral> {
+        let id = self.subject_fileserver()?;
+        if self.fleet.fileservers.get(&id).is_some_and(|row| row.disk_state == DiskState::Full) {
+            return Err(Deferral::NoDestination {
+                causes: vec![("with a full disk".to_owned(), 1)],
+            });
+        }
+        Ok(id)
     }
 
     /// Checks that a fileserver is online, has its original root directory and is below its limits.

@@ -60,6 +60,8 @@ pub fn fileserver(id: i64, rack: i64) -> Fileserver {
         weight: 100,
         agent_version: None,
         git_version: None,
+        disk_state: trued_model::fleet::DiskState::Ok,
+        self_test_error: None,
         inventory_generation: 0,
         seen_at: Some(0),
     }

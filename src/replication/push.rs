@@ -19,6 +19,7 @@ use trued_db::{Database, repairs, repositories};
 use trued_model::DurationMs;
 use trued_model::checksum::ChecksumKey;
 use trued_model::client::Client;
+use trued_model::fleet::DiskState;
 use trued_model::hidden_refs::HiddenRefs;
 use trued_model::id::RepositoryId;
 use trued_model::rng::Rng;
@@ -63,6 +64,17 @@ const RECOVERY_REPAIR: &str = "recover-push";
 /// Error message while the database is down.
 const DATABASE_DOWN_MESSAGE: &str = "pushes are unavailable: the database is down";
 
+/// Returns the end of a message about a missed quorum, given the disks of the replicas that failed.
+fn quorum_advice(disks: impl IntoIterator<Item = DiskState>) -> &'static str {
+    match disks.into_iter().max() {
+        Some(DiskState::Failing) => "a fileserver's disk is failing or read-only; tell an operator",
+        Some(DiskState::Full) => {
+            "a fileserver's disk is full; tell an operator (refs can still be deleted)"
+        }
+        _ => "try again",
+    }
+}
+
 /// Push configuration.
 #[derive(Debug, Clone)]
 pub struct PushSettings {
@@ -76,8 +88,6 @@ pub struct PushSettings {
     pub max_object_size: i64,
     /// Maximum total inflated size of the objects of a push in bytes. 0 means unlimited.
     pub max_inflated_size: i64,
-    /// Maximum memory in bytes of a git process that checks a push. 0 means unlimited.
-    pub max_memory: i64,
     /// Size in bytes that a push may not grow a repository beyond. 0 means unlimited.
     pub max_repository_size: i64,
     /// Maximum number of ref updates in one push.
@@ -110,7 +120,6 @@ impl Default for PushSettings {
             max_pack_size: 10 << 30,
             max_object_size: 100 << 20,
             max_inflated_size: 50 << 30,
-            max_memory: 2 << 30,
             max_repository_size: 0,
             max_ref_updates: 100_000,
             queue_timeout: Duration::from_secs(30),

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use trued_db::repositories::{self, Import};
 use trued_db::{Database, DatabaseError, audit, fileservers, fleet_settings};
 use trued_model::checksum::Checksum;
-use trued_model::fleet::{Fileserver, ObjectFormat, is_repository_name, quorum};
+use trued_model::fleet::{DiskState, Fileserver, ObjectFormat, is_repository_name, quorum};
 use trued_model::id::FileserverId;
 use trued_model::rng::Rng;
 use trued_planner::placement;
@@ -54,6 +54,9 @@ pub enum CreateError {
          `trued repo create`"
     )]
     QuotaExceeded(usize),
+    /// Too few fileservers have space for a replica.
+    #[error("the repository cannot be created: a fileserver's disk is full; tell an operator")]
+    DiskFull,
     /// Too few fileservers accepted a replica.
     #[error(
         "{available} of {replication_factor} replicas can be created, {needed} required: try again"
@@ -113,7 +116,10 @@ impl RepositoryCreator {
         let replication_factor = fleet_settings::default_replication_factor(&self.database).await?;
         let fleet = fileservers::all(&self.database).await?;
         let chosen = self.place_replicas(&fleet, Vec::new(), replication_factor);
-        require_quorum(chosen.len(), replication_factor)?;
+        require_quorum(chosen.len(), replication_factor).map_err(|too_few| {
+            let is_full = fleet.iter().any(|server| server.disk_state == DiskState::Full);
+            if is_full { CreateError::DiskFull } else { too_few }
+        })?;
         // A failure after this point counts too, because it can leave a plan and replicas behind.
         self.quota.charge(user, name, Instant::now())?;
         let format = ObjectFormat::Sha1;

@@ -2,6 +2,7 @@
 //! is at fault.
 
 use super::CallError;
+use trued_model::fleet::DiskState;
 use trued_model::wire::RpcErrorCode;
 use trued_runtime::mtls::WRONG_KEY_MESSAGE;
 
@@ -42,8 +43,23 @@ impl CallError {
     pub const fn is_fileserver_fault(&self) -> bool {
         match self {
             Self::Unreachable { .. } | Self::TimedOut { .. } | Self::InvalidResponse { .. } => true,
-            Self::Rejected(rejection) => matches!(rejection.code, RpcErrorCode::Failed),
+            Self::Rejected(rejection) => {
+                matches!(rejection.code, RpcErrorCode::Failed | RpcErrorCode::DiskFailing)
+            }
             Self::Cancelled => false,
+        }
+    }
+
+    /// Returns the state of the agent's disk, if that caused the error.
+    #[must_use]
+    pub const fn disk_fault(&self) -> Option<DiskState> {
+        match self {
+            Self::Rejected(rejection) => match rejection.code {
+                RpcErrorCode::DiskFull => Some(DiskState::Full),
+                RpcErrorCode::DiskFailing => Some(DiskState::Failing),
+                _ => None,
+            },
+            _ => None,
         }
     }
 

@@ -367,6 +367,7 @@ fn agent_options(config: &Config, options: AgentOptions) -> AgentOptions {
         capacity: agent.capacity,
         bytes_per_second: agent.bytes_per_second,
         pack_verify_rate: agent.pack_verify_rate,
+        max_git_memory: u64::try_from(agent.max_git_memory).unwrap_or(0),
         inventory_scan,
         max_reads: agent.max_concurrent_reads,
         fetch_cache_size: config.fetch_cache.max_size,

@@ -64,7 +64,6 @@ pub(crate) fn push_settings(config: &PushConfig) -> PushSettings {
         max_pack_size: u64::try_from(config.max_pack_size).unwrap_or(0),
         max_object_size: config.max_object_size,
         max_inflated_size: config.max_inflated_size,
-        max_memory: config.max_memory,
         max_repository_size: config.max_repository_size,
         max_ref_updates: config.max_ref_updates,
         queue_timeout: config.queue_timeout,
@@ -82,7 +81,7 @@ pub(crate) fn pre_receive_settings(
         target: config.pre_receive_hook.clone(),
         timeout: config.pre_receive_timeout,
         needs_objects: config.pre_receive_objects,
-        max_memory: u64::try_from(config.max_memory).ok().filter(|bytes| *bytes > 0),
+        max_memory: u64::try_from(config.pre_receive_max_memory).ok().filter(|bytes| *bytes > 0),
         roots: roots.clone(),
     }
 }

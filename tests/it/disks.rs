@@ -14,12 +14,12 @@ use trued_db::{Database, repositories};
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::FileserverId;
 
-/// Reads every file under a directory, except the agent's self-test files and operation log.
+/// Reads every file under a directory, except the agent's scratch files and operation log.
 fn read_tree(directory: &Path, into: &mut BTreeMap<PathBuf, Vec<u8>>) {
     for entry in std::fs::read_dir(directory).expect("read directory").flatten() {
         let path = entry.path();
         if path.is_dir() {
-            if !path.ends_with("self-test") && !path.ends_with("log") {
+            if !["self-test", "ballast", "log"].iter().any(|name| path.ends_with(name)) {
                 read_tree(&path, into);
             }
         } else {

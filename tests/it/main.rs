@@ -26,6 +26,7 @@ mod demo;
 mod dependencies;
 mod deploy_guide;
 mod differential;
+mod disk_faults;
 mod disks;
 mod drain;
 mod dulwich;

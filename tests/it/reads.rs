@@ -203,8 +203,8 @@ fn archives_contain_repository_files_only() {
     for (arguments, expected) in [
         ("argument main", "thing 0\n"),
         ("argument missing", "no such ref: missing"),
-        ("argument --add-file=config|argument main", "archiver died"),
-        ("argument --output=stray|argument main", "archiver died"),
+        ("argument --add-file=config|argument main", "NACK archive option"),
+        ("argument --output=stray|argument main", "NACK archive option"),
     ] {
         let text =
             response(send(&url, "upload-archive", V2, &packets(&format!("{arguments}|0000"))));

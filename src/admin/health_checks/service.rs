@@ -88,6 +88,11 @@ pub(super) fn impact(code: &str, inputs: &HealthInputs<'_>) -> Option<String> {
         "COMPONENT_DOWN" => outage(inputs, Role::Worker).map(|_| "no repair can run".to_owned())?,
         "LFS_STORE_DOWN" => "these components cannot transfer or back up LFS objects".to_owned(),
         "BACKUP_STORE_DOWN" => "these workers write and verify no backups".to_owned(),
+        "DISK_FULL" => {
+            "pushes fail for repositories that have a majority of their replicas there; reads and \
+             ref deletions still work"
+                .to_owned()
+        }
         "KEYS_OUTDATED" => "the agent rejects new components and trusts revoked ones".to_owned(),
         "NO_REPLICA" => {
             format!(
@@ -110,10 +115,10 @@ pub(super) fn impact(code: &str, inputs: &HealthInputs<'_>) -> Option<String> {
             let names = summarize_names(inputs.ahead_of_database.iter().map(String::as_str))?;
             format!("pushes fail for {names}")
         }
-        "FILESERVER_DOWN" | "FILESERVER_EMPTY" if is_all_healthy(inputs) => {
+        "FILESERVER_DOWN" | "FILESERVER_EMPTY" | "DISK_FAILING" if is_all_healthy(inputs) => {
             "no repository is affected".to_owned()
         }
-        "FILESERVER_DOWN" | "FILESERVER_EMPTY" => {
+        "FILESERVER_DOWN" | "FILESERVER_EMPTY" | "DISK_FAILING" => {
             let degraded = Some(&inputs.repositories?.degraded).filter(|group| group.count > 0)?;
             // An in-doubt push can block a repository that counts as degraded.
             let writable =
@@ -130,6 +135,7 @@ pub(super) fn action(code: &str, inputs: &HealthInputs<'_>) -> Option<String> {
         "FILESERVER_DOWN" => grace_period(inputs)
             .or_else(|| restoration(inputs))
             .or_else(|| is_all_healthy(inputs).then(|| "no repair is needed".to_owned())),
+        "DISK_FAILING" => restoration(inputs),
         // No repair is queued for a repository that is ahead of the database.
         "REPOSITORY_READ_ONLY" if !inputs.ahead_of_database.is_empty() => restoration(inputs),
         "REPOSITORY_READ_ONLY" => restoration(inputs).or_else(|| Some(NOT_QUEUED_YET.to_owned())),

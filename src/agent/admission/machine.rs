@@ -39,7 +39,7 @@ pub(super) enum Pressure {
 pub(crate) struct Machine {
     pub(super) cpus: u32,
     /// Bytes for git processes: half of the total, which leaves the rest to the page cache.
-    pub(super) memory: u64,
+    pub(crate) memory: u64,
     /// Bytes per second.
     pub(super) bandwidth: u64,
     /// Percentage of slots, memory and refill rate that is usable under the recent pressure.

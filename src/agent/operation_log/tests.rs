@@ -128,3 +128,15 @@ fn minute_follows_database_clock_and_then_stays_fixed() {
     assert_eq!(first[0].minute, 1_000 * MINUTE);
     assert_eq!(minutes.report(0, 2_000 * MINUTE), first);
 }
+
+#[test]
+fn fractions_of_a_millisecond_add_up() {
+    let (log, _) = log_with_files(Path::new("unused"), 0);
+    let usage =
+        trued_git::ResourceUsage { cpu: std::time::Duration::from_micros(1_400), memory: 0 };
+    for _ in 0..100 {
+        log.begin(RepositoryId(1), &Client::default(), Operation::List).record_usage(usage);
+    }
+    let records = log.unwritten.lock().take().unwrap();
+    assert_eq!(records.iter().map(|record| record.cpu_ms).sum::<i64>(), 140);
+}

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use trued_git::UsageMeter;
 use trued_model::client::Client;
@@ -12,10 +11,6 @@ use trued_model::wire::{RpcError, RpcErrorCode};
 
 use crate::admission::Admission;
 use crate::operation_log::{OperationLog, PendingOperation};
-
-/// CPU time charged at least for a push that was not shed. A small push runs several git processes,
-/// each too short for the kernel to report its CPU time.
-const MIN_CPU: Duration = Duration::from_millis(10);
 
 /// The cost and outcome of one push session. When the last holder drops it, the push is logged and
 /// charged. The default does neither.
@@ -77,14 +72,13 @@ impl Drop for PushRecord {
     fn drop(&mut self) {
         let Some(RecordTarget { operation, admission, client, id }) = &self.target else { return };
         let (usage, bytes, mut shed) = (self.meter.total(), *self.bytes.get_mut(), false);
+        operation.record_usage(usage);
         operation.update(|record| {
-            record.cpu_ms = i64::try_from(usage.cpu.as_millis()).unwrap_or(i64::MAX);
-            record.peak_memory_bytes = i64::try_from(usage.memory).unwrap_or(i64::MAX);
             record.bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
             shed = record.outcome == OperationOutcome::Shed;
         });
         if !shed {
-            admission.charge(client, *id, usage.cpu.max(MIN_CPU), bytes);
+            admission.charge(client, *id, usage.cpu, bytes);
         }
     }
 }

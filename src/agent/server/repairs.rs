@@ -391,6 +391,12 @@ async fn lock_for_repack(
     Ok(guards)
 }
 
+/// Lets a removal write its epoch and its record on a full disk.
+async fn make_room_for_removal(agent: &AgentState) {
+    let space = Arc::clone(&agent.store.space);
+    let _ = tokio::task::spawn_blocking(move || space.make_room_for_removal()).await;
+}
+
 pub(super) async fn quarantine(
     State(agent): State<Arc<AgentState>>,
     Path(id): Path<String>,
@@ -399,6 +405,7 @@ pub(super) async fn quarantine(
 ) -> Result<Json<QuarantineResponse>, RpcErrorResponse> {
     let (id, verified) = authorize_repair(&agent, &id, &headers)?;
     let request: QuarantineRequest = body(bytes, MAX_BODY_SIZE).await?;
+    make_room_for_removal(&agent).await;
     let guards = lock_exclusive(&agent, id, &verified.grant).await?;
     let store = Arc::clone(&agent.store);
     let result =
@@ -417,6 +424,7 @@ pub(super) async fn purge(
 ) -> Result<Response, RpcErrorResponse> {
     let (id, verified) = authorize_repair(&agent, &id, &headers)?;
     let request: PurgeRequest = body(bytes, MAX_BODY_SIZE).await?;
+    make_room_for_removal(&agent).await;
     let guards = lock_exclusive(&agent, id, &verified.grant).await?;
     let store = Arc::clone(&agent.store);
     Ok(operation::ndjson_stream(&agent.tasks, guards.1.cancel.clone(), move |_| async move {

@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::Path;
-use trued_git::io_error::is_transient;
+use trued_git::io_error::write_error_code;
 use trued_model::wire::{RpcError, RpcErrorCode};
 
 /// Runs blocking work on the blocking thread pool.
@@ -19,17 +19,9 @@ pub(super) async fn blocking<T: Send + 'static>(
     }
 }
 
-/// Maps an I/O error to `DiskFull`, to `Busy` if it is transient, or to `Failed`.
+/// Describes an I/O error, with the code of [`write_error_code`].
 pub(super) fn io_error(operation: &str, path: &Path, error: &io::Error) -> RpcError {
-    let full = matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
-    let code = if full {
-        RpcErrorCode::DiskFull
-    } else if is_transient(error) {
-        RpcErrorCode::Busy
-    } else {
-        RpcErrorCode::Failed
-    };
-    RpcError::new(code, format!("{operation} {}: {error}", path.display()))
+    RpcError::new(write_error_code(error), format!("{operation} {}: {error}", path.display()))
 }
 
 /// Syncs a directory so that its entries are durable.

@@ -30,7 +30,7 @@ pub async fn inspect(
     let _pin = store.pins.read(id).await;
     let (replica, cancel) = (replica_dir::open(store, id).await?, CancellationToken::new());
     let context = GitContext {
-        git: &store.git,
+        git: &store.client_git,
         repository: &replica.path,
         lock: None,
         cancel: &cancel,

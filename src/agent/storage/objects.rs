@@ -83,12 +83,14 @@ impl GitContext<'_> {
     }
 }
 
-/// Converts a git failure to an error with git's message. A full disk and resource exhaustion get
+/// Converts a git failure to an error with git's message. Disk faults and resource exhaustion get
 /// their own codes, so that a healthy replica is not reported as corrupt when memory or file
 /// descriptors run out.
 pub(super) fn exit_error(code: RpcErrorCode, output: &GitOutput) -> RpcError {
     let code = if output.hit_disk_full() {
         RpcErrorCode::DiskFull
+    } else if output.hit_read_only_disk() {
+        RpcErrorCode::DiskFailing
     } else if output.ran_out_of_resources() {
         RpcErrorCode::Failed
     } else {
@@ -262,7 +264,7 @@ mod tests {
         let stderr = stderr.to_owned();
         exit_error(
             RpcErrorCode::SourceFailed,
-            &GitOutput { code: Some(128), signal: None, stdout: vec![], stderr },
+            &GitOutput { code: Some(128), stderr, ..GitOutput::default() },
         )
         .code
     }

@@ -263,7 +263,7 @@ mod tests {
 
     fn classify_output(code: i32, stderr: &str, stdout: &str) -> Option<String> {
         let (stdout, stderr) = (stdout.as_bytes().to_vec(), stderr.to_owned());
-        classify(&GitOutput { code: Some(code), signal: None, stdout, stderr }).unwrap()
+        classify(&GitOutput { code: Some(code), stdout, stderr, ..GitOutput::default() }).unwrap()
     }
 
     #[test]
@@ -296,6 +296,7 @@ mod tests {
 
     fn killed_by(signal: rustix::process::Signal) -> GitOutput {
         GitOutput {
+            cpu: Duration::ZERO,
             code: None,
             signal: Some(signal.as_raw()),
             stdout: vec![],
@@ -309,7 +310,7 @@ mod tests {
         let killed = killed_by(rustix::process::Signal::KILL);
         assert_eq!(classify(&killed).unwrap_err().code, RpcErrorCode::Failed);
         assert_eq!(exit_error(RpcErrorCode::Corrupt, &killed).code, RpcErrorCode::Failed);
-        let out_of_memory = GitOutput { code: Some(128), signal: None, stdout: vec![], stderr };
+        let out_of_memory = GitOutput { code: Some(128), stderr, ..GitOutput::default() };
         assert_eq!(classify(&out_of_memory).unwrap_err().code, RpcErrorCode::Failed);
         assert_eq!(exit_error(RpcErrorCode::Corrupt, &out_of_memory).code, RpcErrorCode::Failed);
     }

@@ -62,6 +62,19 @@ impl RequestBody {
         self.decoder.result == Some(Ok(()))
     }
 
+    /// Returns about [`MAX_BUFFERED`] bytes at most, however slowly they arrive, and discards the
+    /// rest.
+    pub(super) async fn into_prefix(mut self) -> Vec<u8> {
+        let mut prefix = self.head.to_vec();
+        while prefix.len() <= MAX_BUFFERED
+            && let Some(plain) = self.decoder.next().await
+        {
+            prefix.extend_from_slice(&plain);
+        }
+        drain(self.decoder.blocks).await;
+        prefix
+    }
+
     /// Writes the request to git and closes git's input.
     pub(super) async fn feed(self, mut stdin: impl AsyncWrite + Unpin) -> Result<(), BodyError> {
         let Self { head: mut plain, mut decoder } = self;

@@ -19,7 +19,7 @@ pub(super) fn build_command(
         ReadService::UploadPack => upload_pack_arguments(advertisement, &options.filters),
         ReadService::UploadArchive => vec!["upload-archive".into(), ".".into()],
     };
-    let mut command = store.git.command(Some(path), arguments);
+    let mut command = options.git(store).command(Some(path), arguments);
     for pattern in options.hidden_refs.patterns() {
         command = command.setting("transfer.hideRefs", pattern);
     }

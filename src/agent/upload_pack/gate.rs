@@ -42,7 +42,7 @@ impl Gate {
         matches!(self.0.read(&mut [0]).await, Ok(1))
     }
 
-    /// Lets git continue with this many threads; 0 means one per CPU.
+    /// Lets git continue with this many threads.
     pub(super) async fn open(mut self, threads: usize) {
         // A write fails when git has exited. Its exit status carries the reason.
         let _ = self.0.write_all(format!("{threads}\n").as_bytes()).await;

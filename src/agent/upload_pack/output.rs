@@ -7,6 +7,8 @@ use trued_model::wire::read::{FailureKind, ReadService};
 const PREFIX_LEN: usize = 8;
 /// Characters of git's reason that fit in the smallest side-band packet, 1,000 bytes.
 const MAX_REASON_CHARS: usize = 240;
+/// Bytes kept of the latest messages on the side band.
+const MAX_MESSAGES: usize = 1024;
 
 /// Parses the four hexadecimal digits that start a pkt-line into its total length, header included.
 pub(super) fn packet_length(header: &[u8]) -> Option<usize> {
@@ -40,14 +42,26 @@ pub(super) struct OutputScanner {
     prefix: Vec<u8>,
     /// Bytes of the current packet that remain after its prefix.
     skip: usize,
+    in_message: bool,
+    /// The end of the messages. Git relays the errors of its children only here.
+    messages: Vec<u8>,
+    /// Bytes scanned since the start of git's error packet.
+    since_error: usize,
 }
 
 impl OutputScanner {
     /// Consumes the next block of output. Blocks may split packets anywhere.
     pub(super) fn scan(&mut self, mut block: &[u8]) {
+        if self.error_sent {
+            self.since_error += block.len();
+        }
         while self.phase != Phase::RawPack {
             let skipped = self.skip.min(block.len());
             self.skip -= skipped;
+            if self.in_message {
+                self.messages.extend_from_slice(&block[..skipped]);
+                self.messages.drain(..self.messages.len().saturating_sub(MAX_MESSAGES));
+            }
             let Some((byte, rest)) = block[skipped..].split_first() else { return };
             block = rest;
             self.prefix.push(*byte);
@@ -55,7 +69,14 @@ impl OutputScanner {
                 None if self.prefix.len() == 4 => self.phase = Phase::RawPack,
                 Some(length) if self.prefix.len() == length.min(PREFIX_LEN) => {
                     let payload = &self.prefix[4..];
-                    self.error_sent |= matches!(payload, b"ERR " | [3, ..]);
+                    if !self.error_sent && matches!(payload, b"ERR " | [3, ..]) {
+                        self.error_sent = true;
+                        self.since_error = self.prefix.len() + block.len();
+                    }
+                    self.in_message = payload.first() == Some(&2);
+                    if self.in_message {
+                        self.messages.extend_from_slice(&payload[1..]);
+                    }
                     self.phase = self.phase.max(match payload {
                         [1, ..] => Phase::Data,
                         [2 | 3, ..] => Phase::SideBand,
@@ -72,6 +93,23 @@ impl OutputScanner {
     /// Returns whether git has written an `ERR` packet or a fatal side-band message.
     pub(super) fn contains_error(&self) -> bool {
         self.error_sent
+    }
+
+    /// Returns whether a child of git has reported that it could not allocate memory.
+    pub(super) fn reports_failed_allocation(&self) -> bool {
+        trued_git::reports_failed_allocation(&String::from_utf8_lossy(&self.messages))
+    }
+
+    /// Removes git's error packet from `unsent`, the end of the scanned output, so that another
+    /// error can replace it. Does nothing if part of the packet was sent.
+    pub(super) fn retract_error(&mut self, unsent: &mut Vec<u8>) {
+        if let Some(start) = unsent.len().checked_sub(self.since_error).filter(|_| self.error_sent)
+        {
+            unsent.truncate(start);
+            self.error_sent = false;
+            self.skip = 0;
+            self.prefix.clear();
+        }
     }
 
     /// Returns whether the pack or archive has started.
@@ -122,6 +160,20 @@ mod tests {
     use super::*;
     use FailureKind::{Other, Rejected, Transfer};
     use ReadService::{UploadArchive, UploadPack};
+
+    #[test]
+    fn error_after_a_failed_allocation_can_be_replaced_for_any_block_size() {
+        let messages = "0008NAK\n0012\x025%\rfatal: Out0010\x02 of memory\n";
+        for size in [1, 3, 100] {
+            let mut output = format!("{messages}000c\x03corrupt0000").into_bytes();
+            let mut scanner = OutputScanner::default();
+            output.chunks(size).for_each(|block| scanner.scan(block));
+            assert!(scanner.reports_failed_allocation());
+            scanner.retract_error(&mut output);
+            assert_eq!(output, messages.as_bytes());
+            assert_eq!(scanner.error_packet("no").unwrap(), "0007\x03no");
+        }
+    }
 
     #[test]
     fn failures_are_classified_by_protocol_phase_for_any_block_size() {

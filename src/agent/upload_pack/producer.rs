@@ -13,10 +13,11 @@ use tokio::io::AsyncReadExt as _;
 use tokio::process::ChildStdout;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
-use trued_git::{Git, GitOutput, RunningGit};
+use trued_git::{Git, GitOutput, ResourceUsage, RunningGit};
 use trued_model::id::RepositoryId;
 use trued_model::traffic::{AdmissionMode, Operation};
 use trued_model::wire::RpcErrorCode;
+use trued_model::wire::push::LIMIT_EXCEEDED;
 use trued_model::wire::read::{FailureKind, GitFailure};
 
 use super::body::RequestBody;
@@ -96,7 +97,7 @@ impl Producer {
             () = abandoned => None,
             () = shutdown.cancelled() => None,
         };
-        // Git has not been reaped yet, so its totals are still readable.
+        // This is the last sample if git does not exit by itself.
         self.sample(&git);
         let result = match forwarded {
             Some(Ok(())) => self.wait_for_exit(git, request.as_deref()).await,
@@ -212,7 +213,9 @@ impl Producer {
             self.sample(git);
         }
         let withheld = &mut self.progress.withheld;
-        if self.progress.output.contains_error() && withheld.len() < BLOCK_SIZE {
+        let output = &self.progress.output;
+        let is_failing = output.contains_error() || output.reports_failed_allocation();
+        if is_failing && withheld.len() < BLOCK_SIZE {
             withheld.append(block);
             return Ok(());
         }
@@ -239,7 +242,7 @@ impl Producer {
     }
 
     /// Forwards the next `preamble` bytes of output, and then waits for a slot. Returns the number
-    /// of threads that git may use, or 0 for its default.
+    /// of threads that git may use.
     async fn admit(
         &mut self,
         git: &RunningGit,
@@ -247,9 +250,10 @@ impl Producer {
         preamble: u64,
         block: &mut Vec<u8>,
     ) -> Result<usize, GitFailure> {
+        let max_threads = self.options.git(&self.server.store).max_threads();
         let mode = self.server.admission.mode();
         if self.ticket.is_none() || mode == AdmissionMode::Off {
-            return Ok(0);
+            return Ok(max_threads);
         }
         let mut preamble = stdout.take(preamble);
         let read = tokio::time::timeout(OUTPUT_TIMEOUT, preamble.read_to_end(block)).await;
@@ -257,11 +261,13 @@ impl Producer {
             .flatten()
             .map_err(|error| interrupted(error.to_string()))?;
         self.emit(git, block).await?;
-        let Some(mut decisions) = self.ticket.as_ref().map(Ticket::enqueue) else { return Ok(0) };
+        let Some(mut decisions) = self.ticket.as_ref().map(Ticket::enqueue) else {
+            return Ok(max_threads);
+        };
         let mut decision = *decisions.borrow_and_update();
         self.log_decision(decision);
         if mode == AdmissionMode::Observe {
-            return Ok(0);
+            return Ok(max_threads);
         }
         let can_send = self.summary.side_band && self.progress.output.is_at_packet_boundary();
         let (since, mut notices) = (Instant::now(), 0);
@@ -271,7 +277,7 @@ impl Producer {
         }
         let result = loop {
             match decision {
-                Decision::Start { threads, .. } => break Ok(threads),
+                Decision::Start { threads, .. } => break Ok(threads.min(max_threads)),
                 Decision::Shed { over_quota, reason } => {
                     if can_send {
                         self.progress.output.enter_side_band();
@@ -313,19 +319,17 @@ impl Producer {
 
     /// Charges and logs git's usage so far.
     fn sample(&mut self, git: &RunningGit) {
-        let Some(ticket) = &self.ticket else { return };
-        let usage = git.usage();
-        if let Some(log) = &self.log {
-            log.update(|record| {
-                let cpu_ms = i64::try_from(usage.cpu.as_millis()).unwrap_or(i64::MAX);
-                let memory = i64::try_from(usage.memory).unwrap_or(i64::MAX);
-                record.cpu_ms = record.cpu_ms.max(cpu_ms);
-                record.peak_memory_bytes = record.peak_memory_bytes.max(memory);
-            });
-        }
-        if ticket.report(usage).is_some() {
+        if self.ticket.is_some() && self.charge(git.usage()) {
             self.deprioritize(git);
         }
+    }
+
+    /// Charges and logs a total. Returns whether the read is over a quota.
+    fn charge(&self, usage: ResourceUsage) -> bool {
+        if let Some(log) = &self.log {
+            log.record_usage(usage);
+        }
+        self.ticket.as_ref().is_some_and(|ticket| ticket.report(usage).is_some())
     }
 
     /// Lets the kernel prefer other work to this over-quota process.
@@ -339,17 +343,35 @@ impl Producer {
 
     /// Reaps git. `request` is the request body, if it was buffered completely.
     async fn wait_for_exit(
-        &self,
+        &mut self,
         git: RunningGit,
         request: Option<&[u8]>,
     ) -> Result<(), GitFailure> {
         let exit = git.finish(EXIT_TIMEOUT, &self.server.tasks.token()).await;
         let exit = exit.map_err(|error| interrupted(error.to_string()))?;
+        self.charge(ResourceUsage { cpu: exit.cpu, memory: 0 });
         if exit.ok() {
             return Ok(());
         }
+        if exit.failed_to_allocate() || self.progress.output.reports_failed_allocation() {
+            return Err(self.out_of_memory());
+        }
         let reason = exit.error_message().replace(gate::HOOK, "git pack-objects");
         Err(GitFailure { kind: self.classify(&exit, request).await, reason })
+    }
+
+    /// Returns the failure of a read that reached its memory limit. That says nothing about the
+    /// replica, and a client's request would cost every other replica as much.
+    fn out_of_memory(&mut self) -> GitFailure {
+        // Git's own error blames repository corruption.
+        self.progress.output.retract_error(&mut self.progress.withheld);
+        match self.server.store.client_memory_limit().filter(|_| !self.options.is_repair()) {
+            Some(limit) => GitFailure {
+                kind: FailureKind::InvalidRequest,
+                reason: format!("{LIMIT_EXCEEDED}the request needs more memory than {limit}"),
+            },
+            None => interrupted("git ran out of memory"),
+        }
     }
 
     /// Determines the kind of a non-zero exit.
@@ -360,7 +382,7 @@ impl Producer {
         if self.advertisement {
             return FailureKind::Other;
         }
-        let (git, cancel) = (&self.server.store.git, self.server.tasks.token());
+        let (git, cancel) = (&self.server.store.client_git, self.server.tasks.token());
         if let Some(request) = request
             && is_invalid(git, &self.path, request, &cancel).await
         {

@@ -11,7 +11,7 @@ use super::output::packet_length;
 use crate::fetch_cache::Scope;
 
 /// Git's limit on a pkt-line in bytes, header included.
-const MAX_PACKET: usize = 65_520;
+pub(super) const MAX_PACKET: usize = 65_520;
 
 /// The properties of a request that the cache and admission control use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

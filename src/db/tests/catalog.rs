@@ -38,6 +38,7 @@ fn status(root: &str) -> AgentStatus {
         long_reads: 1,
         agent_version: "0.1.0".to_owned(),
         git_version: "2.39.5".to_owned(),
+        disk_state: trued_model::fleet::DiskState::Ok,
         inventory_generation: 8,
         inventory_complete: true,
         components_digest: "d".to_owned(),

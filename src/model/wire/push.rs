@@ -130,8 +130,6 @@ pub struct IngestLimits {
     pub max_object_size: i64,
     /// Maximum total inflated size of the pack's objects, its deltas and their external bases.
     pub max_inflated_size: i64,
-    /// Maximum memory of each git process that indexes or checks the pack.
-    pub max_memory: i64,
     /// Maximum sum of `repository_size` and the size of a pack that contains objects.
     pub max_repository_size: i64,
     /// The repository's size according to the database. Replicas differ in size on disk.

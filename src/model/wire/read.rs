@@ -152,7 +152,7 @@ pub struct GitFailure {
 pub enum FailureKind {
     /// The request body was incomplete, too large or invalid gzip.
     BadBody,
-    /// The agent proved that no replica can serve the request.
+    /// No replica can serve the request: it is invalid, or exceeds the memory limit of git.
     InvalidRequest,
     /// Git rejected the request in the protocol, for example for an unknown object. Healthy
     /// replicas can disagree: they keep different unreachable objects, and a push does not reach

@@ -47,6 +47,16 @@ fn resyncs_from_least_loaded_healthy_replica() {
 }
 
 #[test]
+fn resync_waits_while_the_disk_is_full() {
+    let mut view = repository(1, &[1, 2, 3]);
+    mark_stale(&mut view, 1);
+    let mut fleet = fleet_with(3, 3, view);
+    fileserver_mut(&mut fleet, 1).disk_state = DiskState::Full;
+    let planned = plan(&replica_finding(1, Step::Resync, 1, 1), &repair(Step::Resync), &fleet, 1);
+    assert!(planned.unwrap_err().to_string().contains("full disk"));
+}
+
+#[test]
 fn source_must_be_healthy_and_reachable() {
     let mut view = repository(1, &[1, 2, 3, 4]);
     mark_stale(&mut view, 1);

@@ -7,9 +7,9 @@
 //! The replicas that a quorum needs get as long as their disks take, provided that their agents
 //! keep responding. The others get only a limited time more, and are then left out of sync.
 
-use super::PushCoordinator;
 use super::advertise::{DATABASE_BEHIND_MESSAGE, is_database_behind};
 use super::upload::{PushParticipant, StagedReplicas};
+use super::{PushCoordinator, quorum_advice};
 use crate::push_recovery::{RecoveryOutcome, StragglerWait};
 use futures::StreamExt as _;
 use futures::future::join_all;
@@ -18,7 +18,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 use tokio::time::Instant;
 use trued_db::pushes::{self, OpenPush, PushHandle};
-use trued_model::fleet::quorum;
+use trued_model::fleet::{DiskState, quorum};
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::push::{Ballot, VoteOutcome, tally};
 use trued_model::wire::push::{FinishRequest, FinishResponse, PrepareRequest, RefCommand, Vote};
@@ -86,11 +86,12 @@ impl PushTransaction<'_> {
 
     /// Returns `None` if commits were sent but too few replicas acknowledged them.
     async fn vote_and_commit(&self) -> Option<CommitOutcome> {
-        let ballots = self.vote().await;
+        let mut disk_faults = Vec::new();
+        let ballots = self.vote(&mut disk_faults).await;
         let (base, new, voter_count) = (&self.open.base, &self.open.new, self.open.voter_count);
         let tally = tally(&ballots, voter_count, base, new);
         let VoteOutcome::Commit { voters: agreeing } = tally.outcome else {
-            return Some(self.abort(&ballots, &tally.diverged).await);
+            return Some(self.abort(&ballots, &tally.diverged, quorum_advice(disk_faults)).await);
         };
         self.coordinator.metrics.count_votes("counted", agreeing.len());
         self.coordinator
@@ -190,8 +191,8 @@ impl PushTransaction<'_> {
     }
 
     /// Prepares the push on every voter and collects the votes. After a quorum agrees, waits only
-    /// briefly for the rest.
-    async fn vote(&self) -> Vec<(FileserverId, Ballot)> {
+    /// briefly for the rest. Adds the disk faults that prevented votes to `disk_faults`.
+    async fn vote(&self, disk_faults: &mut Vec<DiskState>) -> Vec<(FileserverId, Ballot)> {
         let voters = &self.open.participants.voters;
         let mut ballots: Vec<_> = voters.iter().map(|id| (*id, Ballot::Pending)).collect();
         let mut calls: FuturesUnordered<_> =
@@ -206,6 +207,7 @@ impl PushTransaction<'_> {
         while let Some((id, vote)) = stragglers.next(&mut calls, is_decided).await {
             let ballot = vote.map_or_else(
                 |error| {
+                    disk_faults.extend(error.disk_fault());
                     let error = &error as &dyn std::error::Error;
                     tracing::info!(error, fileserver.id = %id, push.id = self.open.id, "replica did not vote");
                     Ballot::Failed
@@ -230,6 +232,7 @@ impl PushTransaction<'_> {
         &self,
         ballots: &[(FileserverId, Ballot)],
         diverged: &[FileserverId],
+        advice: &str,
     ) -> CommitOutcome {
         let agree = ballots
             .iter()
@@ -259,7 +262,7 @@ impl PushTransaction<'_> {
         let aborts = calls.for_each(|_| async {});
         let _ = tokio::time::timeout(self.coordinator.settings.straggler_timeout, aborts).await;
         let reason = format!(
-            "{agree} of {} replicas agreed, {needed} required: try again",
+            "{agree} of {} replicas agreed, {needed} required: {advice}",
             self.open.voter_count
         );
         match closed {

@@ -1,6 +1,6 @@
 //! The inputs for validating a push: the repository, its replicas and the authoritative refs.
 
-use super::PushCoordinator;
+use super::{PushCoordinator, quorum_advice};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use trued_db::pushes::{self, PushReplica};
 use trued_db::repositories;
 use trued_model::checksum::Checksum;
 use trued_model::client::Client;
-use trued_model::fleet::{Repository, quorum};
+use trued_model::fleet::{DiskState, Repository, quorum};
 use trued_model::id::RepositoryId;
 use trued_model::push::RefListing;
 use trued_model::wire::push::RefSelection;
@@ -33,6 +33,8 @@ pub(super) struct PushSnapshot {
     pub(super) writable: Vec<PushReplica>,
     /// Number of replicas that serve reads, including those on offline fileservers.
     pub(super) readable_count: usize,
+    /// The disks of the replicas that do not accept pushes.
+    excluded_disks: Vec<DiskState>,
 }
 
 /// The authoritative refs at one version.
@@ -57,8 +59,9 @@ impl PushSnapshot {
         let Some(repository) = row else { return Ok(None) };
         let mut writable = pushes::replicas(db, id).await?;
         let readable_count = writable.iter().filter(|replica| replica.is_readable()).count();
-        writable.retain(PushReplica::accepts_pushes);
-        Ok(Some(Self { repository, writable, readable_count }))
+        let excluded = writable.extract_if(.., |replica| !replica.accepts_pushes());
+        let excluded_disks = excluded.map(|replica| replica.disk_state).collect();
+        Ok(Some(Self { repository, writable, readable_count, excluded_disks }))
     }
 
     /// Returns an error message if too few replicas accept pushes.
@@ -69,7 +72,7 @@ impl PushSnapshot {
             "every replica is damaged, out of sync or missing; an operator can run `trued why` for \
              details"
         } else {
-            "try again"
+            quorum_advice(self.excluded_disks.iter().copied())
         };
         (available < needed).then(|| {
             format!(

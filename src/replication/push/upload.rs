@@ -7,9 +7,9 @@
 //! If the client has reached its share on any replica, the whole push waits or is rejected.
 //! Otherwise a client could put replicas out of sync by overloading them.
 
-use super::PushCoordinator;
 use super::fanout::{ReplicaSink, replica_sink};
 use super::snapshot::PushSnapshot;
+use super::{PushCoordinator, quorum_advice};
 use crate::health_tracker::RequestOutcome;
 use futures::StreamExt as _;
 use futures::future::join_all;
@@ -120,7 +120,6 @@ impl PackUpload {
                 limits: IngestLimits {
                     max_object_size: settings.max_object_size,
                     max_inflated_size: settings.max_inflated_size,
-                    max_memory: settings.max_memory,
                     max_repository_size: settings.max_repository_size,
                     repository_size: snapshot.repository.bytes,
                 },
@@ -575,7 +574,8 @@ fn find_quorum(
             "the fileservers are busy (agent.max_concurrent_uploads); try again later".to_owned(),
         )),
         _ => Err(UploadError::NoQuorum(format!(
-            "{received} replicas received the objects, {needed} required: try again"
+            "{received} replicas received the objects, {needed} required: {}",
+            quorum_advice(failed.iter().filter_map(|(_, error)| error.disk_fault()))
         ))),
     }
 }
@@ -593,7 +593,7 @@ fn rejection_message(error: &CallError) -> Option<&str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use trued_model::fleet::{Health, Intent, ReplicaState};
+    use trued_model::fleet::{DiskState, Health, Intent, ReplicaState};
     use trued_model::grant::Endpoint;
     use trued_model::id::RackId;
     use trued_model::wire::RpcError;
@@ -615,6 +615,7 @@ mod tests {
                 health: Health::Online,
                 counts: true,
                 root_replaced: false,
+                disk_state: DiskState::Ok,
             };
             (replica.id, PushParticipant { replica, ingest: "i".to_owned(), highest_epoch: 0 })
         };
@@ -690,6 +691,19 @@ mod tests {
         let error = RpcError::new(RpcErrorCode::Rejected, format!("{LIMIT_EXCEEDED}memory"));
         let failed = [(FileserverId(2), error.into()), rejected(3)];
         assert_eq!(replicas_missing_objects(&[ready(1, &[])], &failed, 2), [FileserverId(3)]);
+    }
+
+    #[test]
+    fn missed_quorum_names_a_disk_fault() {
+        for (code, expected) in [
+            (RpcErrorCode::DiskFull, "disk is full"),
+            (RpcErrorCode::DiskFailing, "disk is failing"),
+            (RpcErrorCode::Failed, "try again"),
+        ] {
+            let failed = [2, 3].map(|id| (FileserverId(id), RpcError::new(code, "/srv").into()));
+            let error = find_quorum(&participants(), vec![ready(1, &[])], &failed, 2).unwrap_err();
+            assert!(matches!(&error, UploadError::NoQuorum(text) if text.contains(expected)));
+        }
     }
 
     #[test]

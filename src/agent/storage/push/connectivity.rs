@@ -111,6 +111,7 @@ impl ConnectivityCheck<'_> {
             .run(&format_lines(oids.iter().copied()), max_output, GIT_TIMEOUT, self.cancel)
             .await;
         let output = output.map_err(|error| process_error(&error))?;
+        self.ingested.check_memory(self.store, &output)?;
         if !output.ok() {
             return Err(exit_error(RpcErrorCode::Corrupt, &output));
         }
@@ -166,7 +167,7 @@ impl ConnectivityCheck<'_> {
     async fn is_connected(&self, oids: &[&str]) -> Result<bool, RpcError> {
         let output = self.walk(oids.iter().copied(), &["--not", "--branches", "--quiet"]).await;
         let output = output.map_err(|error| process_error(&error))?;
-        self.ingested.check_memory(&output)?;
+        self.ingested.check_memory(self.store, &output)?;
         Ok(output.ok())
     }
 
@@ -178,7 +179,7 @@ impl ConnectivityCheck<'_> {
         let mut input = format_lines(oids);
         input.extend(self.tips.iter().flat_map(|tip| format!("^{tip}\n").into_bytes()));
         let arguments = [&["rev-list", "--objects", "--stdin"], options].concat();
-        let command = self.ingested.limited_git(self.store, &arguments);
+        let command = self.ingested.git(self.store, &arguments);
         command.run(&input, MAX_SHORT_WALK, GIT_TIMEOUT, self.cancel).await
     }
 }

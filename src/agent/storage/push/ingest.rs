@@ -15,6 +15,7 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
@@ -37,9 +38,6 @@ use crate::store::{OperationContext, ReplicaStore, Reservation};
 
 /// Size of a pack header: `PACK`, the version and the object count.
 const PACK_HEADER_LEN: usize = 12;
-/// Threads that resolve deltas. Each has its own cache of bases, so git's default, which grows with
-/// the number of cores, would make the same push exceed `push.max_memory` only on large machines.
-const INDEX_THREADS: &str = "3";
 
 /// The staged objects of a push. Dropping this deletes their directory.
 #[derive(Debug)]
@@ -52,6 +50,9 @@ pub struct StagedObjects {
     names: BTreeSet<RefName>,
     pub(super) format: ObjectFormat,
     limits: IngestLimits,
+    /// Whether the objects come from an import or were checked by other replicas, so that the memory
+    /// limit for clients does not apply.
+    is_trusted: bool,
     reservation: Reservation,
     /// `None` if the pin was released, so that objects that the push depends on may have been
     /// deleted.
@@ -109,11 +110,19 @@ async fn begin(
         names: request.commands.iter().map(|command| command.name.clone()).collect(),
         format: replica.format,
         limits: request.limits,
+        is_trusted: request.skip_fsck,
         reservation: store.reserve(0)?,
         pin: Some(pin),
     };
-    // The directories need no sync, because the files are moved out of them before the vote.
+    let deletes_only = request.commands.iter().all(|command| command.new.is_none());
+    let deleted_refs = deletes_only.then_some(request.commands.len());
+    let packed_refs = staged.repository.join("packed-refs");
+    let space = Arc::clone(&store.space);
     disk::blocking(move || {
+        if let Some(refs) = deleted_refs {
+            space.make_room_for_deletion(refs, &packed_refs);
+        }
+        // The directories need no sync, because the files are moved out of them before the vote.
         let created = durable::private_directory().recursive(true).create(objects.join("pack"));
         created.map_err(|error| disk::io_error("cannot create", &objects, &error))
     })
@@ -141,7 +150,8 @@ impl StagedObjects {
     /// staging.
     pub(super) fn git(&self, store: &ReplicaStore, arguments: &[&str]) -> GitCommand {
         let arguments = arguments.iter().map(OsString::from).collect();
-        let command = store.git.command(Some(&self.repository), arguments);
+        let git = if self.is_trusted { &store.git } else { &store.client_git };
+        let command = git.command(Some(&self.repository), arguments);
         match &self.objects {
             Some(objects) => command
                 .env("GIT_OBJECT_DIRECTORY", objects.clone().into())
@@ -151,26 +161,20 @@ impl StagedObjects {
         }
     }
 
-    /// Like [`Self::git`], for a command that parses the client's objects. Pass its output to
-    /// [`Self::check_memory`].
-    pub(super) fn limited_git(&self, store: &ReplicaStore, arguments: &[&str]) -> GitCommand {
-        let command = self.git(store, arguments);
-        match u64::try_from(self.limits.max_memory) {
-            Ok(0) | Err(_) => command,
-            Ok(bytes) => command.memory_limit(bytes).setting("pack.threads", INDEX_THREADS),
+    /// Rejects the push if git failed because it reached the memory limit for clients.
+    pub(super) fn check_memory(
+        &self,
+        store: &ReplicaStore,
+        output: &GitOutput,
+    ) -> Result<(), RpcError> {
+        match store.client_memory_limit() {
+            Some(limit) if !self.is_trusted && output.failed_to_allocate() => {
+                Err(limit_exceeded(&format!(
+                    "checking the push needs more memory than {limit}; push fewer commits at a time"
+                )))
+            }
+            _ => Ok(()),
         }
-    }
-
-    /// Rejects the push if git failed because it reached the memory limit.
-    pub(super) fn check_memory(&self, output: &GitOutput) -> Result<(), RpcError> {
-        if self.limits.max_memory <= 0 || !output.failed_to_allocate() {
-            return Ok(());
-        }
-        Err(limit_exceeded(&format!(
-            "checking the push needs more memory than push.max_memory ({}); push fewer commits at \
-             a time",
-            format_size(self.limits.max_memory)
-        )))
     }
 
     /// Rejects the push if the bytes received so far make the repository too large.
@@ -210,8 +214,7 @@ impl StagedObjects {
         if !request.skip_fsck {
             arguments.push(&strict);
         }
-        let command =
-            self.limited_git(store, &arguments).with_noise(|line| line.starts_with("warning: "));
+        let command = self.git(store, &arguments).with_noise(|line| line.starts_with("warning: "));
         let mut git = command.spawn().map_err(|error| process_error(&error))?;
         let feed_result = tokio::select! {
             biased;
@@ -225,7 +228,7 @@ impl StagedObjects {
         report(work, "indexing", self.bytes);
         let output =
             git.finish(GIT_TIMEOUT, &work.cancel).await.map_err(|error| process_error(&error))?;
-        self.check_memory(&output)?;
+        self.check_memory(store, &output)?;
         if output.ok() {
             Ok(i64::from(object_count(head)))
         } else {

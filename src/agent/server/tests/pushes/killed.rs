@@ -305,7 +305,7 @@ async fn import_is_synced_before_rename_and_response() {
     }
     // A search of `PATH` in the child would show up as further calls.
     for (command, runs) in [("index-pack", 1), ("rev-list", 1), ("pack-refs", 1), ("cat-file", 0)] {
-        assert_eq!(count(&["execve(", r#"["git", "#, command]), runs, "runs of {command}");
+        assert_eq!(count(&["execve(", r#"/git", ["#, command]), runs, "runs of {command}");
     }
     for above in ["/repositories/00>", "/repositories>"] {
         assert!(

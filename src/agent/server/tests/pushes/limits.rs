@@ -2,6 +2,8 @@
 
 use super::*;
 use sha1::Digest as _;
+use trued_model::wire::read::FRAMED_HEADER;
+use trued_model::wire::{RepackResponse, VerifyResponse};
 
 /// Builds a pack of under 330 bytes whose delta copies a 64 KiB blob 8,000 times, to 500 MiB.
 fn delta_bomb() -> Vec<u8> {
@@ -33,9 +35,66 @@ async fn upload(
     fixture.stream(&fixture.begin_as(&request).await, pack).await
 }
 
+async fn with_git_memory(max_git_memory: u64) -> PushFixture {
+    let fixture = PushFixture::new().await;
+    fixture.agent.stop().await;
+    let agent = start(AgentOptions { max_git_memory, ..options(fixture.root.path()) }).await;
+    PushFixture { agent, ..fixture }
+}
+
+/// Sends a request as a router does, and returns the frames of the response as text.
+async fn routed_read(fixture: &PushFixture, service: &str, request: String) -> String {
+    let read = grant(Role::Router, Action::Read, Some(ID), "alpha");
+    let path = format!("/v1/repositories/{ID}/git/git-{service}");
+    let call = fixture.agent.call(Method::POST, &path, &read);
+    let call = call.header("content-type", format!("application/x-git-{service}-request"));
+    let response = call.header(FRAMED_HEADER, "1").body(request).send().await.unwrap();
+    String::from_utf8_lossy(&response.bytes().await.unwrap()).into_owned()
+}
+
+#[tokio::test]
+async fn tree_bomb_reaches_the_memory_limit_only_as_an_archive() {
+    let fixture = with_git_memory(48 << 20).await;
+    let mut entry = format!("100644 blob {}", fixture.git(&["rev-parse", "HEAD:first"], b""));
+    let mut tree = String::new();
+    for _ in 0..9 {
+        let lines: Vec<_> = (0..10).map(|name| format!("{entry}\t{name}\n")).collect();
+        tree = fixture.git(&["mktree"], lines.concat().as_bytes());
+        entry = format!("040000 tree {tree}");
+    }
+    let bomb = fixture.git(&["commit-tree", "-m", "bomb", &tree], b"");
+    let commands = [change("refs/heads/bomb", None, Some(&bomb))];
+    fixture.push(1, &commands, fixture.pack(&bomb, "", &[])).await;
+
+    let archive = routed_read(&fixture, "upload-archive", "0012argument bomb\n0000".into()).await;
+    assert!(archive.contains("\x03limit exceeded: the request needs more memory"), "{archive}");
+    assert!(archive.contains("invalid-request"), "a router must not fail over: {archive}");
+    let clone = format!("0032want {bomb}\n00000009done\n");
+    assert!(routed_read(&fixture, "upload-pack", clone).await.contains("PACK"));
+    let scrub: VerifyResponse = run_operation(&fixture, Action::Verify, "scrub").await;
+    assert_eq!(scrub.problem, None);
+    let _: RepackResponse = run_operation(&fixture, Action::Repair, "repack").await;
+    fixture.agent.stop().await;
+}
+
+#[tokio::test]
+async fn repository_larger_than_the_memory_limit_can_be_cloned() {
+    let fixture = with_git_memory(24 << 20).await;
+    let mut noise = vec![0; 32 << 20];
+    blake3::Hasher::new().finalize_xof().fill(&mut noise);
+    let git_dir = format!("--git-dir={}", fixture.replica_path().display());
+    std::fs::write(fixture.work.path().join("noise"), noise).unwrap();
+    let store = ["-c", "core.bigFileThreshold=1m", "-c", "core.compression=0", "hash-object", "-w"];
+    let blob = fixture.git(&[&[git_dir.as_str()][..], &store, &["noise"]].concat(), b"");
+    let clone = format!("0032want {blob}\n00000009done\n");
+    let response = routed_read(&fixture, "upload-pack", clone).await;
+    assert!(response.len() > 32 << 20, "{response}");
+    fixture.agent.stop().await;
+}
+
 #[tokio::test]
 async fn object_and_memory_limits_each_reject_a_delta_bomb() {
-    let fixture = PushFixture::new().await;
+    let fixture = with_git_memory(256 << 20).await;
     let commands = [change("refs/heads/bomb", None, Some(&fixture.tip()))];
     for (limits, expected) in [
         (
@@ -46,10 +105,7 @@ async fn object_and_memory_limits_each_reject_a_delta_bomb() {
             IngestLimits { max_inflated_size: 400 << 20, ..IngestLimits::default() },
             "push.max_inflated_size (400 MiB)",
         ),
-        (
-            IngestLimits { max_memory: 256 << 20, ..IngestLimits::default() },
-            "push.max_memory (256 MiB)",
-        ),
+        (IngestLimits::default(), "agent.max_git_memory (256 MiB)"),
     ] {
         let error = upload(&fixture, limits, &commands, delta_bomb()).await.unwrap_err();
         assert_eq!(error.code, RpcErrorCode::Rejected, "{error}");

@@ -222,5 +222,5 @@ fn every_alert_has_runbook_and_test() {
             "{name} must fire and clear in each test"
         );
     }
-    assert!((1..=14).contains(&alert_count), "{alert_count} alerts: the limit is fourteen");
+    assert!((1..=20).contains(&alert_count), "{alert_count} alerts: the limit is twenty");
 }

@@ -1,0 +1,150 @@
+//! Checks the arguments of an `upload-archive` request.
+//!
+//! Git parses them as the command line of `git archive`, and acts on some, such as `--add-file`,
+//! before it rejects them as unsuitable for a remote client. The agent therefore writes a new
+//! request from the options that it knows, in a form that git cannot read differently.
+
+use trued_model::wire::read::{FailureKind, GitFailure};
+
+use super::request::{MAX_PACKET, split_packet};
+use crate::fetch_cache::{SpoolReader, SpoolWriter};
+
+const OPTIONS_WITH_VALUE: [&str; 3] = ["format", "mtime", "prefix"];
+const FLAGS: [&str; 3] = ["list", "verbose", "worktree-attributes"];
+/// Characters of a rejected option that the error repeats.
+const MAX_QUOTED_CHARS: usize = 60;
+
+/// Returns the request to send to git, or a message for the client.
+pub(super) fn checked_request(request: &[u8]) -> Result<Vec<u8>, String> {
+    let mut arguments = parse_arguments(request)?.into_iter();
+    let mut options = Vec::new();
+    let mut operands = Vec::new();
+    while let Some(argument) = arguments.next() {
+        match argument {
+            b"--" => operands.extend(arguments.by_ref()),
+            [b'-', b'-', long @ ..] => {
+                let option = long_option(long, &mut arguments);
+                options.push(option.ok_or_else(|| unsupported(argument))?);
+            }
+            // `-l`, `-v` and compression levels.
+            [b'-', short @ ..] => {
+                let is_known = |letter: &u8| matches!(letter, b'l' | b'v' | b'0'..=b'9');
+                if short.is_empty() || !short.iter().all(is_known) {
+                    return Err(unsupported(argument));
+                }
+                options.push(argument.to_vec());
+            }
+            _ => operands.push(argument),
+        }
+    }
+    let mut checked = Vec::new();
+    for argument in options.iter().map(Vec::as_slice).chain([&b"--"[..]]).chain(operands) {
+        let line = [b"argument ", argument, b"\n"].concat();
+        if line.len() + 4 > MAX_PACKET {
+            return Err("an archive argument is too long".to_owned());
+        }
+        checked.extend(format!("{:04x}", line.len() + 4).bytes().chain(line));
+    }
+    checked.extend(b"0000");
+    Ok(checked)
+}
+
+/// Returns a response that makes the client print `reason` and fail.
+pub(super) async fn rejection(reason: String) -> SpoolReader {
+    let (mut spool, reader) = SpoolWriter::new(None);
+    let line = format!("NACK {reason}\n");
+    spool.append(format!("{:04x}{line}0000", line.len() + 4).into()).await;
+    spool.finish(Err(GitFailure { kind: FailureKind::InvalidRequest, reason })).await;
+    reader
+}
+
+/// Returns the arguments before the flush packet.
+fn parse_arguments(mut request: &[u8]) -> Result<Vec<&[u8]>, String> {
+    let malformed = || "the archive request is malformed or too large".to_owned();
+    let mut arguments = Vec::new();
+    while !request.starts_with(b"0000") {
+        let (packet, rest) = split_packet(request).ok_or_else(malformed)?;
+        let argument = packet[4..].strip_prefix(b"argument ").ok_or_else(malformed)?;
+        // Git would read only up to a NUL.
+        if argument.contains(&0) {
+            return Err(malformed());
+        }
+        arguments.push(argument.strip_suffix(b"\n").unwrap_or(argument));
+        request = rest;
+    }
+    Ok(arguments)
+}
+
+/// Returns a known option with its full name and its value, which may be the next argument. Like
+/// git, accepts any unambiguous abbreviation.
+fn long_option<'a>(text: &'a [u8], rest: &mut impl Iterator<Item = &'a [u8]>) -> Option<Vec<u8>> {
+    let mut parts = text.splitn(2, |byte| *byte == b'=');
+    let abbreviation = parts.next().filter(|name| !name.is_empty())?;
+    let value = parts.next();
+    // No two names start with the same letter.
+    let matches = |name: &&str| name.as_bytes().starts_with(abbreviation);
+    if let Some(name) = OPTIONS_WITH_VALUE.into_iter().find(matches) {
+        return Some([format!("--{name}=").as_bytes(), value.or_else(|| rest.next())?].concat());
+    }
+    let name = FLAGS.into_iter().find(matches).filter(|_| value.is_none())?;
+    Some(format!("--{name}").into_bytes())
+}
+
+fn unsupported(argument: &[u8]) -> String {
+    let text = String::from_utf8_lossy(argument);
+    let name: String = text.chars().take_while(|c| *c != '=').take(MAX_QUOTED_CHARS).collect();
+    format!(
+        "archive option {name:?} is not supported; use --format, --prefix, --mtime, --list, \
+         --verbose or a compression level"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check(arguments: &str) -> Result<String, String> {
+        let packet = |argument: &str| format!("{:04x}argument {argument}\n", argument.len() + 14);
+        let request: String = arguments.split(' ').map(packet).chain(["0000".into()]).collect();
+        let checked = checked_request(request.as_bytes())?;
+        Ok(String::from_utf8(parse_arguments(&checked)?.join(&b' ')).unwrap())
+    }
+
+    #[test]
+    fn known_options_reach_git_in_full_and_before_the_operands() {
+        for (arguments, expected) in [
+            ("main", "-- main"),
+            ("--format zip -9 main src --pre=p/", "--format=zip -9 --prefix=p/ -- main src"),
+            ("--prefix --add-file=x main", "--prefix=--add-file=x -- main"),
+            ("main -- --add-file=x", "-- main --add-file=x"),
+            ("--list", "--list --"),
+        ] {
+            assert_eq!(check(arguments).unwrap(), expected);
+        }
+    }
+
+    #[test]
+    fn other_options_are_rejected_in_every_form() {
+        for arguments in [
+            "--add-file=../x main",
+            "--add-file ../x main",
+            "--add-f=../x main",
+            "main --add-file=../x",
+            "--prefix -- --add-file=../x main",
+            "--add-virtual-file=a:b main",
+            "--output=x main",
+            "-ox main",
+            "-vox main",
+            "--remote=x main",
+            "--exec=x main",
+            "--list=x",
+            "--=x main",
+            "main --format",
+        ] {
+            assert!(check(arguments).unwrap_err().contains("is not supported"), "{arguments}");
+        }
+        for request in ["", "0012argument main\n", "0009main\n0000", "0010argument a\0b0000"] {
+            assert!(checked_request(request.as_bytes()).is_err(), "{request:?}");
+        }
+    }
+}
