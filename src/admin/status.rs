@@ -96,7 +96,6 @@ pub async fn read(admin: &Admin) -> Result<FleetStatus, AdminError> {
 
 /// Builds the status reported while the database is unavailable.
 fn status_without_database(admin: &Admin, db_error: &str) -> FleetStatus {
-    let lost_lfs = health_checks::lost_lfs_examples(db, &states, &goal_codes).await?;
     let (redis, repairs) = (admin.redis_error(), admin.limits.repairs.load_error());
     let missing_files = health_checks::missing_repair_files(admin);
     let inputs = HealthInputs {
@@ -219,6 +218,7 @@ pub(super) async fn assess(
     let roles = role_counts(&components, &expected);
     let forecasts = forecasts::of_backlog(&outlooks);
     let goal_codes = health_checks::goal_codes(admin);
+    let lost_lfs = health_checks::lost_lfs_examples(db, &states, &goal_codes).await?;
     let goal_examples = health_checks::goal_examples(db, &states, &goal_codes).await?;
     let (redis, repairs) = (admin.redis_error(), admin.limits.repairs.load_error());
     let missing_files = health_checks::missing_repair_files(admin);

@@ -10,7 +10,7 @@ use trued_model::Timestamp;
 use trued_model::goal::GoalEvent;
 
 /// Statements that return whether their event occurred after `$1`.
-const PROBES: [(GoalEvent, &str); 7] = [
+const PROBES: [(GoalEvent, &str); 8] = [
     (
         GoalEvent::ReplicaStale,
         "/* change_probes::replica_stale */ SELECT EXISTS (SELECT 1 FROM \

@@ -44,7 +44,7 @@ const MIN_PART_BYTES: u64 = 5 << 20;
 /// Part size for an upload of unknown length, which may then have up to 156 GiB.
 const DEFAULT_PART_BYTES: u64 = 16 << 20;
 /// A directory is written chunk by chunk, so its parts are no larger than a chunk from the network.
-const DIRECTORY_PART_BYTES: u64 = 1 << 20;
+const DIRECTORY_PART_BYTES: u64 = 64 << 10;
 /// Bytes that the HTTP client buffers for one request to S3.
 const S3_BUFFER_BYTES: u64 = 1 << 20;
 /// Most parts that S3 accepts in one upload.

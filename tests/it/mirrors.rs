@@ -105,7 +105,7 @@ fn empty_sha256_upstream_is_imported_and_mirrored_through_a_proxy_that_the_fleet
     // The backend ignores the host of a request, so it is a proxy that reaches only repositories.
     let proxy = HttpBackend::start(root);
     let upstream = "http://127.0.0.1:1/site";
-    up.environment.push(("ALL_PROXY".into(), proxy.url.clone()));
+    up.environment.push(("ALL_PROXY", proxy.url.clone()));
     up.launch();
     up.run_ok(&["repo", "default-replicas", "1"]);
     let commands: [&[&str]; 2] =
@@ -132,7 +132,7 @@ fn mirror_copies_lfs_objects_over_ssh_with_rotated_credentials() {
     }
     let mut up = LocalFleet::idle(&["--fileservers", "1", "--schedule", QUIET_SCHEDULE]);
     // The router's LFS links point to another port on loopback.
-    up.environment.push(("TRUED_OUTBOUND__ALLOWED_NETWORKS".into(), "127.0.0.1".into()));
+    up.environment.push(("TRUED_OUTBOUND__ALLOWED_NETWORKS", "127.0.0.1".into()));
     up.launch();
     up.run_ok(&["repo", "default-replicas", "1"]);
     up.run_ok(&["repo", "create", "origin"]);

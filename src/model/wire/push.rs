@@ -125,6 +125,7 @@ pub struct IngestRequest {
 /// Limits that the router sets, so that all replicas apply the same ones. All values are in bytes,
 /// and a limit of 0 means unlimited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::struct_field_names, reason = "the fields are named after their settings")]
 pub struct IngestLimits {
     /// Maximum inflated size of one object in the pack, including the result of a delta.
     pub max_object_size: i64,

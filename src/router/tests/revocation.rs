@@ -28,7 +28,8 @@ async fn start_forge() -> (Arc<Forge>, Authorizer) {
     let routes = axum::Router::new().fallback(decide).with_state(Arc::clone(&forge));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
-    tokio::spawn(async { axum::serve(listener, routes).await });
+    // The test's runtime ends the server.
+    Shutdown::new().spawn_once(async { axum::serve(listener, routes).await.unwrap() });
     let client = ForgeAuthorizer::new(&url, &TrustedRoots::default(), Duration::ZERO).unwrap();
     (forge, Authorizer::new(None, Some(client)))
 }

@@ -79,7 +79,6 @@ fn parse_proxy(name: &str, value: &str) -> anyhow::Result<Url> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use crate::http::{TrustedRoots, proxied_builder};
     use crate::testing::proxies;
     use axum::http::{HeaderMap, Uri};
@@ -127,8 +126,8 @@ mod tests {
             let builder = proxied_builder(&url, &TrustedRoots::default(), proxies.clone());
             builder.unwrap().build().unwrap().get(url).send().await.unwrap().text().await.unwrap()
         };
-        let proxied = r#"http://hook.invalid/a Some("Basic YW5uOnBAc3M=")"#;
-        assert_eq!(get("http://hook.invalid/a").await, proxied);
+        let forwarded = r#"http://hook.invalid/a Some("Basic YW5uOnBAc3M=")"#;
+        assert_eq!(get("http://hook.invalid/a").await, forwarded);
         assert_eq!(get(&format!("http://{address}/a")).await, "/a None");
     }
 

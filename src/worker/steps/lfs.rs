@@ -175,8 +175,8 @@ impl<'a> RepositoryLfs<'a> {
         directory: &LfsDirectory,
     ) -> Result<LfsListing, StepOutcome> {
         let listing = directory.list().await?;
-        let purged = self.oids(LfsState::is_purged);
-        let purges: Vec<_> = listing.purged.difference(&purged).map(LfsOid::to_string).collect();
+        let known = self.oids(LfsState::is_purged);
+        let purges: Vec<_> = listing.purged.difference(&known).map(LfsOid::to_string).collect();
         for oids in purges.chunks(ROWS_PER_TRANSACTION) {
             lfs::purge(self.db(), self.id, oids).await?;
         }

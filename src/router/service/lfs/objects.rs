@@ -22,6 +22,8 @@ use crate::service::GitError;
 
 /// Memory in bytes for one lookup, which may need a connection to the store.
 const LOOKUP_MEMORY: usize = 32 * 1024;
+/// Memory in bytes for the record and the result of one object of a batch.
+const OBJECT_MEMORY: usize = 512;
 /// Damaged objects that one batch records, which keeps its transaction short. This is the size of
 /// the batches that git-lfs sends.
 const MAX_REPORTS: usize = 100;
@@ -80,7 +82,7 @@ impl RepositoryObjects {
             Access::Read => 0,
             Access::Write => self.store.url().download_memory(u64::MAX),
         };
-        count.min(concurrent_lookups(access)) * (LOOKUP_MEMORY + content)
+        count.min(concurrent_lookups(access)) * (LOOKUP_MEMORY + content) + count * OBJECT_MEMORY
     }
 
     /// Looks up the objects of a batch. For an upload, also reads the stored copies, so that the
