@@ -17,6 +17,7 @@ SELECT o.repository_id, 110 AS priority,
        count(CASE WHEN o.state = 'purging' THEN 1 END) AS purging
   FROM lfs_objects o
  WHERE o.state IN ('missing', 'corrupt', 'purging')
-   AND (SELECT p.removed_at FROM repositories p WHERE p.id = o.repository_id) IS NULL
+   AND (o.state = 'purging'
+        OR (SELECT p.removed_at FROM repositories p WHERE p.id = o.repository_id) IS NULL)
    AND EXISTS (SELECT 1 FROM fleet_settings WHERE lfs_store IS NOT NULL)
  GROUP BY o.repository_id;

@@ -3,6 +3,7 @@
 use super::error::AdminError;
 use super::fileservers::with_audit;
 use super::refs::find_active;
+use super::repositories::find;
 use super::state::Admin;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use serde::Deserialize;
@@ -39,6 +40,9 @@ pub struct LfsUploadQuery {
     oid: String,
     /// Length of the body in bytes.
     size: u64,
+    /// ID of the repository whose backup has the object. Its purges apply too, because they may not
+    /// have reached the backup yet.
+    restored_from: Option<i64>,
 }
 
 /// Stores an object. Repeating the call is harmless, and replaces a corrupt copy. Skips a purged
@@ -75,13 +79,15 @@ pub async fn upload(
     let oid = object.oid.to_string();
     let message = format!("LFS object {oid} was purged from {name} and is not stored again");
     let skipped = ChangeResponse { message, changed: false };
-    let is_purged = match lfs::find(&admin.db, repository, vec![oid.clone()]).await?.pop() {
-        Some(record) => record.state.is_purged(),
-        None => store.is_purged(repository, &object.oid).await.map_err(store_failed)?,
-    };
-    if is_purged {
-        drain(body).await;
-        return Ok(skipped);
+    for id in [repository].into_iter().chain(query.restored_from.map(RepositoryId)) {
+        let is_purged = match lfs::find(&admin.db, id, vec![oid.clone()]).await?.pop() {
+            Some(record) => record.state.is_purged(),
+            None => store.is_purged(id, &object.oid).await.map_err(store_failed)?,
+        };
+        if is_purged {
+            drain(body).await;
+            return Ok(skipped);
+        }
     }
     store.upload(repository, &object, body).await.map_err(store_failed)?;
     if !lfs::record_stored(&admin.db, repository, &oid, object.size).await? {
@@ -159,8 +165,8 @@ async fn find_store<'a>(
 /// in the backup. Repeating the call is harmless.
 ///
 /// # Errors
-/// Changes nothing if the reason is missing, the repository does not exist or was removed, or it
-/// does not have one of the objects.
+/// Changes nothing if the reason is missing, the repository does not exist, or it does not have one
+/// of the objects.
 pub async fn purge(
     admin: &Admin,
     operator: Operator,
@@ -176,7 +182,8 @@ pub async fn purge(
     }
     let oids: BTreeSet<LfsOid> =
         request.oids.iter().map(|oid| parse_oid(oid)).collect::<Result<_, _>>()?;
-    let repository = find_active(admin, &name).await?;
+    // A removed repository must not have to be undeleted, and so published, to lose a secret.
+    let repository = find(admin, &name).await?;
     let id = repository.id;
     let name = &repository.name;
     require_objects(admin, id, name, &oids).await?;

@@ -408,7 +408,10 @@ impl EpochRegistry {
         let (highest, highest_file_lock) =
             (Arc::clone(&self.highest), Arc::clone(&self.highest_file_lock));
         let spare = Arc::clone(&self.spare);
+        let layout = self.layout.clone();
         blocking(move || {
+            // The spare file cannot provide the directories of a repository's first journal.
+            crate::space::ballast::make_room_for_record(&layout);
             if is_raised {
                 // This file is for operators and for comparison with the database. Fencing uses the
                 // per-repository journals. The lock serializes concurrent updates from different

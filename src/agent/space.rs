@@ -3,7 +3,7 @@
 //! With a configured capacity, several agents can share a disk, each counting only its own
 //! repositories. Reported free space never exceeds that of the disk.
 
-mod ballast;
+pub(super) mod ballast;
 
 use super::inventory::Inventory;
 use parking_lot::Mutex;

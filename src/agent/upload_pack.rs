@@ -294,10 +294,12 @@ impl ReadServer {
         permit: impl Future<Output = Result<ReadPermit, RpcError>>,
     ) -> Result<SpoolReader, RpcError> {
         if read.summary.operation == Operation::Archive {
-            match archive::checked_request(&read.body.into_prefix().await) {
+            let account = MemoryBudget::process().account(&read.options.client);
+            let prefix = read.body.into_prefix(account.empty()).await;
+            let prefix = prefix.map_err(|error| crate::server::memory_error(&error))?;
+            match archive::checked_request(&prefix) {
                 Ok(request) => {
-                    let memory = MemoryBudget::process().account(&read.options.client).empty();
-                    let body = RequestBody::buffer(request.into(), false, memory).await;
+                    let body = RequestBody::buffer(request.into(), false, account.empty()).await;
                     read.body = body.map_err(|error| crate::server::memory_error(&error))?;
                 }
                 Err(reason) => return Ok(archive::rejection(reason).await),

@@ -5,6 +5,7 @@ use std::collections::HashSet;
 use axum::body::Body;
 use axum::http::Method;
 use trued_api_types::{ChangeResponse, LfsOidList};
+use trued_model::id::RepositoryId;
 use trued_object_store::lfs::LfsObject;
 use trued_runtime::body::ByteStream;
 
@@ -30,7 +31,8 @@ pub async fn missing(
     Ok(missing)
 }
 
-/// Adds an object to a repository. Repeating the call is harmless.
+/// Adds an object to a repository, unless it was purged from that repository or from
+/// `restored_from`. Repeating the call is harmless.
 ///
 /// # Errors
 /// Fails if the fleet has no LFS store, `body` does not match `object`, or the API is unreachable.
@@ -38,10 +40,12 @@ pub async fn upload(
     client: &ApiClient,
     repository: &str,
     object: &LfsObject,
+    restored_from: Option<RepositoryId>,
     body: ByteStream,
 ) -> anyhow::Result<()> {
     let path = ["repositories", repository, "lfs-objects"];
-    let query = [("oid", object.oid.to_string()), ("size", object.size.to_string())];
+    let mut query = vec![("oid", object.oid.to_string()), ("size", object.size.to_string())];
+    query.extend(restored_from.map(|id| ("restored_from", id.to_string())));
     let _: ChangeResponse =
         client.send_stream(Method::PUT, &path, &query, Body::from_stream(body)).await?;
     Ok(())

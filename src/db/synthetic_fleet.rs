@@ -247,7 +247,8 @@ async fn drop_indexes(tx: &mut Tx) -> Result<Vec<String>> {
              SELECT set_config('session_replication_role', 'replica', true), set_config('jit', \
              'off', true), set_config('maintenance_work_mem', '1GB', true)",
             "/* synthetic_fleet::truncate, postgres */ TRUNCATE pushes, replicas, repositories, \
-             repository_labels, mirrors, mirror_credentials, prune_requests, pending_prunes",
+             repository_labels, mirrors, mirror_credentials, prune_requests, pending_prunes, \
+             lfs_objects",
         ] {
             within!(&mut *tx, c => sqlx::query(text).execute(c).await.map(drop))
                 .sql_context(context)?;

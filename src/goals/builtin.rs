@@ -41,6 +41,7 @@ files!(
     "orphans-removed",
     "pushes-finish",
     "quarantine-purged",
+    "quorums-writable",
     "racks-differ",
     "removals-evacuate",
     "removals-finish",

@@ -83,7 +83,8 @@ impl From<CreateError> for CreationFailure {
             CreateError::InvalidName(_)
             | CreateError::GitSuffix(_)
             | CreateError::QuotaExceeded(_) => Self::Rejected(error.to_string()),
-            CreateError::DiskFull | CreateError::TooFewReplicas { .. }
+            CreateError::DiskFull
+            | CreateError::TooFewReplicas { .. }
             | CreateError::ImportInProgress(_)
             | CreateError::Database(_) => Self::Unavailable(error.to_string()),
         }

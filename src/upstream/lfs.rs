@@ -274,7 +274,7 @@ impl Upstream {
         Ok(links)
     }
 
-    /// Starts a download, which may be on another host. Returns `None` if the object does not exist.
+    /// Starts a download, possibly from another host. Returns `None` if the object does not exist.
     async fn open_link(&self, link: &Action) -> anyhow::Result<Option<ByteStream>> {
         let mut url = Url::parse(&link.href).context("the download link is invalid")?;
         for _ in 0..=MAX_REDIRECTS {

@@ -32,8 +32,8 @@ impl WriteBarrier {
     /// bounds the delay that a retry loop can impose on pushes.
     ///
     /// # Errors
-    /// Returns a wait if a push is in doubt or outlasts the barrier. No repair can record its result
-    /// then, and neither retries nor the write lock would help.
+    /// Returns a wait if a push is in doubt or outlasts the barrier. No repair can record its
+    /// result then, and neither retries nor the write lock would help.
     pub(super) async fn raise(
         &self,
         db: &Database,

@@ -74,6 +74,8 @@ pub(super) struct FakeAgentState {
     /// Calls that block until released, such as `fs-1 quarantine`. If `true`, the call takes effect
     /// before it blocks.
     pub(super) frozen: BTreeMap<String, bool>,
+    /// If set, a push commits in this database during every checksum, despite the write barrier.
+    pub(super) pushes_to: Option<Database>,
 }
 
 #[derive(Clone)]

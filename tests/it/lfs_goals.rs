@@ -140,6 +140,32 @@ fn a_lost_lfs_object_is_reported_until_it_is_pushed_again_and_a_purge_is_final()
 }
 
 #[test]
+fn purge_covers_a_removed_repository_and_a_restore_before_the_repair() {
+    if !require_git_lfs() {
+        return;
+    }
+    let fleet = Fixture::start();
+    fleet.push("site");
+    fleet.back_up("site", "");
+    let oid = fleet.oid("a.bin");
+    fleet.wait("the object is backed up", || files(&fleet.backups, &oid).len() == 1);
+    let id = fleet.up.json(&["repo", "show", "site"])["id"].as_i64().unwrap();
+    for goal in ["lfs-objects-intact", "lfs-objects-verified", "backups-current"] {
+        fleet.run(&format!("goal pause {goal} --for 1h --reason test"));
+    }
+    fleet.run("repo remove site --reason leak --yes");
+    fleet.run(&format!("repo purge-lfs {id} {oid} --reason leak --yes"));
+    fleet.wait("the live copy is deleted", || files(&fleet.live, &oid).is_empty());
+
+    fleet.run("backup restore site --name copy");
+    assert_eq!(files(&fleet.live, &fleet.oid("b.bin")).len(), 2);
+    assert!(files(&fleet.live, &oid).is_empty());
+
+    fleet.run("goal resume lfs-objects-intact");
+    fleet.wait("the backup's copy is deleted", || files(&fleet.backups, &oid).is_empty());
+}
+
+#[test]
 fn git_data_is_backed_up_while_the_lfs_store_is_unreachable() {
     if !require_git_lfs() {
         return;

@@ -117,7 +117,8 @@ fn empty_sha256_upstream_is_imported_and_mirrored_through_a_proxy_that_the_fleet
         assert!(output.status.success(), "{}", output_text(&output));
     }
     for name in ["site", "copy"] {
-        assert_eq!(up.json(&["repo", "show", name])["object_format"], "sha256");
+        let format = git(&up.replicas(name)[0].path, &["rev-parse", "--show-object-format"]);
+        assert_eq!(format.trim(), "sha256");
     }
     git(&root.join("site"), &["commit", "-q", "--allow-empty", "-m", "one"]);
     pull(&up);

@@ -1,8 +1,8 @@
 //! Identifies the limits that slow down attempts after their admission: bandwidth caps and worker
 //! slots.
 //!
-//! Slow attempts fill the concurrency limits, so deferrals name those even though raising them would
-//! not help. A cap binds if it alone accounts for at least half of the time that transfers take.
+//! Slow attempts fill the concurrency limits, so deferrals name those even though raising them
+//! would not help. A cap binds if it alone accounts for half of the time that transfers take.
 
 use crate::limits;
 use crate::state::Admin;

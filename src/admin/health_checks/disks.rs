@@ -59,15 +59,15 @@ mod tests {
         let none = BacklogCounts::default();
         for (disk_state, health, error, code, expected) in [
             (DiskState::NearlyFull, Health::Online, None, "DISK_NEARLY_FULL", "10%"),
-            (DiskState::Full, Health::Online, None, "DISK_FULL", "fs-1: the disk is full"),
-            (DiskState::Full, Health::Offline, None, "FILESERVER_DOWN", "no response from fs-1"),
+            (DiskState::Full, Health::Online, None, "DISK_FULL", "fs-01: the disk is full"),
+            (DiskState::Full, Health::Offline, None, "FILESERVER_DOWN", "no response from fs-01"),
             (DiskState::Failing, Health::Offline, Some("Read-only"), "DISK_FAILING", "Read-only"),
             (
                 DiskState::Ok,
                 Health::Offline,
                 Some("gone"),
                 "FILESERVER_DOWN",
-                "fs-1 reported: gone",
+                "fs-01 reported: gone",
             ),
         ] {
             let fileservers = [Fileserver {

@@ -36,6 +36,7 @@ use crate::fencing::WriteGuard;
 use crate::fetch_cache::{CacheWriteGuard, Scope};
 use crate::inventory::fingerprint::is_permanent;
 use crate::inventory::{ActivityGuard, Fingerprint};
+use crate::space::ballast;
 use crate::store::SourceReplica;
 use crate::{operation, storage};
 
@@ -391,10 +392,10 @@ async fn lock_for_repack(
     Ok(guards)
 }
 
-/// Lets a removal write its epoch and its record on a full disk.
+/// Lets a removal write its record on a full disk.
 async fn make_room_for_removal(agent: &AgentState) {
-    let space = Arc::clone(&agent.store.space);
-    let _ = tokio::task::spawn_blocking(move || space.make_room_for_removal()).await;
+    let layout = agent.store.layout.clone();
+    let _ = tokio::task::spawn_blocking(move || ballast::make_room_for_record(&layout)).await;
 }
 
 pub(super) async fn quarantine(

@@ -30,50 +30,51 @@ impl SpaceTracker {
         if disk.totals(None, 0, 0, 0).state == DiskState::Full {
             return Ok(());
         }
+        let layout = RootLayout::new(&self.root);
         // Not recursive: a root directory that has disappeared must stay missing.
-        match durable::private_directory().create(RootLayout::new(&self.root).ballast()) {
+        match durable::private_directory().create(layout.ballast()) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }
         let size = (disk.total / 16_384).clamp(MIN_FILE_SIZE, MAX_FILE_SIZE).unsigned_abs();
-        for path in self.ballast_files() {
+        for path in files(&layout) {
             if !fs::metadata(&path).is_ok_and(|file| file.len() >= size) {
                 rustix::fs::fallocate(File::create(path)?, FallocateFlags::empty(), 0, size)?;
             }
         }
         Ok(())
     }
+}
 
-    /// Releases what git needs to lock this many refs and to rewrite `packed_refs`. Blocks.
-    pub(crate) fn make_room_for_deletion(&self, refs: usize, packed_refs: &Path) {
-        let rewritten = fs::metadata(packed_refs).map_or(0, |file| file.len());
-        // The push record has one entry per ref.
-        let bytes = i64::try_from(rewritten + 256 * refs as u64).unwrap_or(0);
-        self.release(WORKING_BYTES + bytes, WORKING_INODES + refs as u64, FILE_COUNT);
-    }
+/// Releases what git needs to lock this many refs and to rewrite `packed_refs`. Blocks.
+pub(crate) fn make_room_for_deletion(layout: &RootLayout, refs: usize, packed_refs: &Path) {
+    let rewritten = fs::metadata(packed_refs).map_or(0, |file| file.len());
+    // The push record has one entry per ref.
+    let bytes = i64::try_from(rewritten + 256 * refs as u64).unwrap_or(0);
+    release(layout, WORKING_BYTES + bytes, WORKING_INODES + refs as u64, FILE_COUNT);
+}
 
-    /// Releases what is needed to quarantine or purge a replica. A quarantine record uses its space
-    /// for days, so half of the files are left for ref deletions. Blocks.
-    pub(crate) fn make_room_for_removal(&self) {
-        self.release(WORKING_BYTES, WORKING_INODES, FILE_COUNT / 2);
-    }
+/// Releases what is needed to record an epoch or a quarantined replica. Such records keep their
+/// space, so half of the files are left for ref deletions. Blocks.
+pub(crate) fn make_room_for_record(layout: &RootLayout) {
+    release(layout, WORKING_BYTES, WORKING_INODES, FILE_COUNT / 2);
+}
 
-    /// Deletes up to the first `max_files` files, until this many bytes and inodes are available.
-    fn release(&self, bytes: i64, inodes: u64, max_files: usize) {
-        let is_short = |disk: DiskUsage| {
-            disk.available < bytes || disk.inodes.is_some_and(|usage| usage.available < inodes)
-        };
-        for path in self.ballast_files().take(max_files) {
-            if !DiskUsage::at(&self.root).is_ok_and(is_short) {
-                return;
-            }
-            // The file may have been released already.
-            let _ = fs::remove_file(path);
+/// Deletes up to the first `max_files` files, until this many bytes and inodes are available.
+fn release(layout: &RootLayout, bytes: i64, inodes: u64, max_files: usize) {
+    let is_short = |disk: DiskUsage| {
+        disk.available < bytes || disk.inodes.is_some_and(|usage| usage.available < inodes)
+    };
+    for path in files(layout).take(max_files) {
+        if !DiskUsage::at(layout.root()).is_ok_and(is_short) {
+            return;
         }
+        // The file may have been released already.
+        let _ = fs::remove_file(path);
     }
+}
 
-    fn ballast_files(&self) -> impl Iterator<Item = PathBuf> {
-        let directory = RootLayout::new(&self.root).ballast();
-        (0..FILE_COUNT).map(move |number| directory.join(number.to_string()))
-    }
+fn files(layout: &RootLayout) -> impl Iterator<Item = PathBuf> {
+    let directory = layout.ballast();
+    (0..FILE_COUNT).map(move |number| directory.join(number.to_string()))
 }

@@ -37,6 +37,10 @@ pub(super) fn checked_request(request: &[u8]) -> Result<Vec<u8>, String> {
             _ => operands.push(argument),
         }
     }
+    // Git's own error would show the replica's location. The first operand is the tree.
+    if operands.iter().skip(1).any(|pathspec| may_leave_repository(pathspec)) {
+        return Err("an archive path must be relative and must not contain ..".to_owned());
+    }
     let mut checked = Vec::new();
     for argument in options.iter().map(Vec::as_slice).chain([&b"--"[..]]).chain(operands) {
         let line = [b"argument ", argument, b"\n"].concat();
@@ -90,6 +94,18 @@ fn long_option<'a>(text: &'a [u8], rest: &mut impl Iterator<Item = &'a [u8]>) ->
     Some(format!("--{name}").into_bytes())
 }
 
+fn may_leave_repository(pathspec: &[u8]) -> bool {
+    let path = match pathspec {
+        [b':', b'(', rest @ ..] => rest.splitn(2, |byte| *byte == b')').nth(1).unwrap_or_default(),
+        [b':', rest @ ..] => {
+            let magic = rest.iter().take_while(|byte| b"/!^".contains(byte)).count();
+            rest[magic..].strip_prefix(b":").unwrap_or(&rest[magic..])
+        }
+        path => path,
+    };
+    path.starts_with(b"/") || path.split(|byte| *byte == b'/').any(|part| part == b"..")
+}
+
 fn unsupported(argument: &[u8]) -> String {
     let text = String::from_utf8_lossy(argument);
     let name: String = text.chars().take_while(|c| *c != '=').take(MAX_QUOTED_CHARS).collect();
@@ -121,6 +137,14 @@ mod tests {
         ] {
             assert_eq!(check(arguments).unwrap(), expected);
         }
+    }
+
+    #[test]
+    fn paths_stay_within_the_repository() {
+        for path in ["/etc/passwd", "../x", "a/../../x", ":(glob)/etc/*", ":!../x", ":!:/x"] {
+            assert!(check(&format!("main {path}")).unwrap_err().contains("relative"), "{path}");
+        }
+        assert!(check("main a..b :/src :!docs :(glob)**/x").is_ok());
     }
 
     #[test]

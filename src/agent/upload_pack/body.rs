@@ -64,15 +64,20 @@ impl RequestBody {
 
     /// Returns about [`MAX_BUFFERED`] bytes at most, however slowly they arrive, and discards the
     /// rest.
-    pub(super) async fn into_prefix(mut self) -> Vec<u8> {
+    pub(super) async fn into_prefix(
+        mut self,
+        mut memory: Reservation,
+    ) -> Result<Bytes, MemoryError> {
+        memory.grow(self.head.len())?;
         let mut prefix = self.head.to_vec();
         while prefix.len() <= MAX_BUFFERED
             && let Some(plain) = self.decoder.next().await
         {
             prefix.extend_from_slice(&plain);
+            memory.grow_to(prefix.capacity())?;
         }
         drain(self.decoder.blocks).await;
-        prefix
+        Ok(memory.attach(prefix))
     }
 
     /// Writes the request to git and closes git's input.

@@ -114,8 +114,11 @@ async fn failed_logins_and_denials_are_logged_with_the_address() {
     let fixture = fixture().await;
     let viewer = fixture.token("viewer", "viewer").await;
     let login = Request::post("/login").header("content-type", "application/x-www-form-urlencoded");
-    let change =
-        |token| Request::post("/api/v1/tokens").header("authorization", format!("Bearer {token}"));
+    let change = |token| {
+        Request::post("/api/v1/tokens")
+            .header("authorization", format!("Bearer {token}"))
+            .header("content-type", "application/json")
+    };
     for (request, expected) in [
         (login, "web login failed"),
         (change("guess"), "no valid token"),

@@ -418,7 +418,8 @@ impl Restorer<'_> {
             let _: ChangeResponse = self.client.post(&["labels", "repositories"], &request).await?;
         }
         for (object, _) in objects {
-            lfs::upload(&self.client, name, object, backup.lfs_object(object).await?).await?;
+            let body = backup.lfs_object(object).await?;
+            lfs::upload(&self.client, name, object, Some(backup.id), body).await?;
         }
         Ok(())
     }

@@ -72,7 +72,7 @@ async fn upload(
     let body = verify(body, object.digest()).inspect_err(move |error| {
         slot.get_or_init(|| error.to_string());
     });
-    let result = crate::lfs::upload(client, name, object, body.boxed()).await;
+    let result = crate::lfs::upload(client, name, object, None, body.boxed()).await;
     match source_error.get() {
         Some(reason) => Ok(Some(reason.clone())),
         None => result.map(|()| None),

@@ -28,7 +28,7 @@ const MAX_OPTION_BYTES: usize = 1 << 20;
 // JSON for each replica and the hook, the decisions, the push log and the report.
 
 /// Memory in bytes for all copies of a command, without its name.
-const COMMAND_MEMORY: usize = 1_536;
+const COMMAND_MEMORY: usize = 1_920;
 /// Memory in bytes for all copies of an option, without its text.
 const OPTION_MEMORY: usize = 128;
 /// Number of copies of a ref name or an option that may exist at once.

@@ -388,6 +388,8 @@ async fn reject_by_policy(
     started: Instant,
 ) -> PushResult {
     drain_up_to(rest, coordinator.settings.max_pack_size).await;
+    let reason = rejected.values().next();
+    tracing::info!(outcome = OUTCOME_REJECTED, reason, "push rejected");
     coordinator.metrics.completed(OUTCOME_REJECTED, 0, started.elapsed());
     let reason =
         |name| rejected.get(name).cloned().unwrap_or_else(|| RejectReason::Atomic.to_string());

@@ -26,8 +26,9 @@ pub(super) fn decompress(compressed: ByteStream) -> ByteStream {
                 consumed => pending.advance(consumed),
             }
         }
-        // A small request can inflate for seconds without ever waiting for the network.
-        tokio::task::coop::consume_budget().await;
+        // A small request can inflate for seconds without ever waiting for the network. A few of
+        // them would delay other tasks until their database calls time out.
+        tokio::task::yield_now().await;
         let text = Bytes::from(std::mem::take(gzip.get_mut()));
         Ok(Some((text, Some((compressed, pending, gzip)))))
     })

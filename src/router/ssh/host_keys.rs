@@ -79,7 +79,9 @@ mod tests {
 
     #[test]
     fn derived_keys_never_change() {
-        assert_eq!(HostKeys::from_seed(&[1; 32]).fingerprints(), ["A", "B"]);
+        let ed25519 = "SHA256:fe85JkIjo8VPe+XqXJGH5Mau1EMFdK1OdKvJUFicyA8";
+        let ecdsa = "SHA256:6tuv+rdFZi/gvg9M5soOoV4/t1yvDP/rqOYSYu3lH7w";
+        assert_eq!(HostKeys::from_seed(&[1; 32]).fingerprints(), [ed25519, ecdsa]);
     }
 
     #[test]

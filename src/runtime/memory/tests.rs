@@ -84,7 +84,7 @@ fn users_take_memory_from_a_flood_but_leave_room_to_connect() {
     let budget = MemoryBudget::new(64 * MIB);
     let _flood = flood(&budget);
     let _users = ["ci", "ann", "bob"].map(|user| take_all(&budget, user));
-    assert_eq!(budget.0.lock().clients.used(), 56 * MIB);
+    assert_eq!(budget.0.lock().clients.used(), 55 * MIB);
     assert_eq!(budget.used(), 64 * MIB);
     let newcomer = connect(&budget, 1, HTTP);
     assert!(!newcomer.closed.is_cancelled());

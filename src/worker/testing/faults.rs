@@ -34,6 +34,11 @@ pub(super) async fn handle_freezable(
     let grant = verified_grant(&headers, WORKER_SEED);
     let call = format!("{} {operation}", grant.destination.name);
     let frozen = agent.disks.lock().unwrap().frozen.get(&call).copied();
+    let pushes_to = agent.disks.lock().unwrap().pushes_to.clone();
+    if let Some(db) = pushes_to.filter(|_| operation == "checksum") {
+        let push = "UPDATE repositories SET version = version + 1";
+        trued_db::with_pool!(&db, p => sqlx::query(push).execute(p).await.map(drop)).unwrap();
+    }
     let run = |agent: &FakeAgent| {
         handle_rpc(
             State(agent.clone()),

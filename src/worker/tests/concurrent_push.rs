@@ -135,11 +135,7 @@ on_each_engine! {
             steps.into_iter().flat_map(|entry| [(entry, false), (entry, true)])
         {
             let mut fleet = fleet(ScratchDatabase::sibling(&scratch).await.unwrap(), 4, 3).await;
-            fleet.query_i64(
-            "INSERT INTO pushes (repository_id, state, base_version, epoch, router, commands, \
-             voters, opened_at, lease_until) VALUES (1, 'open', 1, 1, 'r', '[]', '[]', 1, 1) \
-             RETURNING id",
-        ).await;
+            fleet.disks.lock().unwrap().pushes_to = Some(fleet.db().clone());
             if committed {
                 fleet.set_checksum(1, Some(sum(2)));
                 fleet.set_checksum(2, Some(sum(2)));
@@ -168,13 +164,10 @@ on_each_engine! {
 
     async fn source_that_missed_push_is_not_blamed(scratch) {
         let mut fleet = fleet(scratch, 3, 3).await;
-        fleet.query_i64(
-        "INSERT INTO pushes (repository_id, state, base_version, epoch, router, commands, voters, \
-         opened_at, lease_until) VALUES (1, 'open', 1, 1, 'r', '[]', '[]', 1, 1) RETURNING id",
-    ).await;
+        fleet.disks.lock().unwrap().pushes_to = Some(fleet.db().clone());
         fleet.set_checksum(1, Some(sum(3)));
         fleet.admit(Step::Resync, Some(1), 3).await;
-        let stop = fleet.spawn_worker(WorkerSettings { max_rounds: 10_000, ..fast_settings() });
+        let stop = fleet.spawn_worker(WorkerSettings { max_rounds: u32::MAX, ..fast_settings() });
         let retried = async {
             while attempts::live(fleet.db())
                 .await
@@ -189,10 +182,6 @@ on_each_engine! {
             .await
             .expect("the step should retry");
         fleet.query_i64("UPDATE replicas SET in_sync = FALSE WHERE fileserver_id = 1 RETURNING fileserver_id").await;
-        fleet
-            .query_i64("UPDATE repositories SET version = 2, push_epoch = 1 RETURNING version")
-            .await;
-        fleet.query_i64("DELETE FROM pushes RETURNING id").await;
         fleet.wait_until_idle().await;
         stop.cancel();
         let (outcome, message) = fleet.last_result().await;
@@ -206,12 +195,9 @@ on_each_engine! {
 
     async fn retries_after_push_report_progress(scratch) {
         let mut fleet = fleet(scratch, 3, 3).await;
-        fleet.query_i64(
-        "INSERT INTO pushes (repository_id, state, base_version, epoch, router, commands, voters, \
-         opened_at, lease_until) VALUES (1, 'open', 1, 1, 'r', '[]', '[]', 1, 1) RETURNING id",
-    ).await;
+        fleet.disks.lock().unwrap().pushes_to = Some(fleet.db().clone());
         fleet.admit(Step::Resync, Some(1), 3).await;
-        let stop = fleet.spawn_worker(WorkerSettings { max_rounds: 10_000, ..fast_settings() });
+        let stop = fleet.spawn_worker(WorkerSettings { max_rounds: u32::MAX, ..fast_settings() });
         let three_retries = async {
             let mut updates = BTreeSet::new();
             while updates.len() < 3 {
@@ -228,7 +214,7 @@ on_each_engine! {
             updates.iter().all(|update| update.contains("after a concurrent push")),
             "{updates:?}"
         );
-        fleet.query_i64("DELETE FROM pushes RETURNING id").await;
+        fleet.disks.lock().unwrap().pushes_to = None;
         fleet.wait_until_idle().await;
         stop.cancel();
         let (outcome, message) = fleet.last_result().await;

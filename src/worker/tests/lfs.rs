@@ -28,7 +28,7 @@ fn oid(content: &str) -> String {
 
 impl Fixture {
     async fn start(scratch: ScratchDatabase) -> Self {
-        let mut fleet = fleet(scratch, 1, 1).await;
+        let mut fleet = fleet(scratch, 3, 3).await;
         let root = tempfile::tempdir().unwrap();
         let mut worker = fleet.worker(fast_settings());
         let name = worker.agents.fleet().to_owned();

@@ -108,10 +108,8 @@ on_each_engine! {
     ).await;
         fleet.admit(Step::Remove, None, 4).await;
         let (outcome, message) = fleet.run_until_idle().await;
-        assert!(
-            outcome == "succeeded" && message.contains("nothing was removed: concurrent pushes"),
-            "{message}"
-        );
+        assert_eq!(outcome, "cancelled", "{message}");
+        assert_eq!(message, "an in-doubt push must be recovered first");
         assert_eq!(fleet.replica(4).await.unwrap().state, ReplicaState::Live);
     }
 

@@ -15,7 +15,6 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
@@ -34,6 +33,7 @@ use super::{connectivity, limit_exceeded, rejected};
 use crate::durable;
 use crate::layout::RootLayout;
 use crate::pins::PackPin;
+use crate::space::ballast;
 use crate::store::{OperationContext, ReplicaStore, Reservation};
 
 /// Size of a pack header: `PACK`, the version and the object count.
@@ -117,10 +117,10 @@ async fn begin(
     let deletes_only = request.commands.iter().all(|command| command.new.is_none());
     let deleted_refs = deletes_only.then_some(request.commands.len());
     let packed_refs = staged.repository.join("packed-refs");
-    let space = Arc::clone(&store.space);
+    let layout = store.layout.clone();
     disk::blocking(move || {
         if let Some(refs) = deleted_refs {
-            space.make_room_for_deletion(refs, &packed_refs);
+            ballast::make_room_for_deletion(&layout, refs, &packed_refs);
         }
         // The directories need no sync, because the files are moved out of them before the vote.
         let created = durable::private_directory().recursive(true).create(objects.join("pack"));

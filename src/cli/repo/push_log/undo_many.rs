@@ -54,13 +54,16 @@ async fn select(client: &ApiClient, args: &UndoArgs) -> anyhow::Result<Selection
             let is_forced =
                 push.refs.iter().any(|change| change.new.is_none() || change.forced == Some(true));
             if args.selection.forced && !is_forced {
+                let message = if push.repository == format!("@{}", push.repository_id) {
+                    "the repository was removed; run `trued repo undelete` first"
+                } else {
+                    "no replica could tell whether it was forced; try again, or omit --forced"
+                };
                 selection.failed.push(PushUndoResult {
                     push: push.id,
                     repository: Some(push.repository),
                     outcome: UndoOutcome::Failed,
-                    message: "no replica could tell whether it was forced; try again, or omit \
-                              --forced"
-                        .to_owned(),
+                    message: message.to_owned(),
                 });
                 continue;
             }

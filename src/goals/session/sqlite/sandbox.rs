@@ -87,8 +87,13 @@ async fn inspect(
     text: &str,
     published: Option<&[&str]>,
 ) -> Result<Option<SandboxViolation>, sqlx::Error> {
-    let program = fetch_all(connection, format!("EXPLAIN {text}")).await?;
-    let program = program.iter().map(Instruction::decode).collect::<Result<Vec<_>, _>>()?;
+    let program = explain(connection, text).await?;
+    if published.is_some() && reads_engine_internals(connection, &program).await? {
+        let problem = "the query reads a table that is internal to the database engine";
+        let hint = "use the tables in docs/reference/schema.md";
+        let message = sqlstate::message(problem, FORBIDDEN, hint);
+        return Ok(Some(SandboxViolation { message, table: None }));
+    }
     let text =
         "/* goal.pages */ SELECT rootpage, lower(tbl_name) FROM sqlite_schema WHERE rootpage > 0";
     let mut pages = BTreeMap::new();
@@ -96,6 +101,29 @@ async fn inspect(
         pages.insert(row.try_get(0)?, row.try_get(1)?);
     }
     Ok(program.iter().find_map(|step| step.find_violation(&pages, published)))
+}
+
+/// Whether a program opens a virtual table other than those for JSON, such as `dbstat`. The
+/// tokenizer cannot rule that out, because SQLite also accepts a string literal as a table name.
+async fn reads_engine_internals(
+    connection: &mut SqliteConnection,
+    program: &[Instruction],
+) -> Result<bool, sqlx::Error> {
+    let opened: Vec<_> = program.iter().filter_map(Instruction::virtual_table).collect();
+    if opened.is_empty() {
+        return Ok(false);
+    }
+    let json = explain(connection, "SELECT 1 FROM json_each('[]'), json_tree('[]')").await?;
+    let allowed: Vec<_> = json.iter().filter_map(Instruction::virtual_table).collect();
+    Ok(opened.iter().any(|table| !allowed.contains(table)))
+}
+
+async fn explain(
+    connection: &mut SqliteConnection,
+    text: &str,
+) -> Result<Vec<Instruction>, sqlx::Error> {
+    let rows = fetch_all(connection, format!("EXPLAIN {text}")).await?;
+    rows.iter().map(Instruction::decode).collect()
 }
 
 async fn fetch_all(
@@ -178,6 +206,12 @@ impl Instruction {
         }
     }
 
+    /// Identifies the virtual table that the instruction opens. The bytecode has no name for it,
+    /// only an address that is valid for the connection.
+    fn virtual_table(&self) -> Option<&str> {
+        (self.name == "VOpen").then_some(&self.p4)
+    }
+
     /// Returns the name of the function that the instruction calls. `p4` is `name(arity)`.
     fn function(&self) -> Option<&str> {
         let is_call = matches!(self.name.as_str(), "Function" | "PureFunc" | "AggStep");
@@ -189,6 +223,20 @@ impl Instruction {
 mod tests {
     use super::*;
     use sqlx::Connection as _;
+
+    #[tokio::test]
+    async fn only_json_virtual_tables_can_be_read() {
+        let mut connection = SqliteConnection::connect("sqlite::memory:").await.unwrap();
+        for (tables, is_allowed) in [
+            ("json_each('[1]') a, json_each('[2]') b, json_tree('{}')", true),
+            ("'dbstat'", false),
+            ("json_each('[1]'), 'pragma_database_list'", false),
+        ] {
+            let text = format!("SELECT 1 FROM {tables}");
+            let violation = inspect(&mut connection, &text, Some(&[])).await.unwrap();
+            assert_eq!(violation.is_none(), is_allowed, "{tables}");
+        }
+    }
 
     #[tokio::test]
     async fn accepted_query_is_inspected_again_after_schema_change() {

@@ -102,6 +102,8 @@ on_each_engine! {
         ssh_keys::add(db, &new).await.unwrap();
         assert_eq!(authorizer.authenticate_ssh_key(&key, ADDRESS).await, unknown);
         new.ttl = None;
+        // An expired key is replaced, but a valid one is not.
+        ssh_keys::add(db, &new).await.unwrap();
         assert!(ssh_keys::add(db, &new).await.unwrap_err().to_string().contains("already exists"));
         assert!(ssh_keys::remove(db, &id).await.unwrap());
         ssh_keys::add(db, &new).await.unwrap();

@@ -112,7 +112,7 @@ impl MirrorCache {
         if let Err(error) = upstream.fetch(&self.repository(), format, patterns, &report).await {
             let message = error.to_string();
             if message.contains("cannot lock ref") {
-                // A ref that is corrupt, or that is no longer mirrored and conflicts with a new one.
+                // A ref is corrupt, or is no longer mirrored and conflicts with a new one.
                 self.discard().await;
             } else if !HTTP_ERRORS.iter().any(|text| message.contains(text)) {
                 self.discard_if_damaged().await;

@@ -123,7 +123,8 @@ async fn killed_at(point: &str, batched: bool) -> (PushFixture, Vec<Change>, Ref
             .agent
             .call(Method::POST, &format!("/v1/repositories/{ID}/pushes/{ingest}/{step}"), &grant)
             .body(body);
-        if sent.send().await.is_err() {
+        // The step is cancelled unless its streamed response is read to the end.
+        if async { sent.send().await?.bytes().await }.await.is_err() {
             break;
         }
     }

@@ -42,14 +42,17 @@ async fn with_git_memory(max_git_memory: u64) -> PushFixture {
     PushFixture { agent, ..fixture }
 }
 
-/// Sends a request as a router does, and returns the frames of the response as text.
-async fn routed_read(fixture: &PushFixture, service: &str, request: String) -> String {
+fn read_request(fixture: &PushFixture, service: &str, request: String) -> RequestBuilder {
     let read = grant(Role::Router, Action::Read, Some(ID), "alpha");
     let path = format!("/v1/repositories/{ID}/git/git-{service}");
     let call = fixture.agent.call(Method::POST, &path, &read);
-    let call = call.header("content-type", format!("application/x-git-{service}-request"));
-    let response = call.header(FRAMED_HEADER, "1").body(request).send().await.unwrap();
-    String::from_utf8_lossy(&response.bytes().await.unwrap()).into_owned()
+    call.header("content-type", format!("application/x-git-{service}-request")).body(request)
+}
+
+/// Sends a request as a router does, and returns the frames of a short response as text.
+async fn routed_read(fixture: &PushFixture, service: &str, request: String) -> String {
+    let call = read_request(fixture, service, request).header(FRAMED_HEADER, "1");
+    String::from_utf8_lossy(&call.send().await.unwrap().bytes().await.unwrap()).into_owned()
 }
 
 #[tokio::test]
@@ -87,8 +90,8 @@ async fn repository_larger_than_the_memory_limit_can_be_cloned() {
     let store = ["-c", "core.bigFileThreshold=1m", "-c", "core.compression=0", "hash-object", "-w"];
     let blob = fixture.git(&[&[git_dir.as_str()][..], &store, &["noise"]].concat(), b"");
     let clone = format!("0032want {blob}\n00000009done\n");
-    let response = routed_read(&fixture, "upload-pack", clone).await;
-    assert!(response.len() > 32 << 20, "{response}");
+    let response = read_request(&fixture, "upload-pack", clone).send().await.unwrap();
+    assert!(response.bytes().await.unwrap().len() > 32 << 20);
     fixture.agent.stop().await;
 }
 

@@ -1,0 +1,18 @@
+-- goal:       quorums-writable
+-- summary:    Full disks leave no repository without a write quorum, while other disks have space.
+-- subject:    replica
+-- repair:     relocate
+-- triggers:   fileserver-changed, repair-finished
+-- timeout:    60s
+-- population: replicas
+-- reason:     its disk is full, and too few other replicas can accept a push
+SELECT r.repository_id, r.fileserver_id, 450 AS priority, r.bytes
+  FROM fileservers f CROSS JOIN replicas r
+ WHERE f.disk_state = 'full' AND f.health = 'online' AND f.counts_for_replication
+   AND r.fileserver_id = f.id AND r.in_sync AND r.state = 'live'
+   AND EXISTS (SELECT 1 FROM fileservers WHERE accepts_replicas AND disk_state = 'ok')
+   AND (SELECT count(*) FROM countable_replicas o
+         WHERE o.repository_id = r.repository_id
+           AND o.fileserver_id NOT IN (SELECT id FROM fileservers WHERE disk_state = 'full'))
+       <= (SELECT p.voter_count / 2 FROM repositories p
+            WHERE p.id = r.repository_id AND p.removed_at IS NULL);
