@@ -2,7 +2,7 @@
 -- summary:    No replicated repository is down to a single healthy replica.
 -- subject:    repository
 -- repair:     re-replicate
--- triggers:   fileserver-changed, replication-changed, repair-finished
+-- triggers:   fileserver-changed, replica-stale, replication-changed, repair-finished
 -- class:      last-replicas
 -- timeout:    60s
 -- severity:   high

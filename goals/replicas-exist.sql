@@ -1,7 +1,7 @@
 -- goal:       replicas-exist
 -- summary:    Every repository has at least one healthy replica.
 -- subject:    repository
--- triggers:   fileserver-changed, repository-changed, repair-finished
+-- triggers:   fileserver-changed, replica-stale, repository-changed, repair-finished
 -- timeout:    60s
 -- severity:   high
 -- health:     NO_REPLICA

@@ -135,10 +135,11 @@ mod tests {
 
     /// Otherwise the most urgent repair would wait for the schedule, by default up to two minutes.
     #[test]
-    fn fileserver_failure_triggers_the_last_replica_goal() {
+    fn lost_fileserver_or_replica_triggers_the_last_replica_goal() {
         let goals = builtin_goals(SqlEngine::Sqlite).unwrap();
         let goal = goals.iter().find(|goal| goal.name == "last-replicas-safe").unwrap();
         assert!(goal.triggers.contains(&GoalEvent::FileserverChanged));
+        assert!(goal.triggers.contains(&GoalEvent::ReplicaStale));
     }
 
     /// Operators edit these files. Definitions and query tuning belong in the views.

@@ -37,7 +37,7 @@ pub struct SharedState {
     /// Storage roots of all agents.
     pub roots: Vec<PathBuf>,
     /// The ID of each repository.
-    ids: Vec<i64>,
+    pub ids: Vec<i64>,
     /// Per repository, whether the test has corrupted it. Reads are not checked until it is
     /// repaired.
     pub corrupted: Vec<AtomicBool>,

@@ -31,7 +31,7 @@ impl<'a> CorruptionTracker<'a> {
             return;
         }
         let count = |all: &BTreeMap<String, usize>, repository: usize| {
-            all.get(&format!("{}.git", repository + 1)).copied().unwrap_or_default()
+            all.get(&format!("{}.git", self.state.ids[repository])).copied().unwrap_or_default()
         };
         let (first, second) = (replica_counts(fleet), replica_counts(fleet));
         for repository in 0..self.state.repositories {
