@@ -502,13 +502,13 @@ CREATE INDEX replicas_leaving ON replicas (fileserver_id, bytes) WHERE state IN 
 CREATE INDEX replicas_unpacked ON replicas (repository_id, fileserver_id)
     WHERE packs > 20 OR loose > 2000 OR (bytes > 67108864 AND NOT indexed);
 -- Verification and scrub order per fileserver. Unverified replicas sort first. An unscrubbed replica
--- counts from its creation, spread over an hour to break ties.
+-- counts from its creation, spread over the preceding hour to break ties.
 -- The always-true conditions keep other queries on the narrower replicas_by_fileserver.
 CREATE INDEX replicas_verify_order ON replicas (fileserver_id, COALESCE(verified_at, repository_id))
     WHERE COALESCE(verified_at, repository_id) IS NOT NULL;
 CREATE INDEX replicas_scrub_order
-    ON replicas (fileserver_id, COALESCE(scrubbed_at, state_since + repository_id % 3600000))
-    WHERE COALESCE(scrubbed_at, state_since + repository_id % 3600000) IS NOT NULL;
+    ON replicas (fileserver_id, COALESCE(scrubbed_at, state_since - repository_id % 3600000))
+    WHERE COALESCE(scrubbed_at, state_since - repository_id % 3600000) IS NOT NULL;
 
 -- Differences between fileserver disks and the replicas table.
 CREATE TABLE inventory_drift (
@@ -1056,7 +1056,7 @@ CREATE VIEW replica_details AS
          r.bytes, r.packs, r.loose, r.indexed, r.verified_at, r.scrubbed_at,
          r.fileserver_id NOT IN (SELECT id FROM fileservers WHERE health <> 'online') AS online,
          COALESCE(r.verified_at, r.repository_id) AS last_verified,
-         COALESCE(r.scrubbed_at, r.state_since + r.repository_id % 3600000) AS last_scrubbed,
+         COALESCE(r.scrubbed_at, r.state_since - r.repository_id % 3600000) AS last_scrubbed,
          (SELECT i.found FROM inventory_drift i
            WHERE i.repository_id = r.repository_id AND i.fileserver_id = r.fileserver_id
              AND i.found <> 'untracked') AS drift,

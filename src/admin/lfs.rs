@@ -80,11 +80,11 @@ pub async fn upload(
     let message = format!("LFS object {oid} was purged from {name} and is not stored again");
     let skipped = ChangeResponse { message, changed: false };
     for id in [repository].into_iter().chain(query.restored_from.map(RepositoryId)) {
-        let is_purged = match lfs::find(&admin.db, id, vec![oid.clone()]).await?.pop() {
-            Some(record) => record.state.is_purged(),
-            None => store.is_purged(id, &object.oid).await.map_err(store_failed)?,
-        };
-        if is_purged {
+        let records = lfs::find(&admin.db, id, vec![oid.clone()]).await?;
+        // The store remembers a purge that a restored database has forgotten.
+        if records.iter().any(|record| record.state.is_purged())
+            || store.is_purged(id, &object.oid).await.map_err(store_failed)?
+        {
             drain(body).await;
             return Ok(skipped);
         }

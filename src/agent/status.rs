@@ -15,6 +15,7 @@ use super::store::ReplicaStore;
 use parking_lot::Mutex;
 use std::ffi::OsString;
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -257,17 +258,13 @@ async fn write_and_run_git(
 ) -> Result<(), SelfTestFailure> {
     let directory = store.layout.self_test();
     let (file, timestamp) = (directory.join("written"), trued_runtime::clock::now().to_string());
+    let data_directories = [store.layout.repositories(), store.layout.staging()];
     let written = tokio::task::spawn_blocking(move || {
         durable::write(&file, timestamp.as_bytes(), Durability::Durable)
+            .map_err(|error| write_failure("write and sync in the root directory", &error))?;
+        data_directories.iter().try_for_each(|directory| check_writable(directory))
     });
-    written.await.map_err(io::Error::other).flatten().map_err(|error| {
-        let message = format!("cannot write and sync in the root directory: {error}");
-        match write_error_code(&error) {
-            RpcErrorCode::DiskFull => SelfTestFailure::DiskFull,
-            RpcErrorCode::Busy => SelfTestFailure::Other(message),
-            _ => SelfTestFailure::DiskFailing(message),
-        }
-    })?;
+    written.await.map_err(|error| SelfTestFailure::Other(error.to_string()))??;
     let repository = directory.join("scratch.git");
     if !repository.join("HEAD").exists() {
         let mut arguments: Vec<OsString> =
@@ -277,6 +274,26 @@ async fn write_and_run_git(
     }
     let arguments = ["hash-object", "-w", "--stdin"].map(Into::into).into();
     run_test_command(store.git.command(Some(&repository), arguments), b"self-test\n", cancel).await
+}
+
+/// Finds a wrong owner or a read-only mount below the root, without changing the directory.
+fn check_writable(directory: &Path) -> Result<(), SelfTestFailure> {
+    match rustix::fs::access(directory, rustix::fs::Access::WRITE_OK) {
+        // The directory is created on demand.
+        Ok(()) | Err(rustix::io::Errno::NOENT) => Ok(()),
+        Err(error) => {
+            Err(write_failure(&format!("write in {}", directory.display()), &error.into()))
+        }
+    }
+}
+
+fn write_failure(action: &str, error: &io::Error) -> SelfTestFailure {
+    let message = format!("cannot {action}: {error}");
+    match write_error_code(error) {
+        RpcErrorCode::DiskFull => SelfTestFailure::DiskFull,
+        RpcErrorCode::Busy => SelfTestFailure::Other(message),
+        _ => SelfTestFailure::DiskFailing(message),
+    }
 }
 
 async fn run_test_command(
@@ -299,7 +316,7 @@ mod tests {
     use super::super::testing::credentials;
     use super::*;
 
-    fn store(root: &std::path::Path) -> Arc<ReplicaStore> {
+    fn store(root: &Path) -> Arc<ReplicaStore> {
         let git = trued_git::Git::find(root).unwrap();
         let credentials = credentials("fleet", "alpha");
         Arc::new(ReplicaStore::new(RootLayout::new(root), git, &credentials, None).unwrap())
@@ -327,6 +344,17 @@ mod tests {
         crate::testing::fill_disk_for(&store.layout.self_test().join("written"));
         let result = self_test(&store, &CancellationToken::new()).await;
         assert_eq!(result, Err(SelfTestFailure::DiskFull));
+    }
+
+    #[tokio::test]
+    async fn self_test_reports_an_unusable_directory_below_the_root() {
+        let root = tempfile::tempdir().unwrap();
+        let store = store(root.path());
+        // Unlike a mode, a loop of links also stops root.
+        std::os::unix::fs::symlink("repositories", store.layout.repositories()).unwrap();
+        let result = self_test(&store, &CancellationToken::new()).await;
+        let Err(SelfTestFailure::DiskFailing(message)) = result else { panic!("{result:?}") };
+        assert!(message.contains("repositories"), "{message}");
     }
 
     #[test]

@@ -325,6 +325,19 @@ async fn a_missing_store_is_a_retryable_error() {
 }
 
 #[tokio::test]
+async fn purge_holds_although_the_database_has_forgotten_it() {
+    let lfs = LfsFixture::start(None, settings()).await;
+    let purged = object(CONTENT);
+    let upload = || lfs.request(Method::PUT, &object_path("team/it", purged), &lfs.writer);
+    assert_eq!(send(upload().body(CONTENT)).await.0, 200);
+    lfs.store.directory(IT).purge(purged.oid).await.unwrap();
+    let refused = entry(lfs.batch("team/it", &lfs.writer, "upload", purged)).await;
+    assert_eq!(refused["error"]["code"], 410, "{refused}");
+    assert_eq!(send(upload().body(CONTENT)).await.0, 403);
+    lfs.router.close().await;
+}
+
+#[tokio::test]
 async fn token_ends_with_the_git_token_that_obtained_it() {
     let lfs = LfsFixture::start(None, settings()).await;
     lfs.store_content().await;

@@ -116,10 +116,13 @@ impl RepositoryObjects {
     ) -> Result<Lookup, StoreError> {
         let found = |availability, discovery| Ok(Lookup { object, availability, discovery });
         let damaged = |state| found(Availability::Damaged, Some(Discovery::Damage(state)));
-        if self.is_purged(&object.oid, record).await? {
+        let size = self.store.size(self.id, &object.oid).await?;
+        // A purge deletes the copy, so a recorded object that is still stored needs no second look.
+        let is_live = size.is_some() && record.is_some_and(|record| !record.state.is_purged());
+        if !is_live && self.is_purged(&object.oid, record).await? {
             return found(Availability::Purged, None);
         }
-        let Some(size) = self.store.size(self.id, &object.oid).await? else {
+        let Some(size) = size else {
             return match record {
                 Some(_) => damaged(LfsState::Missing),
                 None => found(Availability::Absent, None),
@@ -248,16 +251,16 @@ impl RepositoryObjects {
         if recorded.map_err(|error| database_down(&error))? { Ok(()) } else { Err(purged()) }
     }
 
-    /// Without a record, the database is down or may have forgotten the purge.
+    /// Also asks the store, because the database may be down or may have forgotten the purge.
     async fn is_purged(
         &self,
         oid: &LfsOid,
         record: Option<&LfsRecord>,
     ) -> Result<bool, StoreError> {
-        match record {
-            Some(record) => Ok(record.state.is_purged()),
-            None => self.store.is_purged(self.id, oid).await,
+        if record.is_some_and(|record| record.state.is_purged()) {
+            return Ok(true);
         }
+        self.store.is_purged(self.id, oid).await
     }
 
     /// Returns the records of `objects`. A read gets none while the database is down.
