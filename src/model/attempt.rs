@@ -218,6 +218,7 @@ impl Step {
             Self::MoveRemoved
                 | Self::Purge
                 | Self::BackUp
+                | Self::ReconcileLfs
                 | Self::VerifyBackup
                 | Self::ExpireBackups
         )

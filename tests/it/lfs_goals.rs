@@ -43,7 +43,7 @@ impl Fixture {
 
     fn wait(&self, what: &str, condition: impl Fn() -> bool) {
         let check =
-            || if condition() { Ok(()) } else { Err(self.up.json(&["why", "site"]).to_string()) };
+            || if condition() { Ok(()) } else { Err(self.up.json(&["backlog"]).to_string()) };
         wait_until_with_diagnostics(what, secs(120), check, || self.up.logs());
     }
 
