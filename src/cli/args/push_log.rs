@@ -10,7 +10,7 @@ use trued_runtime::clock;
 #[derive(Debug, Args)]
 pub struct PushSelectionArgs {
     /// Only the pushes of this user.
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "USER")]
     pub user: Option<String>,
     /// Only pushes from this time on: an age such as 2h, or an RFC 3339 timestamp.
     #[arg(long, value_parser = parse_past_time, value_name = "TIME")]
@@ -23,7 +23,7 @@ pub struct PushSelectionArgs {
     pub forced: bool,
 }
 
-fn parse_past_time(text: &str) -> Result<Timestamp, &'static str> {
+pub(super) fn parse_past_time(text: &str) -> Result<Timestamp, &'static str> {
     if let Ok(age) = value::duration(text) {
         return Ok(clock::now().saturating_sub(age));
     }

@@ -5,6 +5,7 @@ use clap::Args;
 use trued_api_types::{TrafficGroup, TrafficSort};
 use trued_config::value;
 use trued_model::DurationMs;
+use trued_runtime::clock;
 
 /// Arguments of `trued top`.
 #[derive(Debug, Args)]
@@ -15,8 +16,9 @@ pub struct TopArgs {
     /// Rank by cpu, bytes, requests or wait.
     #[arg(long, default_value = "cpu", value_name = "KEY")]
     pub sort: TrafficSort,
-    /// Length of the period, at most 1d. Its start is rounded down to a whole minute.
-    #[arg(long, default_value = "5m", value_parser = value::duration, value_name = "DURATION")]
+    /// Start of the period: an age of at most 1d, or an RFC 3339 timestamp.
+    /// It is rounded down to a whole minute.
+    #[arg(long, default_value = "5m", value_parser = parse_age, value_name = "TIME")]
     pub since: DurationMs,
     /// Count only the traffic of this fileserver.
     #[arg(long, value_name = "NAME")]
@@ -27,4 +29,9 @@ pub struct TopArgs {
     /// Refresh flags.
     #[command(flatten)]
     pub watch: WatchArgs,
+}
+
+fn parse_age(text: &str) -> Result<DurationMs, &'static str> {
+    let age_of_timestamp = || Ok(clock::now() - super::push_log::parse_past_time(text)?);
+    value::duration(text).or_else(|_| age_of_timestamp())
 }

@@ -320,15 +320,17 @@ impl<'a> QueryTokens<'a> {
 
 /// Enumerated columns of the published tables and their values. A test checks them against the
 /// migrations.
-const ENUM_COLUMNS: [(&str, &str, &[&str]); 12] = [
+const ENUM_COLUMNS: [(&str, &str, &[&str]); 14] = [
     ("attempt_history", "outcome", &["succeeded", "failed", "cancelled", "lost", "stale"]),
     ("attempts", "state", &["queued", "running"]),
+    ("fileservers", "disk_state", &["ok", "nearly-full", "full", "failing"]),
     ("fileservers", "health", &["online", "suspect", "offline"]),
     ("fileservers", "intent", &["serve", "quiesce", "evacuate", "retire"]),
     ("findings", "state", &["waiting", "ready", "running", "held", "stuck"]),
     ("goal_states", "state", &["met", "unmet", "unknown"]),
     ("imports", "object_format", &["sha1", "sha256"]),
     ("inventory_drift", "found", &["missing", "changed", "untracked"]),
+    ("lfs_objects", "state", &["intact", "missing", "corrupt", "lost", "purging", "purged"]),
     ("observations", "verdict", &["online", "offline"]),
     ("pushes", "state", &["open", "batched", "committed", "aborted"]),
     ("replicas", "state", &["creating", "live", "leaving", "removing"]),
