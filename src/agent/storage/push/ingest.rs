@@ -50,8 +50,8 @@ pub struct StagedObjects {
     names: BTreeSet<RefName>,
     pub(super) format: ObjectFormat,
     limits: IngestLimits,
-    /// Whether the objects come from an import or were checked by other replicas, so that the memory
-    /// limit for clients does not apply.
+    /// Whether the objects come from an import or were checked by other replicas, so that the
+    /// memory limit for clients does not apply.
     is_trusted: bool,
     reservation: Reservation,
     /// `None` if the pin was released, so that objects that the push depends on may have been
